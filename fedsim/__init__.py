@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from fedsim.study.sweep import sweep
     from fedsim.topology.topology import Topology
 
-__version__ = "0.2.0"
+__version__ = "0.3.0.dev0"
 
 keep_kernels()
 
