@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.run import Rounds
 from fedsim.moe.oracle import exact_assignment
 from fedsim.moe.replay import RouterReplay
 from fedsim.moe.selection import select
@@ -75,7 +75,7 @@ import numpy as np, torch
 from fedsim.api.requests import Route
 from fedsim.columns import Counts
 from fedsim.parallel.layout import Layout
-from fedsim.engine.network import LocalNetwork
+from fedsim.engine.network.answers import LocalNetwork
 from fedsim.parallel.machine import prepare
 from fedsim.parallel.collectives import connected
 from fedsim.topology.topology import Topology

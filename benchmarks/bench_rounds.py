@@ -14,8 +14,8 @@ from fedsim.api.algorithm import Draws, Oracle, SyncAlgorithm
 from fedsim.api.requests import Mix, Rows
 from fedsim.data.table import Data
 from fedsim.parallel.machine import prepare
-from fedsim.problems.logistic import Logistic
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.logistic import Logistic
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.topology.build import build
 from fedsim.topology.mixing import mixing_matrix
 

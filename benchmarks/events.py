@@ -24,9 +24,9 @@ from fedsim.algorithms.dadao import DADAO
 from fedsim.api.problem import Problem
 from fedsim.data.table import Data
 from fedsim.parallel.machine import prepare
-from fedsim.problems.least_squares import LeastSquares
-from fedsim.problems.module import ModuleProblem
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.least_squares import LeastSquares
+from fedsim.problems.analytic.quadratic import Quadratic
+from fedsim.problems.networks.module import ModuleProblem
 from fedsim.topology.topology import Topology
 
 GRADIENTS = 1 / 3

@@ -36,7 +36,7 @@ from fedsim.parallel.machine import prepare
 from fedsim.problems.models.lenet5 import LeNet5
 from fedsim.problems.models.mlp import mlp
 from fedsim.problems.models.simple_cnn import SimpleCNN
-from fedsim.problems.module import ModuleProblem
+from fedsim.problems.networks.module import ModuleProblem
 from fedsim.results.result import load_run
 from fedsim.topology.topology import Topology
 

@@ -22,7 +22,7 @@ from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.api.algorithm import Sampling
 from fedsim.api.requests import Mix
 from fedsim.columns import Counts
-from fedsim.engine.accelerator import DeviceNetwork
+from fedsim.engine.network.accelerator import DeviceNetwork
 from fedsim.parallel.layout import Layout
 from fedsim.parallel.links import ThroughHost
 from fedsim.parallel.local import LocalTransport
@@ -30,7 +30,7 @@ from fedsim.parallel.machine import prepare, usable
 from fedsim.problems.models.lenet5 import LeNet5
 from fedsim.problems.models.mlp import mlp
 from fedsim.problems.models.transformer import Transformer
-from fedsim.problems.module import ModuleProblem
+from fedsim.problems.networks.module import ModuleProblem
 from fedsim.topology.build import build
 from fedsim.topology.mixing import mixing_matrix
 from fedsim.topology.topology import Topology

@@ -23,11 +23,11 @@ from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.api.algorithm import Sampling
 from fedsim.data.table import Data
 from fedsim.parallel.machine import prepare
-from fedsim.problems.losses import default
 from fedsim.problems.models.lenet5 import LeNet5
 from fedsim.problems.models.resnet import ResNet
 from fedsim.problems.models.transformer import Transformer
-from fedsim.problems.module import ModuleProblem
+from fedsim.problems.networks.losses import default
+from fedsim.problems.networks.module import ModuleProblem
 from fedsim.topology.build import build
 from fedsim.topology.mixing import mixing_matrix
 from fedsim.topology.topology import Topology

@@ -23,14 +23,14 @@ import numpy as np
 import torch
 
 from fedsim.algorithms.dproxsgt import GradientTracking
-from fedsim.engine.halo import HEADER
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.network.halo import HEADER
+from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.detect import connect
 from fedsim.parallel.launchers import command
 from fedsim.parallel.layout import Layout
 from fedsim.parallel.machine import prepare
 from fedsim.parallel.transport import Bytes
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.topology.build import build
 from fedsim.topology.mixing import mixing_matrix
 

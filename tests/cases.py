@@ -12,7 +12,7 @@ from fedsim.api.requests import Mean, Mix, Rows, Shared
 from fedsim.components.factory import build
 from fedsim.data.source import LoadContext
 from fedsim.data.table import Data
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.quadratic import Quadratic
 
 
 def quadratic(n: int = 12, dim: int = 5, seed: int = 0) -> Quadratic:

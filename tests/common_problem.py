@@ -8,10 +8,10 @@ import networkx as nx
 import numpy as np
 import torch
 
-from fedsim.engine.adversary import Adversary
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.features.adversary import Adversary
+from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.mixing import build_mixing
 from fedsim.topology.spectral import laplacian

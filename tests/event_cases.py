@@ -9,7 +9,7 @@ from numba import njit
 from fedsim.api.algorithm import DynamicsAlgorithm, Setting
 from fedsim.api.dynamics import Dynamics
 from fedsim.api.problem import CompiledObjective, Minibatch, Nodes, Problem
-from fedsim.engine.events import Events
+from fedsim.engine.events.run import Events
 from fedsim.parallel.layout import Layout
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.topology import Topology

@@ -5,9 +5,9 @@ from pathlib import Path
 import numpy as np
 
 from fedsim.components.registry import find
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
-from fedsim.problems.black_box import BlackBox
+from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.build import build as topology
 

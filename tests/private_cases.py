@@ -4,8 +4,8 @@ from pathlib import Path
 
 import torch
 
-from fedsim.engine.guard import Guard
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.features.guard import Guard
+from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.privacy.noise_multipliers import multipliers
 from fedsim.problems.build import build

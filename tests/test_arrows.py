@@ -8,7 +8,7 @@ import networkx as nx
 import pytest
 
 import fedsim
-from fedsim.engine.features import FEATURES
+from fedsim.engine.features.order import FEATURES
 
 ROOT = Path(fedsim.__file__).parent
 
@@ -94,7 +94,7 @@ def test_foreign_worlds_enter_at_one_place(module):
     assert len(at) <= 1, at
 
 
-PLAIN_ENGINE = ("engine/rounds.py", "engine/network.py", "engine/oracle.py")
+PLAIN_ENGINE = ("engine/rounds/run.py", "engine/network/answers.py", "engine/oracle.py")
 
 
 @pytest.mark.parametrize("file", PLAIN_ENGINE)

@@ -10,7 +10,7 @@ import numpy as np
 
 from fedsim.certify.case import Case, RoundCase
 from fedsim.certify.tuning import tuned, with_gap
-from fedsim.results.figure import COLOURS, MARKERS, panels, save
+from fedsim.results.figures.figure import COLOURS, MARKERS, panels, save
 
 STEPS = np.geomspace(1 / 8, 4, 16)  # step sizes, relative to the best one
 GAPS = (1.0, 0.5, 0.2, 0.1, 0.05, 0.02, 0.01)

@@ -204,7 +204,7 @@ def run(
 ) -> None:
     """Run a scenario. With variants or several seeds, it prints a table and draws a figure that compares them."""
     from fedsim.cli.progress import shown
-    from fedsim.runtime.watching import hooks
+    from fedsim.runtime.user_hooks import hooks
 
     with _summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
         from fedsim.study.run import run as play  # On a new installation, this import compiles code.
@@ -283,7 +283,7 @@ def sweep(
 ) -> None:
     """Run all variants for every point of a grid, in parallel. Runs that have already finished are kept."""
     from fedsim.cli.progress import cells_shown
-    from fedsim.runtime.watching import hooks
+    from fedsim.runtime.user_hooks import hooks
     from fedsim.scenario.grid import from_command_line
     from fedsim.scenario.load import load_study
     from fedsim.scenario.overrides import parsed
@@ -347,7 +347,7 @@ def resume(
     from fedsim.cli.progress import shown
     from fedsim.errors import printable
     from fedsim.results.ownership import traps
-    from fedsim.runtime.watching import hooks
+    from fedsim.runtime.user_hooks import hooks
     from fedsim.study.run import resume as go_on
 
     if not trust and sys.stdin.isatty():
@@ -543,7 +543,7 @@ def rates(
         print(to_json({**table.as_dict(), "file": str(file)}))
         return
     _print_rates(table)
-    from fedsim.results.draw import draw_rates
+    from fedsim.results.figures.draw import draw_rates
 
     drawn = {name: table.schemes[name].rates for name in dict.fromkeys(("uniform", table.best))}
     pictures = draw_rates(graph, drawn, file.with_suffix("")) if graph.n <= 2000 else []
@@ -670,8 +670,8 @@ def compare(
     """Compare variants by the cost to reach a value, or by the value at a given cost."""
     from fedsim.errors import InputError
     from fedsim.results.compare import compare as table
-    from fedsim.results.tables import as_json as to_json_text
-    from fedsim.results.tables import written
+    from fedsim.results.comparison.tables import as_json as to_json_text
+    from fedsim.results.comparison.tables import written
 
     if format not in ("markdown", "csv", "latex"):
         raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
@@ -820,10 +820,10 @@ def _print_comparison(result: Any, files: list[Path]) -> list[Path]:
     """
     # These import pandas, which a single run does not need.
     from fedsim.errors import InputError
-    from fedsim.results.choices import default_metric, scarce_cost
     from fedsim.results.compare import compare
-    from fedsim.results.conclusion import conclusion
-    from fedsim.results.tables import markdown, written
+    from fedsim.results.comparison.choices import default_metric, scarce_cost
+    from fedsim.results.comparison.conclusion import conclusion
+    from fedsim.results.comparison.tables import markdown, written
 
     try:
         frame = compare(result)
@@ -841,7 +841,7 @@ def _print_comparison(result: Any, files: list[Path]) -> list[Path]:
 
 
 def _print_cells(result: Any) -> None:
-    from fedsim.results.curves import tie_note
+    from fedsim.results.comparison.curves import tie_note
     from fedsim.scenario.grid import written
     from fedsim.study.sweep import counts
 

@@ -1,6 +1,6 @@
 """A described cluster: how long a run would take on nodes and links of given speeds.
 
-The engine records which nodes compute how much, and which messages they send (`fedsim/engine/activity.py`). The
+The engine records which nodes compute how much, and which messages they send (`fedsim/cluster/activity.py`). The
 simulated time follows from this record and the description of the cluster alone. Rank 0 computes it when it is
 requested. So a clock does not change the results of a synchronous run, and a finished run can be timed on any other
 cluster.

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fedsim.cluster.files import table
 from fedsim.cluster.sections import Churn
 from fedsim.components.text import whole_names
-from fedsim.engine.flow import lean
+from fedsim.engine.events.flow import lean
 from fedsim.engine.streams import purpose, uniform
 from fedsim.errors import InputError
 from fedsim.topology.topology import as_number

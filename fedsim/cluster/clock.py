@@ -1,6 +1,6 @@
 """Simulated time of a synchronous run. Every node has a clock, which its computations and messages advance.
 
-`NodeClocks` follows the steps that `fedsim/engine/activity.py` records: computations, exchanges with neighbours, and
+`NodeClocks` follows the steps that `fedsim/cluster/activity.py` records: computations, exchanges with neighbours, and
 messages to and from a server. `ClusterClock` is the feature of a run that uses it.
 """
 
@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.cluster.activity import COMPUTE, DOWN, EXCHANGE, MOST, ROUND, UP, Activity, Ints, Reader, Step
 from fedsim.cluster.churn import presence, returns
 from fedsim.cluster.faults import Outages
 from fedsim.cluster.stragglers import factors, finished
 from fedsim.cluster.transfers import exchange, share
-from fedsim.engine.activity import COMPUTE, DOWN, EXCHANGE, MOST, ROUND, UP, Activity, Ints, Reader, Step
 from fedsim.engine.feature import Bound, Feature, Run
 from fedsim.parallel.collectives import broadcast_scalar
 from fedsim.parallel.transport import as_bytes

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from fedsim.api.requests import Collect, Mean, Sum
 from fedsim.engine.bounds import TooFewClients
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.engine.request_rows import lengths
+from fedsim.engine.network.request_rows import lengths
 
 if TYPE_CHECKING:
     from fedsim.cluster.clock import ClusterClock

@@ -11,13 +11,13 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.cluster.activity import COMPUTE, DOWN, NOTHING, UP, Step
 from fedsim.cluster.churn import availability
 from fedsim.cluster.clock import NodeClocks
 from fedsim.cluster.gossip import Entries, Gossip
-from fedsim.engine import kernel
-from fedsim.engine.activity import COMPUTE, DOWN, NOTHING, UP, Step
-from fedsim.engine.clocks import NO_PEER, REMOTE, Batch
-from fedsim.engine.events import Events
+from fedsim.engine.events import kernel
+from fedsim.engine.events.clocks import NO_PEER, REMOTE, Batch
+from fedsim.engine.events.run import Events
 from fedsim.errors import Unsupported
 from fedsim.live.gossip import starts
 from fedsim.live.node_events import ACCEPT, APPLY, OFFER
@@ -35,7 +35,7 @@ BY_ROW = ("gradients", "known", "records", "offers", "answers", "offered", "answ
 
 
 class ClusterEvents(Events):
-    """A `Player` of the live gossip protocol on simulated clocks. Repeated runs are identical bit for bit.
+    """A `Runner` of the live gossip protocol on simulated clocks. Repeated runs are identical bit for bit.
 
     Every rank computes the schedule of all nodes, and simulates its own nodes. The schedule also determines passes,
     between which the ranks exchange the messages that they need.

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.cluster.activity import DOWN, EXCHANGE, ROUND, UP, Ints, Step
 from fedsim.cluster.clock import NodeClocks, Reals
 from fedsim.cluster.platform import MEGABIT
-from fedsim.engine.activity import DOWN, EXCHANGE, ROUND, UP, Ints, Step
 
 if TYPE_CHECKING:
     from fedsim.cluster.platform import Platform

@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from fedsim.cluster.churn import Presence, back, presence
 from fedsim.cluster.sections import Bursts
 from fedsim.cluster.stragglers import factor
-from fedsim.engine.clocks import EDGE_CLOCK
-from fedsim.engine.flow import lean
+from fedsim.engine.events.clocks import EDGE_CLOCK
+from fedsim.engine.events.flow import lean
 from fedsim.engine.streams import pair, purpose, uniform
 from fedsim.live.node_events import ACCEPT, ANSWER, APPLY, OFFER, READ
 

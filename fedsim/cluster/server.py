@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from fedsim.cluster.churn import presence, returns
 from fedsim.cluster.stragglers import factors
 from fedsim.columns import Counts
-from fedsim.engine.gradients import RowGradients
-from fedsim.engine.player import Player
+from fedsim.engine.events.gradients import RowGradients
+from fedsim.engine.runner import Runner
 from fedsim.engine.states import refuse_missing_model
 from fedsim.engine.streams import Streams
 from fedsim.engine.sums import total
@@ -35,8 +35,8 @@ READY, ARRIVED, BACK = range(3)
 """Kinds of events: a client has finished its local steps, its model arrives at the server, or it is available again."""
 
 
-class ServerEvents(Player):
-    """A `Player` of a `ServerAlgorithm`.
+class ServerEvents(Runner):
+    """A `Runner` of a `ServerAlgorithm`.
 
     The order of the events does not depend on the values of the models. So when the first model arrives whose value is
     not known yet, each rank computes the models of all its clients that are training. Every rank has the same copy of

@@ -11,10 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from fedsim.data.arrow import frame_columns
-from fedsim.data.formats import read_by_arrow, table_columns
 from fedsim.data.in_memory import as_data
 from fedsim.data.missing import Missing, complete_records, filled, missing_cells, places_of
+from fedsim.data.readers.arrow import frame_columns
+from fedsim.data.readers.formats import read_by_arrow, table_columns
 from fedsim.data.records import Gap
 from fedsim.data.source import LoadContext, Source
 from fedsim.data.table import Constant, Data, checked, encode, encode_labels, may_be_either

@@ -14,10 +14,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.data.arrow import frame_columns
 from fedsim.data.lazy_inputs import Items, stacked
 from fedsim.data.missing import Missing, filled
 from fedsim.data.named_inputs import NamedInput, apart, described, packed
+from fedsim.data.readers.arrow import frame_columns
 from fedsim.data.table import IGNORED, Data, Task, encode, part
 from fedsim.errors import InputError
 from fedsim.files import memory

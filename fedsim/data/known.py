@@ -15,7 +15,7 @@ from pydantic import AllowInfNan
 from fedsim.api.ranges import Positive
 from fedsim.data import catalogue
 from fedsim.data.catalogue import Origin
-from fedsim.data.csv_table import csv_columns
+from fedsim.data.readers.csv_table import csv_columns
 from fedsim.data.source import LoadContext, Source
 from fedsim.data.table import Constant, Data, Task, checked, encode
 

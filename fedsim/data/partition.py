@@ -27,8 +27,8 @@ from numpy.typing import NDArray
 from fedsim.api.ranges import Count, Fraction, NonNegativeFloat, Positive, Seed
 from fedsim.components.factory import build
 from fedsim.data.apportionment import apportion, balanced, draw_classes, log_dirichlet, raise_to
-from fedsim.data.categories import levels_of
 from fedsim.data.draws import generator
+from fedsim.data.readers.categories import levels_of
 from fedsim.data.record_lists import Parts, RecordLists
 from fedsim.data.table import Data
 from fedsim.errors import InputError, did_you_mean, few, quoted

@@ -10,8 +10,6 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.data.categories import MAX_LEVELS, categories, levels_of, remarks, total_row
-from fedsim.data.columns import Matrix
 from fedsim.data.missing import (
     Missing,
     complete_records,
@@ -22,6 +20,8 @@ from fedsim.data.missing import (
     places_of,
     refuse_missing,
 )
+from fedsim.data.readers.categories import MAX_LEVELS, categories, levels_of, remarks, total_row
+from fedsim.data.readers.columns import Matrix
 from fedsim.data.records import Data, Gap, Task
 from fedsim.errors import InputError, did_you_mean, few
 

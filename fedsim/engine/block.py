@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from fedsim.api.problem import Minibatch, Problem
 from fedsim.columns import Counts
 from fedsim.components.registry import comes_with_fedsim
-from fedsim.engine.hooks import NO_HOOKS, Hooks
+from fedsim.engine.feature_calls import NO_HOOKS, FeatureCalls
 
 if TYPE_CHECKING:
     from fedsim.api.per_record import RecordGradients
@@ -49,7 +49,7 @@ class Block:
     layers: torch.Tensor | None = None
     here: NDArray[np.bool_] | None = None
     may_overwrite: bool = False
-    hooks: Hooks = NO_HOOKS
+    hooks: FeatureCalls = NO_HOOKS
     _whole: Block | None = None
 
     def __init__(self, problem: Problem, nodes: NDArray[np.int64], streams: Streams, counts: Counts) -> None:

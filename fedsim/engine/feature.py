@@ -2,7 +2,7 @@
 
 The engine runs rounds, answers requests and counts costs. Everything else is a *feature*: a subclass of `Feature` in a
 separate file. The engine calls the methods of a feature, its *hooks*, at fixed points of a run. Each hook does nothing
-by default, so a feature defines only those that it needs. `fedsim/engine/features.py` lists all features.
+by default, so a feature defines only those that it needs. `fedsim/engine/features/order.py` lists all features.
 
 Several processes (ranks) may share one run. Every rank has its own features, and calls the same hooks in the same
 order.
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from fedsim.columns import Counts
     from fedsim.engine.client_rows import Kept
     from fedsim.engine.cohort import Cohort
-    from fedsim.engine.network import LocalNetwork
+    from fedsim.engine.network.answers import LocalNetwork
     from fedsim.engine.oracle import BlockOracle
     from fedsim.parallel.layout import Layout
 
@@ -101,7 +101,7 @@ class Feature:
     """Base of all features. The engine calls each method below at the point that its docstring names.
 
     Attributes:
-        name: name of its entry in `fedsim/engine/features.py`.
+        name: name of its entry in `fedsim/engine/features/order.py`.
         row_names: names of arrays of `save` that have one row for each node of this rank. Checkpoints then fit any
             number of ranks.
         saved_as: prefix of its arrays in a checkpoint. Only features that join a run late need it.

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.cluster.activity import COMPUTE, DOWN, ROUND, UP, Step
 from fedsim.cluster.clock import NodeClocks
 from fedsim.cluster.platform import Platform
-from fedsim.engine.activity import COMPUTE, DOWN, ROUND, UP, Step
 from fedsim.flower.client_calls import Reply
 from fedsim.flower.grid import Exchange
 from fedsim.topology.topology import Topology

@@ -22,7 +22,7 @@ from fedsim.scenario.apps import KIND
 from fedsim.scenario.overrides import parsed
 
 if TYPE_CHECKING:
-    from fedsim.engine.player import Player
+    from fedsim.engine.runner import Runner
     from fedsim.runtime.build import Prepared
 
 CLIENTS = 10  # if neither the user nor the app gives a number
@@ -103,7 +103,7 @@ class FlowerMethod(SyncAlgorithm):
         """Return no metrics. Those of the app are recorded instead."""
         return {}
 
-    def app_player(self, run: Prepared) -> Player:
+    def app_player(self, run: Prepared) -> Runner:
         """Return the player of a run. It takes the place of fedsim's own rounds."""
         problem = run.problem
         if not isinstance(problem, FlowerProblem):
@@ -115,12 +115,12 @@ class FlowerMethod(SyncAlgorithm):
                 raise InputError(f"{section}: a Flower app does not support this section. Remove it")
         # These import flwr.
         from fedsim.flower.clock import AppClock
-        from fedsim.flower.player import AppPlayer
+        from fedsim.flower.runner import AppRunner
 
         seed = run.scenario.seed
         clock = None if run.platform is None else AppClock(run.platform, run.topology, seed)
         limits = problem.processes, problem.client_timeout
-        return AppPlayer(problem.app, run.layout, seed, problem.seed, *limits, clock)
+        return AppRunner(problem.app, run.layout, seed, problem.seed, *limits, clock)
 
 
 def scenario_of(

@@ -22,7 +22,7 @@ from fedsim.live.node_events import ACCEPT, ANSWER, OFFER, Moves
 from fedsim.live.trace import Log
 
 if TYPE_CHECKING:
-    from fedsim.engine.clocks import Batch
+    from fedsim.engine.events.clocks import Batch
     from fedsim.parallel.layout import Layout
 
 Ints = NDArray[np.int64]

@@ -9,7 +9,7 @@ import numpy as np
 from numba import njit
 from numpy.typing import NDArray
 
-from fedsim.engine.kernel import (
+from fedsim.engine.events.kernel import (
     Scratch,
     State,
     Table,
@@ -21,7 +21,7 @@ from fedsim.engine.kernel import (
 )
 
 if TYPE_CHECKING:
-    from fedsim.engine.gradients import RowGradients
+    from fedsim.engine.events.gradients import RowGradients
 
 READ, APPLY, OFFER, ACCEPT, ANSWER = 0, 1, 2, 3, 4
 """Kinds of entries in a trace: for gradients, read the point and apply the result. An exchange has the other three."""

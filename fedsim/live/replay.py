@@ -14,13 +14,13 @@ import numpy as np
 from numba import njit
 from numpy.typing import NDArray
 
-from fedsim.engine.flow import lean
-from fedsim.engine.kernel import apply, compute, finish_remote_exchange, read, start_remote_exchange, to_time
+from fedsim.engine.events.flow import lean
+from fedsim.engine.events.kernel import apply, compute, finish_remote_exchange, read, start_remote_exchange, to_time
 from fedsim.errors import RunError
 from fedsim.live.node_events import ACCEPT, ANSWER, APPLY, OFFER, READ, gradient_of
 
 if TYPE_CHECKING:
-    from fedsim.engine.gradients import RowGradients
+    from fedsim.engine.events.gradients import RowGradients
     from fedsim.live.node_events import Moves
     from fedsim.live.trace import Trace
 

@@ -176,7 +176,7 @@ def _own(spec: Mapping[str, Any], p: Any, n: int, seed: int, base: Path) -> Prob
 
 def _made(p: Any, n: int, seed: int) -> Problem:
     from fedsim.data.draws import generator
-    from fedsim.problems.quadratic import Consensus, Quadratic, random_quadratic
+    from fedsim.problems.analytic.quadratic import Consensus, Quadratic, random_quadratic
 
     rng = generator(seed if p.seed is None else p.seed, "problem")
     if isinstance(p, ConsensusParameters):

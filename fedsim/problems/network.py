@@ -19,10 +19,10 @@ from fedsim.data.partition import Column, Iid, Partition, shared_out
 from fedsim.data.record_lists import Parts
 from fedsim.data.table import flat
 from fedsim.errors import InputError, did_you_mean, quoted
-from fedsim.problems import augment as augments
-from fedsim.problems import losses
 from fedsim.problems.models.mlp import mlp
-from fedsim.problems.module import DTYPES, ModuleProblem
+from fedsim.problems.networks import augment as augments
+from fedsim.problems.networks import losses
+from fedsim.problems.networks.module import DTYPES, ModuleProblem
 from fedsim.problems.parameters import NO_ARGUMENTS, ModelKeys, OnRecords, Weights, takes_sizes
 from fedsim.problems.regularised import with_term
 

@@ -72,7 +72,7 @@ class LeastSquaresParameters(OnRecords):
 
     def from_records(self, data: Data, parts: Parts, seed: int) -> Problem:
         """Return the problem."""
-        from fedsim.problems.least_squares import LeastSquares
+        from fedsim.problems.analytic.least_squares import LeastSquares
 
         return LeastSquares(data, parts, 0.0, self.weights)
 
@@ -91,7 +91,7 @@ class RidgeParameters(OnRecords):
 
     def from_records(self, data: Data, parts: Parts, seed: int) -> Problem:
         """Return the problem."""
-        from fedsim.problems.least_squares import LeastSquares
+        from fedsim.problems.analytic.least_squares import LeastSquares
 
         return LeastSquares(data, parts, self.l2, self.weights, "ridge", self.penalise_bias)
 
@@ -110,7 +110,7 @@ class LogisticParameters(OnRecords):
 
     def from_records(self, data: Data, parts: Parts, seed: int) -> Problem:
         """Return the problem."""
-        from fedsim.problems.logistic import Logistic
+        from fedsim.problems.analytic.logistic import Logistic
 
         return Logistic(data, parts, self.l2, self.weights, self.penalise_bias)
 
@@ -129,7 +129,7 @@ class NonconvexLogisticParameters(OnRecords):
 
     def from_records(self, data: Data, parts: Parts, seed: int) -> Problem:
         """Return the problem."""
-        from fedsim.problems.nonconvex_logistic import NonconvexLogistic
+        from fedsim.problems.analytic.nonconvex_logistic import NonconvexLogistic
 
         return NonconvexLogistic(data, parts, self.penalty, self.weights, self.penalise_bias)
 
@@ -148,7 +148,7 @@ class MultinomialParameters(OnRecords):
 
     def from_records(self, data: Data, parts: Parts, seed: int) -> Problem:
         """Return the problem."""
-        from fedsim.problems.multinomial import Multinomial
+        from fedsim.problems.analytic.multinomial import Multinomial
 
         return Multinomial(data, parts, self.l2, self.weights, self.penalise_bias)
 

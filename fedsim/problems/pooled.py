@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from fedsim.api.problem import Matrix, Minibatch, Nodes, Problem, Training
-from fedsim.problems.module import ModuleProblem
+from fedsim.problems.networks.module import ModuleProblem
 
 BYTES = 64 << 20  # memory for the gradients of the nodes that are computed at the same time
 

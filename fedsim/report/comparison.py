@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 from fedsim.errors import InputError
 from fedsim.report.parts import Table
-from fedsim.results.choices import default_metric, scarce_cost
 from fedsim.results.compare import compare
-from fedsim.results.conclusion import conclusion as conclude
-from fedsim.results.tables import tables
+from fedsim.results.comparison.choices import default_metric, scarce_cost
+from fedsim.results.comparison.conclusion import conclusion as conclude
+from fedsim.results.comparison.tables import tables
 
 if TYPE_CHECKING:
     import pandas as pd

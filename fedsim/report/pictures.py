@@ -15,7 +15,7 @@ import numpy as np
 from fedsim.columns import MAIN, TABLE, column_of
 from fedsim.errors import FedsimError
 from fedsim.report.parts import Picture, number
-from fedsim.results.curves import variants
+from fedsim.results.comparison.curves import variants
 from fedsim.results.result import Result, StudyResult
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ def _end(runs: list[Result], metric: str) -> str:
 
 def _families(shown: Drawn) -> list[Picture]:
     """Return figures of the loads and biases of experts, if they were recorded."""
-    from fedsim.results import experts
+    from fedsim.results.figures import experts
 
     names = dict.fromkeys(c.partition(".")[0] for c in shown.runs[0].metrics.columns if "." in c)
     found = []
@@ -137,7 +137,7 @@ def partitions(runs: dict[str, Result]) -> list[Picture]:
 
 
 def _partition(facts: dict[str, Any]) -> Picture | None:
-    from fedsim.results.draw import draw_partition
+    from fedsim.results.figures.draw import draw_partition
 
     table, classes = np.array(facts["counts"], dtype=np.int64), facts["header"][2:]
     low, middle, high = (number(float(v)) for v in np.quantile(table[:, 1], [0, 0.5, 1]))
@@ -186,7 +186,7 @@ def _topology(scenario: dict[str, Any], rates: dict[str, Any] | None, run: Resul
     kind = (rates or {}).get("kind")
     shown = {topology.name: np.ones(topology.m)} if rates is None else {f"{kind} rates": _rates(rates, topology, base)}
     caption = words if rates is None else f"{words}; edge widths show the {kind} gossip rates"
-    from fedsim.results.draw import draw_rates
+    from fedsim.results.figures.draw import draw_rates
 
     return embedded(lambda file: draw_rates(topology, shown, file), f"Drawing of the graph. {caption}.", caption), None
 

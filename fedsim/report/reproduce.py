@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from fedsim.results.curves import variants
+from fedsim.results.comparison.curves import variants
 from fedsim.results.folder import SCENARIO
 from fedsim.results.result import Result
 

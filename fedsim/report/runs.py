@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import few
 from fedsim.report.parts import Table, spread, text_of
-from fedsim.results.curves import outcomes, variants
+from fedsim.results.comparison.curves import outcomes, variants
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult

@@ -13,8 +13,8 @@ import numpy as np
 from fedsim.columns import MAIN, column_of, recorded_as
 from fedsim.report.parts import Picture, Table, number, text_of
 from fedsim.report.pictures import embedded
-from fedsim.results.curves import EDGE, edge_notes, outcomes, tie_note, trained_by
-from fedsim.results.figure import COLOURS, MARKERS, as_label, panels, save
+from fedsim.results.comparison.curves import EDGE, edge_notes, outcomes, tie_note, trained_by
+from fedsim.results.figures.figure import COLOURS, MARKERS, as_label, panels, save
 from fedsim.results.result import Result, StudyResult
 
 if TYPE_CHECKING:

@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 
 from fedsim.columns import column_of
 from fedsim.errors import InputError
-from fedsim.results import tables
-from fedsim.results.grouping import grouped
-from fedsim.results.latex import tabular
+from fedsim.results.comparison import tables
+from fedsim.results.comparison.grouping import grouped
+from fedsim.results.comparison.latex import tabular
+from fedsim.results.comparison.tables import Section, lines_of
 from fedsim.results.result import Folder, several
-from fedsim.results.tables import Section, lines_of
 
 Values = NDArray[np.float64]
 ALONE, CENTRAL = "local_only", "centralised"

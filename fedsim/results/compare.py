@@ -10,9 +10,8 @@ import numpy as np
 
 from fedsim.columns import APP_PARTS, CLOCKS, COSTS, ENORMOUS, MAIN, column_of
 from fedsim.errors import InputError, did_you_mean
-from fedsim.results.choices import default_costs, default_metric, tuned_goal
-from fedsim.results.corrections import notes_on_corrections
-from fedsim.results.curves import (
+from fedsim.results.comparison.choices import default_costs, default_metric, tuned_goal
+from fedsim.results.comparison.curves import (
     EDGE,
     broke_off,
     cost_to_reach,
@@ -22,7 +21,8 @@ from fedsim.results.curves import (
     trained_by,
     variants,
 )
-from fedsim.results.grouping import grouped, reported_axis
+from fedsim.results.comparison.grouping import grouped, reported_axis
+from fedsim.results.corrections import notes_on_corrections
 from fedsim.results.result import TUNING, Folder, Result, StudyResult, several
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def compare(
     """
     import pandas as pd
 
-    from fedsim.results.tables import SIGNIFICANT, Comparison
+    from fedsim.results.comparison.tables import SIGNIFICANT, Comparison
 
     if to and at:
         raise InputError(

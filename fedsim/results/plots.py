@@ -12,11 +12,12 @@ import numpy as np
 
 from fedsim.columns import CLOCKS, column_of
 from fedsim.errors import InputError
-from fedsim.results.choices import default_costs, default_metric, tuned_goal
-from fedsim.results.conclusion import conclusion
-from fedsim.results.curves import EDGE, edge_notes, refuse_missing
-from fedsim.results.draw import partition_of, plot_partition
-from fedsim.results.figure import (
+from fedsim.results.comparison.choices import default_costs, default_metric, tuned_goal
+from fedsim.results.comparison.conclusion import conclusion
+from fedsim.results.comparison.curves import EDGE, edge_notes, is_positive, refuse_missing
+from fedsim.results.comparison.grouping import Lines, grouped, reported_axis, value_of
+from fedsim.results.figures.draw import partition_of, plot_partition
+from fedsim.results.figures.figure import (
     FORMATS,
     NARROWEST,
     Drawing,
@@ -29,9 +30,8 @@ from fedsim.results.figure import (
     panels,
     save,
 )
-from fedsim.results.grouping import Lines, grouped, reported_axis, value_of
+from fedsim.results.figures.panel import Panel, is_spread_out, label_of, limits, observed
 from fedsim.results.ownership import refuse_traps
-from fedsim.results.panel import Panel, is_positive, is_spread_out, label_of, limits, observed
 from fedsim.results.result import Folder, several
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ def plot(
     Raises:
         InputError: a metric or cost was not recorded, or there are no observations.
     """
-    from fedsim.results import experts
+    from fedsim.results.figures import experts
 
     results = list({found.folder.resolve(): found for found in several(result)}.values())
     if not results:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import torch
     from numpy.typing import NDArray
 
-    from fedsim.results.figure import Drawing
+    from fedsim.results.figures.figure import Drawing
     from fedsim.results.models import Which
 
 STUDY = "study.json"
@@ -307,7 +307,7 @@ def load_run(folder: Folder) -> Result:
 
 def _overview(found: Result | StudyResult) -> str:
     """Return the final metrics of a run, or the comparison of a study, with notes, as Markdown."""
-    from fedsim.results.tables import lines_of, markdown, short
+    from fedsim.results.comparison.tables import lines_of, markdown, short
 
     if isinstance(found, Result):
         last = {name: value for name, value in found.summary()["last"].items() if value}

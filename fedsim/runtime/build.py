@@ -25,7 +25,7 @@ from fedsim.api.rows import separate
 from fedsim.cluster.faults import refuse_faults, with_faults
 from fedsim.components import registry
 from fedsim.data.draws import generator
-from fedsim.engine.features import sections
+from fedsim.engine.features.order import sections
 from fedsim.errors import InputError
 from fedsim.files import fit_memory_to
 from fedsim.parallel.collectives import broadcast_scalar, compute_on_root, connected
@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     from fedsim.cluster.events import GossipTime
     from fedsim.cluster.platform import Platform
     from fedsim.engine.feature import Feature
-    from fedsim.engine.guard import Guard
-    from fedsim.engine.pace import Pace
-    from fedsim.engine.player import Player
+    from fedsim.engine.features.guard import Guard
+    from fedsim.engine.features.pace import Pace
+    from fedsim.engine.runner import Runner
     from fedsim.parallel.transport import Transport
     from fedsim.scenario.scenario import Scenario
     from fedsim.topology.rates.build import Rates
@@ -74,7 +74,7 @@ class Prepared:
         """Whether this is an app of another framework, which runs its rounds itself. Only the app knows its model."""
         return hasattr(self.algorithm, "app_player")
 
-    def player(self) -> Player:
+    def player(self) -> Runner:
         """Return a new player at the starting point of the scenario."""
         with self.scenario.origin.with_source_location("start"), within_memory():
             x0 = start_rows(self.scenario, self.problem, self.layout)
@@ -270,7 +270,7 @@ def guard_of(p: Prepared) -> Guard | None:
 
     if not isinstance(p.algorithm, PrivateAlgorithm):
         return None
-    from fedsim.engine.guard import Guard
+    from fedsim.engine.features.guard import Guard
     from fedsim.privacy.noise_multipliers import multipliers, promised
 
     privacy = p.setting.privacy
@@ -337,10 +337,10 @@ def _adversary(scenario: Scenario, algorithm: Algorithm, n: int) -> Attack | Non
         return scenario.components["adversary"].drawn(n, generator(scenario.data_seed, "adversary"))
 
 
-def _pooled(p: Prepared, x0: torch.Tensor) -> Player:
+def _pooled(p: Prepared, x0: torch.Tensor) -> Runner:
     """Return the player of a method that trains one model on the records of all nodes."""
     from fedsim.api.rows import moved
-    from fedsim.engine.pooled import PooledRounds
+    from fedsim.engine.rounds.pooled import PooledRounds
     from fedsim.engine.sums import total
     from fedsim.problems.pooled import Pooled
     from fedsim.topology.topology import Topology
@@ -363,14 +363,14 @@ def _clock(p: Prepared, platform: Platform, layout: Layout) -> ClusterClock:
     return ClusterClock(platform, layout, p.scenario.seed, (p.scenario.stop or {}).get("cluster_seconds", math.inf))
 
 
-def _rounds(p: Prepared, x0: torch.Tensor) -> Player:
+def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
     if p.is_app:
         algorithm: Any = p.algorithm
         return algorithm.app_player(p)
     if p.algorithm.pools_records:
         return _pooled(p, x0)
     from fedsim.api.rows import moved
-    from fedsim.engine.rounds import Rounds
+    from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.links import ThroughHost
     from fedsim.topology.spectral import laplacian
 
@@ -392,7 +392,7 @@ def _rounds(p: Prepared, x0: torch.Tensor) -> Player:
 
 
 def features_of(p: Prepared) -> Iterator[Feature]:
-    """Yield the features that the scenario asks for, in any order. `engine/features.py` has the order of all."""
+    """Yield the features that the scenario asks for, in any order. `engine/features/order.py` has the order of all."""
     for name, feature in sections().items():
         options = p.scenario.sections.get(name)
         if options is not None:
@@ -404,7 +404,7 @@ def features_of(p: Prepared) -> Iterator[Feature]:
     if guard is not None:
         yield guard
     if p.setting.adversary is not None:
-        from fedsim.engine.adversary import Adversary
+        from fedsim.engine.features.adversary import Adversary
 
         yield Adversary(p.setting.adversary)
     if p.platform is not None:
@@ -423,7 +423,7 @@ def _pace(scenario: Scenario, layout: Layout) -> Pace | None:
     """Return the artificial slowdown of gradients, or None if there is none."""
     if not (scenario.engine.get("gradient_seconds") or scenario.engine.get("slow")):
         return None
-    from fedsim.engine import pace
+    from fedsim.engine.features import pace
 
     return pace.of(scenario.engine, layout.rank)
 
@@ -443,14 +443,14 @@ def _gossip_time(
 def gradient_seconds(scenario: Scenario, problem: Problem, algorithm: Algorithm, layout: Layout) -> float:
     """Return the time in seconds of one node's gradient on this machine."""
     from fedsim.columns import Counts
-    from fedsim.engine.hooks import Hooks
+    from fedsim.engine.feature_calls import FeatureCalls
     from fedsim.engine.oracle import BlockOracle
     from fedsim.engine.streams import Streams
 
     oracle = BlockOracle(problem, layout.nodes[:1], Streams(0), Counts())
     pace = _pace(scenario, layout)
     if pace is not None:
-        oracle.hooks = Hooks()
+        oracle.hooks = FeatureCalls()
         oracle.hooks.computing = (pace.computing,)
     x, times = start_rows(scenario, problem, layout)[:1], []
     for _ in range(4):
@@ -475,8 +475,8 @@ def _platform(scenario: Scenario, topology: Topology) -> Platform | None:
     return platform_of(scenario.components["cluster"], topology, scenario.data_seed, scenario.base)
 
 
-def _events(p: Prepared, x0: torch.Tensor) -> Player:
-    from fedsim.engine.events import Events
+def _events(p: Prepared, x0: torch.Tensor) -> Runner:
+    from fedsim.engine.events.run import Events
 
     for name in sections():
         if p.scenario.sections.get(name) is not None:
@@ -494,8 +494,8 @@ def _events(p: Prepared, x0: torch.Tensor) -> Player:
     parts = p.algorithm, p.setting, p.problem, p.layout, rates, x0, seed
     options = {"sampling": getattr(p.algorithm, "batch", None), "output": p.scenario.record.get("output", "flowed")}
     if schedule.get("kind") == "live":
-        from fedsim.engine.pace import Pace
-        from fedsim.live.player import LiveEvents
+        from fedsim.engine.features.pace import Pace
+        from fedsim.live.runner import LiveEvents
 
         pace = _pace(p.scenario, p.layout) or Pace()
         return LiveEvents(*parts, **options, unit=schedule.get("unit"), pace=pace)

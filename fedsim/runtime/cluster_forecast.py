@@ -15,8 +15,8 @@ from fedsim.algorithms.optimisers import SGD
 from fedsim.api.algorithm import ServerAlgorithm
 from fedsim.cluster.forecast import by_round, forecast
 from fedsim.cluster.server import ServerEvents
-from fedsim.engine.pooled import PooledRounds
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.pooled import PooledRounds
+from fedsim.engine.rounds.run import Rounds
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm

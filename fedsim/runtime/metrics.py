@@ -31,7 +31,7 @@ from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.sums import LARGE, total, total_of_equal
 from fedsim.errors import InputError, did_you_mean
 from fedsim.parallel.transport import as_bytes
-from fedsim.problems.black_box import BlackBox
+from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.minimiser import minimiser
 
 if TYPE_CHECKING:

@@ -34,19 +34,19 @@ from fedsim.results.journal import Journal, note_lost_writer
 from fedsim.results.ownership import resuming
 from fedsim.results.query_log import write_queries
 from fedsim.results.result import Result
-from fedsim.runtime.agreement import drift_note, naming_the_compressor
 from fedsim.runtime.checkpoints import Checkpoints
-from fedsim.runtime.keeping import Keeper
+from fedsim.runtime.drift import drift_note, naming_the_compressor
 from fedsim.runtime.metrics import Observer
 from fedsim.runtime.run_json import final_digest, initial_facts, non_private_facts
+from fedsim.runtime.saved_models import Keeper
 from fedsim.runtime.shutdown import CHECKPOINT, SIGNAL, GracefulShutdown, handle_signals
-from fedsim.runtime.watching import NAMED, Progress, Watchers
+from fedsim.runtime.user_hooks import NAMED, Progress, Watchers
 from fedsim.topology.weights import WeightSequence
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from fedsim.engine.player import Player
+    from fedsim.engine.runner import Runner
     from fedsim.parallel.layout import Layout
     from fedsim.runtime.build import Prepared
 
@@ -76,7 +76,7 @@ def play(
     moved = layout.transport.moved  # bytes that earlier runs have sent
     player.start()
     facts = {**initial_facts(prepared, notes, started_with), "status": "running"}
-    if again and prepared.scenario.live:
+    if again and prepared.scenario.objects:
         compute_on_root(lambda: _refuse_changed_objects(folder, facts), layout.transport)
     journal = Journal(folder, prepared.scenario, again, _inputs(prepared)) if layout.rank == 0 else None
     watchers = Watchers(prepared.scenario, folder, progress) if journal and (progress or NAMED in os.environ) else None
@@ -152,7 +152,7 @@ class _Running:
     """An active run. All ranks take the same decisions. `wall` is the time in seconds, without observations."""
 
     prepared: Prepared
-    player: Player
+    player: Runner
     observer: Observer
     keeper: Keeper
     journal: Journal | None
@@ -194,8 +194,8 @@ class _Running:
             elif pause or (leg < target and player.now >= leg):
                 self._checkpoint()
             if pause == SIGNAL:
-                call = resuming("folder", {scenario.variant: scenario.live})
-                on = f". To resume, call {call}" if scenario.live else ""
+                call = resuming("folder", {scenario.variant: scenario.objects})
+                on = f". To resume, call {call}" if scenario.objects else ""
                 raise Stopped(f"interrupted by a signal; a checkpoint was saved{on}")
             if player.now >= target or not (pause or player.now >= leg):
                 return
@@ -321,7 +321,7 @@ def _targets(every: float, horizon: float, done: int) -> Iterator[float]:
         yield min(k * every, horizon)
 
 
-def _write_logs(folder: Path, player: Player, layout: Layout, finished: bool) -> None:
+def _write_logs(folder: Path, player: Runner, layout: Layout, finished: bool) -> None:
     """Write the tables that features have collected during the run."""
     for name, table in player.logs(finished).items():
         WRITERS[name](folder, table, layout)
@@ -351,7 +351,7 @@ def _fulfilled(conditions: dict[str, float], row: dict[str, Any]) -> str | None:
     return None
 
 
-def _spent(conditions: dict[str, float], player: Player) -> str | None:
+def _spent(conditions: dict[str, float], player: Runner) -> str | None:
     """Return the bound that the next round or event would exceed."""
     if player.spent is None:
         return None

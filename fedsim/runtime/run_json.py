@@ -18,7 +18,7 @@ from fedsim.runtime.parameters import parameters_of
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm, Guarantee
-    from fedsim.engine.player import Player
+    from fedsim.engine.runner import Runner
     from fedsim.runtime.build import Prepared
     from fedsim.runtime.metrics import Observer
 
@@ -103,7 +103,7 @@ def non_private_facts(p: Prepared, observer: Observer) -> dict[str, Any]:
     return {"non_private": {"columns": [*observer.names, *secret], "stop": stop, "note": note}}
 
 
-def final_digest(p: Prepared, player: Player) -> str | None:
+def final_digest(p: Prepared, player: Runner) -> str | None:
     """Return the run's digest on rank 0. The other ranks only send hashes of their rows."""
     layout, names = p.layout, player.row_names
     fields = player.fields()

@@ -19,7 +19,7 @@ from fedsim.parallel.transport import as_bytes
 if TYPE_CHECKING:
     from types import FrameType
 
-    from fedsim.engine.player import Player
+    from fedsim.engine.runner import Runner
     from fedsim.parallel.layout import Layout
 
 PIECE = 0.4  # seconds of simulation between two checks for signals and checkpoints
@@ -49,7 +49,7 @@ class GracefulShutdown:
             raise KeyboardInterrupt
         self.asked = True
 
-    def advance(self, player: Player, until: float, layout: Layout, whole: bool) -> str | None:
+    def advance(self, player: Runner, until: float, layout: Layout, whole: bool) -> str | None:
         """Simulate up to `until`. Return `SIGNAL` or `CHECKPOINT` if this was the reason to pause before, else None.
 
         Args:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
 from fedsim.components import registry
-from fedsim.engine.features import FEATURES
+from fedsim.engine.features.order import FEATURES
 from fedsim.files import sha256_of
 from fedsim.scenario.apps import code_of_app
 from fedsim.scenario.provided_objects import ProvidedObjects
@@ -84,7 +84,7 @@ class Scenario:
         raise AttributeError(name)
 
     @property
-    def live(self) -> tuple[str, ...]:
+    def objects(self) -> tuple[str, ...]:
         """The sections that were given as objects."""
         return self.provided.names
 
@@ -101,10 +101,10 @@ class Scenario:
             return self.started_as
         excluded = (*NOT_IN_DIGEST, *(() if self.depends_on_cluster else ("cluster",)))
         kept = {key: value for key, value in self._content().items() if key not in excluded}
-        live = (
-            (*self.live, self.variant) if self.live and self.variant else self.live
+        objects = (
+            (*self.objects, self.variant) if self.objects and self.variant else self.objects
         )  # Variants may have different objects.
-        text = json.dumps({**kept, "sources": dict(self.sources), "live": live}, sort_keys=True, default=str)
+        text = json.dumps({**kept, "sources": dict(self.sources), "live": objects}, sort_keys=True, default=str)
         return hashlib.sha256(text.encode()).hexdigest()
 
     @property
@@ -118,7 +118,7 @@ class Scenario:
         """Return the entries of `run.json` that distinguish this run from the others of its study."""
         cell = {"of": self.of, "cell": dict(self.cell)} if self.cell else {}
         own = {"name": self.name, "variant": self.variant, "seed": self.seed, "base": str(self.base)}
-        objects = {"objects": list(self.live)} if self.live else {}
+        objects = {"objects": list(self.objects)} if self.objects else {}
         dropped = {"dropped": dict(self.dropped)} if self.dropped else {}
         reported = {"reported_as": dict(self.reported_as)} if self.reported_as else {}
         return {**own, **cell, **objects, **dropped, **reported}
@@ -163,9 +163,11 @@ class Scenario:
 
         head = {"claim": self.claim} if self.claim else {}
         text = yaml.safe_dump({**self.content(), **head}, sort_keys=False, allow_unicode=True)
-        if not self.live:
+        if not self.objects:
             return text
-        return f"# {', '.join(self.live)}: given as objects from Python; this file does not run without them.\n{text}"
+        return (
+            f"# {', '.join(self.objects)}: given as objects from Python; this file does not run without them.\n{text}"
+        )
 
     def make_algorithm(self) -> Algorithm:
         """Return the algorithm with the scenario's parameters. Derived parameters are not computed yet.

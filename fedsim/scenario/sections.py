@@ -11,7 +11,7 @@ from fedsim.api.byzantine import Attack
 from fedsim.api.privacy import Privacy
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive
 from fedsim.cluster.sections import Cluster, PerNode
-from fedsim.engine import features
+from fedsim.engine.features import order as features
 
 
 @dataclass(frozen=True)

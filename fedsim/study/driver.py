@@ -155,7 +155,7 @@ def _simulate_each(
             ended(folder)
     waiting = Waiting(cell for cell, is_over in zip(cells, known, strict=True) if not is_over)
     # Other processes cannot receive the Python objects of a script, and they do not belong to this job.
-    may_use_workers = transport.size == 1 and not any(scenario.live for scenario, _ in cells)
+    may_use_workers = transport.size == 1 and not any(scenario.objects for scenario, _ in cells)
     begun, simulated = time.perf_counter(), 0
     while waiting:
         seconds = time.perf_counter() - begun

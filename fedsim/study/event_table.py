@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.engine.clocks import NO_PEER
-from fedsim.engine.events import Events
+from fedsim.engine.events.clocks import NO_PEER
+from fedsim.engine.events.run import Events
 from fedsim.errors import InputError
 from fedsim.results.ownership import saved_scenario
 from fedsim.results.result import load_run

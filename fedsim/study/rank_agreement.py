@@ -31,7 +31,7 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
         return
     own = {
         "versions": {"fedsim": __version__, **{name: version(name) for name in PACKAGES}},
-        "runs": {run.folder: {**run.content(), "name": "", "objects": list(run.live)} for run in runs},
+        "runs": {run.folder: {**run.content(), "name": "", "objects": list(run.objects)} for run in runs},
     }
     files = {name: place for run in runs for name, place in run.files().items()}
     hashes = {name: sha256_of(place) for name, place in files.items()}

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.cluster.activity import ROUND
 from fedsim.cluster.clock import NodeClocks, Record
-from fedsim.engine.activity import ROUND
 from fedsim.files import whole
 from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.results.folder import CHECKPOINT, RUN, SCENARIO, RunFolder
@@ -76,7 +76,7 @@ def apart_by_cluster(runs: Sequence[Scenario]) -> tuple[list[Scenario], list[tup
     first: dict[str, Scenario] = {}
     others = []
     for run in runs:
-        alike = run.digest() if run.cluster and not run.depends_on_cluster and not run.live else run.folder
+        alike = run.digest() if run.cluster and not run.depends_on_cluster and not run.objects else run.folder
         twin = first.setdefault(alike, run)
         if twin is not run:
             others.append((run, twin))

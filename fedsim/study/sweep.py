@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.parallel.machine import prepare as prepare_machine
-from fedsim.results.curves import outcomes
+from fedsim.results.comparison.curves import outcomes
 from fedsim.results.folder import RUN
 from fedsim.results.result import STUDY, StudyResult
 from fedsim.scenario.load import Study, load_study
@@ -66,7 +66,7 @@ def run_sweep(
     cell: int | None = None,
 ) -> StudyResult:
     """Simulate the cells of a study that have not ended; see `sweep`."""
-    objects = dict.fromkeys(name for run in (*study.tuning, *study.runs) for name in run.live)
+    objects = dict.fromkeys(name for run in (*study.tuning, *study.runs) for name in run.objects)
     if objects:
         raise InputError(
             f"sweep: the cells run in separate processes, which cannot receive the Python objects for"

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import numpy as np
 
+from fedsim.cluster.activity import ROUND
 from fedsim.cluster.clock import NodeClocks, Record, Watch
 from fedsim.cluster.server import ServerEvents
-from fedsim.engine.activity import ROUND
 from fedsim.errors import InputError
 from fedsim.live.node_events import ANSWER, APPLY, OFFER, READ
-from fedsim.results.figure import COLOURS, FORMATS, Width, inches_of, panels, save
+from fedsim.results.figures.figure import COLOURS, FORMATS, Width, inches_of, panels, save
 from fedsim.results.ownership import saved_scenario
 from fedsim.results.result import Result, load_run
 from fedsim.runtime.build import Prepared, platform_of_scenario, prepare

@@ -11,8 +11,8 @@ import numpy as np
 
 from fedsim.columns import MAIN, column_of, recorded_as
 from fedsim.errors import RunError
-from fedsim.results.choices import default_costs
-from fedsim.results.curves import LOST, broke_off, cost_to_reach, refuse_missing, rounding_level, trained_by
+from fedsim.results.comparison.choices import default_costs
+from fedsim.results.comparison.curves import LOST, broke_off, cost_to_reach, refuse_missing, rounding_level, trained_by
 from fedsim.scenario.grid import Axes, Cell, edges
 from fedsim.scenario.selection import Select
 

@@ -10,7 +10,7 @@ from fedsim.algorithms.own_client import OwnClient
 from fedsim.columns import column_of
 from fedsim.components import registry
 from fedsim.errors import InputError, few
-from fedsim.laws.own_classes import broken_bits
+from fedsim.invariants.own_classes import broken_bits
 from fedsim.runtime.build import prepare
 from fedsim.runtime.play import observer_of
 from fedsim.scenario.validate import ValidationErrors

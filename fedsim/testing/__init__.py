@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING
 from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm, EventAlgorithm, ServerAlgorithm, SyncAlgorithm
 from fedsim.api.problem import Problem
 from fedsim.errors import InputError
-from fedsim.laws.algorithms import check_algorithm
-from fedsim.laws.problems import check_problem, default_problem
-from fedsim.laws.report import Report
+from fedsim.invariants.algorithms import check_algorithm
+from fedsim.invariants.problems import check_problem, default_problem
+from fedsim.invariants.report import Report
 from fedsim.parallel.machine import prepare
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.privacy import Perturb, Release
-from fedsim.engine.guard import Guard
-from fedsim.engine.noise import Noise
+from fedsim.engine.features.guard import Guard
+from fedsim.engine.features.noise import Noise
 from fedsim.tools.canaries import Canaries
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ class Play:
     def __init__(
         self, p: Prepared, z: dict[str, float], group: str, seed: int, rounds: int, silent: bool = False
     ) -> None:
-        from fedsim.engine.rounds import Rounds
+        from fedsim.engine.rounds.run import Rounds
         from fedsim.parallel.layout import Layout
 
         privacy = p.setting.privacy

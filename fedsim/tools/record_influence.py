@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.per_record import Gradients, RecordGradients
 from fedsim.api.privacy import Perturb, Release
-from fedsim.engine.guard import Guard
+from fedsim.engine.features.guard import Guard
 from fedsim.tools.observer import Silent
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def _played(
     given: Sequence[list[Any]] = (),
 ) -> tuple[Heard, list[list[Any]]]:
     """Return all releases with the sensitivity of each row for which the noise is computed, and all answers."""
-    from fedsim.engine.rounds import Rounds
+    from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.layout import Layout
     from fedsim.runtime.start import start_rows
 

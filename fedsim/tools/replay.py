@@ -15,7 +15,7 @@ def replay(folder: Path) -> dict[str, Any]:
         InputError: the folder has no finished live run, or a launcher started this process.
         RunError: the trace is incomplete.
     """
-    from fedsim.live.player import LiveEvents
+    from fedsim.live.runner import LiveEvents
     from fedsim.live.trace import load as load_trace
     from fedsim.parallel.collectives import connected, reduce_counts
     from fedsim.parallel.machine import prepare as prepare_machine

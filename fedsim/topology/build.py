@@ -35,7 +35,7 @@ def build(
     folder = base or Path.cwd()
     section = parse(spec, folder) if isinstance(spec, str) else dict(spec)
     if "file" in section:
-        from fedsim.topology.files import read
+        from fedsim.topology.readers.files import read
 
         return read(checked or make(GraphFile, section, at=("topology",)), folder)
     kind = _kind(section)

@@ -16,10 +16,11 @@ from fedsim.components.compressed import decompressed
 from fedsim.components.factory import make
 from fedsim.components.text import Row, decoded, rows
 from fedsim.errors import InputError, did_you_mean
-from fedsim.topology import changing, formats, matrices
+from fedsim.topology import changing
 from fedsim.topology.rates import cache
 from fedsim.topology.rates.schemes import metropolis
 from fedsim.topology.rates.semidefinite import fastest_mixing, fdla
+from fedsim.topology.readers import formats, matrices
 from fedsim.topology.sections import Mixing
 from fedsim.topology.spectral import laplacian, mixing_gap
 from fedsim.topology.topology import Topology

@@ -23,12 +23,12 @@ from fedsim.algorithms.gossip import AcceleratedGossip, RandomisedGossip
 from fedsim.algorithms.msda import MSDA, _coefficients
 from fedsim.api.algorithm import Sampling
 from fedsim.data.table import Data
-from fedsim.engine.flow import Flow
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.events.flow import Flow
+from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import InputError
 from fedsim.parallel.layout import Layout
-from fedsim.problems.least_squares import LeastSquares
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.least_squares import LeastSquares
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.mixing import mixing_matrix
 from fedsim.topology.rates.build import gossip_rates

@@ -22,9 +22,9 @@ from fedsim.api.problem import Problem
 from fedsim.compression import Identity
 from fedsim.data.table import Data
 from fedsim.errors import InputError
+from fedsim.problems.analytic.least_squares import LeastSquares
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.problems.composite import L1
-from fedsim.problems.least_squares import LeastSquares
-from fedsim.problems.quadratic import Quadratic
 from fedsim.problems.regularised import Regularised
 from fedsim.topology.mixing import mixing_matrix
 from fedsim.topology.topology import Topology

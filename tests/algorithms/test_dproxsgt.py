@@ -14,7 +14,7 @@ from fedsim.algorithms.sgd import AllReduceSGD, DecentralizedSGD, Deepstorm
 from fedsim.api.algorithm import Sampling
 from fedsim.api.problem import Problem
 from fedsim.compression import QSGD, Identity, LowPrecision, Natural, RandomK, Sign, TopK
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.problems.composite import L1, Box, Nothing, Term
 from fedsim.problems.regularised import Regularised

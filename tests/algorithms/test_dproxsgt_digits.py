@@ -10,11 +10,11 @@ from fedsim.algorithms.sgd import AllReduceSGD, DecentralizedSGD, Deepstorm
 from fedsim.api.algorithm import Sampling
 from fedsim.compression import QSGD, Identity, TopK
 from fedsim.data.table import Data
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
+from fedsim.problems.analytic.multinomial import Multinomial
 from fedsim.problems.composite import L1
-from fedsim.problems.module import ModuleProblem
-from fedsim.problems.multinomial import Multinomial
+from fedsim.problems.networks.module import ModuleProblem
 from fedsim.problems.regularised import Regularised
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.build import build

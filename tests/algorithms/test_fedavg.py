@@ -21,15 +21,15 @@ from fedsim.api.algorithm import Sampling
 from fedsim.api.byzantine import Attack
 from fedsim.compression import Identity, RandomK, TopK
 from fedsim.data.table import Data
-from fedsim.engine.adversary import Adversary
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.features.adversary import Adversary
+from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.sampling import draw
 from fedsim.errors import InputError, RunError
 from fedsim.parallel.layout import Layout
-from fedsim.problems.least_squares import LeastSquares
+from fedsim.problems.analytic.least_squares import LeastSquares
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.problems.models.mlp import mlp
-from fedsim.problems.module import ModuleProblem
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.networks.module import ModuleProblem
 from fedsim.runtime.setting import RunSetting
 from fedsim.scenario.load import load_study
 from fedsim.topology.topology import Topology

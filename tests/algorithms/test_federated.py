@@ -17,11 +17,11 @@ from fedsim.algorithms.optimisers import SGD, Adam
 from fedsim.algorithms.participation import Poisson
 from fedsim.columns import Counts
 from fedsim.components.registry import find
-from fedsim.engine.features import STANDALONE
+from fedsim.engine.features.order import STANDALONE
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.streams import RoundDraws, Streams
 from fedsim.errors import Diverged, InputError
-from fedsim.problems.black_box import BlackBox
+from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.build import build
 from fedsim.problems.composite import Box
 from fedsim.problems.regularised import with_term

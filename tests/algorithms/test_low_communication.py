@@ -16,8 +16,8 @@ from fedsim.api.algorithm import Sampling
 from fedsim.compression import Identity, RandomK, TopK, Uniform
 from fedsim.data.table import Data
 from fedsim.errors import InputError
-from fedsim.problems.least_squares import LeastSquares
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.least_squares import LeastSquares
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.topology.topology import Topology
 
 SERVER = Topology.server(N)

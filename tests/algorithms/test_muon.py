@@ -14,12 +14,12 @@ from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.api.algorithm import Sampling
 from fedsim.api.step_sizes import Cosine
 from fedsim.data.table import Data
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import InputError
 from fedsim.parallel.layout import Layout
-from fedsim.problems.layout import ModelLayout
 from fedsim.problems.models.transformer import Transformer
-from fedsim.problems.module import ModuleProblem
+from fedsim.problems.networks.layout import ModelLayout
+from fedsim.problems.networks.module import ModuleProblem
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.topology import Topology
 

@@ -16,10 +16,10 @@ from fedsim.algorithms.dadao import DADAO
 from fedsim.algorithms.gossip import AcceleratedGossip, RandomisedGossip
 from fedsim.algorithms.msda import MSDA
 from fedsim.api.step_sizes import Inverse
-from fedsim.engine.events import Events
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.events.run import Events
+from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.spectral import laplacian
 from fedsim.topology.topology import Topology

@@ -10,7 +10,7 @@ from fedsim.algorithms.dproxsgt import GradientTracking
 from fedsim.algorithms.fedavg import FedProx, Scaffold
 from fedsim.algorithms.local_steps import KGT, LED, ProxSkip
 from fedsim.algorithms.optimisers import SGD
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.topology.build import build
 from fedsim.topology.topology import Topology
 

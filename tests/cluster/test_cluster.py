@@ -8,11 +8,11 @@ import pytest
 
 import fedsim
 from fedsim.algorithms.sgd import AllReduceSGD
+from fedsim.cluster.activity import COMPUTE, DOWN, EXCHANGE, NOTHING, UP, Activity, Reader, Step
 from fedsim.cluster.clock import NodeClocks
 from fedsim.cluster.files import shipped
 from fedsim.cluster.platform import platform_of
-from fedsim.engine.activity import COMPUTE, DOWN, EXCHANGE, NOTHING, UP, Activity, Reader, Step
-from fedsim.engine.exchange_plans import Plans
+from fedsim.engine.network.exchange_plans import Plans
 from fedsim.errors import InputError
 from fedsim.parallel.layout import Layout
 from fedsim.results.compare import compare

@@ -10,7 +10,7 @@ from threads import in_ranks
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import local_shard
 from fedsim.parallel.layout import Layout
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 from fedsim.study.timeline import _of_server

@@ -8,13 +8,13 @@ from threads import in_ranks
 import fedsim
 from fedsim.algorithms.fedavg import DiLoCo
 from fedsim.algorithms.optimisers import SGD
+from fedsim.cluster.activity import COMPUTE, DOWN, EXCHANGE, NOTHING, UP, Step
 from fedsim.cluster.clock import ClusterClock, NodeClocks
 from fedsim.cluster.platform import platform_of
 from fedsim.compression import TopK
-from fedsim.engine.activity import COMPUTE, DOWN, EXCHANGE, NOTHING, UP, Step
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.results.result import load_run
 from fedsim.runtime.build import prepare
 from fedsim.runtime.setting import RunSetting

@@ -21,7 +21,7 @@ from fedsim.algorithms.fedavg import FedAvg
 from fedsim.algorithms.optimisers import SGD
 from fedsim.cli.describe import describe, names_of
 from fedsim.errors import FedsimError, InputError, RunError
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.scenario.load import load_study
 from fedsim.scenario.overrides import override
 

@@ -11,8 +11,8 @@ from fedsim.algorithms.cdproxsgt import BEER, CDProxSGT, ChocoSGD
 from fedsim.algorithms.lead import LEAD
 from fedsim.api.step_sizes import Step
 from fedsim.compression import QSGD, LowPrecision, Natural, RandomK, Sign, TopK, Uniform
-from fedsim.problems.quadratic import Quadratic
-from fedsim.results.conclusion import conclusion
+from fedsim.problems.analytic.quadratic import Quadratic
+from fedsim.results.comparison.conclusion import conclusion
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.build import build
 from fedsim.topology.mixing import build_mixing

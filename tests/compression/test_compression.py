@@ -15,9 +15,9 @@ import fedsim
 from fedsim.api.requests import Mix
 from fedsim.columns import Counts
 from fedsim.components import factory
-from fedsim.engine.hooks import Hooks
-from fedsim.engine.network import LocalNetwork
-from fedsim.engine.packet_costs import CompressionStats
+from fedsim.engine.feature_calls import Hooks
+from fedsim.engine.features.packet_costs import CompressionStats
+from fedsim.engine.network.answers import LocalNetwork
 from fedsim.engine.streams import RoundDraws, Streams
 from fedsim.errors import InputError
 from fedsim.parallel.layout import Layout

@@ -15,10 +15,10 @@ from launching import command, launch, needs_mpi, with_horizon
 import fedsim
 from fedsim.api.problem import Minibatch
 from fedsim.data.table import Data
-from fedsim.engine.device_sums import Fused, Passes, can_fuse
+from fedsim.engine.network.device_sums import Fused, Passes, can_fuse
 from fedsim.parallel.links import ThroughHost
 from fedsim.parallel.local import LocalTransport
-from fedsim.problems.module import ModuleProblem
+from fedsim.problems.networks.module import ModuleProblem
 from fedsim.topology.build import build
 from fedsim.topology.mixing import mixing_matrix
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.results.experts import predicted
+from fedsim.results.figures.experts import predicted
 
 
 @pytest.fixture(scope="module")

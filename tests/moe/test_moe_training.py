@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import InputError
 from fedsim.moe import losses, model
 from fedsim.moe.rules import Balancing, updated

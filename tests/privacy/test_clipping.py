@@ -11,10 +11,10 @@ from fedsim.api.per_record import ModuleRecords
 from fedsim.api.privacy import Clip
 from fedsim.errors import InputError, Unsupported
 from fedsim.privacy.clipping import clipped_sum, factors
+from fedsim.problems.analytic.shared_curvature import SharedCurvature
 from fedsim.problems.dense_per_record import DenseRecords, DenseSignals, Layer, LayerSignals, cross_entropy_slope
 from fedsim.problems.models.mlp import mlp
-from fedsim.problems.module import ModuleProblem
-from fedsim.problems.shared_curvature import SharedCurvature
+from fedsim.problems.networks.module import ModuleProblem
 
 INFINITE = Clip(math.inf)
 
@@ -205,7 +205,7 @@ def test_records_are_clipped_one_by_one():
 
 def linear(features, targets):
     from fedsim.data.table import Data
-    from fedsim.problems.least_squares import LeastSquares
+    from fedsim.problems.analytic.least_squares import LeastSquares
 
     data = Data(features, targets, {}, "made", "regression", (), ("a", "b"))
     return LeastSquares(data, [np.arange(len(targets))])

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from written_results import run, study
 
 import fedsim
-from fedsim.results.latex import escaped
-from fedsim.results.tables import written
+from fedsim.results.comparison.latex import escaped
+from fedsim.results.comparison.tables import written
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "figures-for-papers.md"
 NAMES = [

@@ -13,7 +13,7 @@ import fedsim
 from fedsim.algorithms.adom import ADOMPlus
 from fedsim.api.step_sizes import Cosine
 from fedsim.cluster.clock import Record
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.run import Rounds
 from fedsim.results import corrections
 from fedsim.results.corrections import Correction
 from fedsim.results.folder import RunFolder, continuation, from_json, to_json

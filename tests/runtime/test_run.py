@@ -19,8 +19,8 @@ from launching import cli
 
 import fedsim
 from fedsim.errors import Diverged, InputError
-from fedsim.results.conclusion import conclusion
-from fedsim.results.draw import draw_partition, partition_of
+from fedsim.results.comparison.conclusion import conclusion
+from fedsim.results.figures.draw import draw_partition, partition_of
 from fedsim.results.recorder import Recorder, read_metrics
 from fedsim.scenario.load import load_study
 from fedsim.study.pending import read_pending_run, write_pending_run

@@ -1,7 +1,7 @@
 """Graceful shutdown: a run is cut into pieces of about half a second, not into single rounds."""
 
 import fedsim
-from fedsim.engine.rounds import Rounds
+from fedsim.engine.rounds.run import Rounds
 
 TINY = {
     "name": "tiny",

@@ -13,13 +13,14 @@ from typer.testing import CliRunner
 import fedsim
 from fedsim.api.per_record import Explicit
 from fedsim.cli.main import app
-from fedsim.engine import clipped_gradients, guard, noise
+from fedsim.engine import clipped_gradients
+from fedsim.engine.features import guard, noise
 from fedsim.errors import InputError
 from fedsim.privacy import clipping, gaussian, ledger, noise_multipliers
 from fedsim.privacy.bounds import certified_epsilon, separation
 from fedsim.privacy.clipping import clipped_sum
 from fedsim.privacy.ledger import FILE
-from fedsim.problems.shared_curvature import Same, ShiftedRecords
+from fedsim.problems.analytic.shared_curvature import Same, ShiftedRecords
 from fedsim.results.folder import write_facts
 from fedsim.tools.audit import audit
 

@@ -15,10 +15,10 @@ from fedsim.algorithms.dproxsgt import GradientTracking
 from fedsim.algorithms.extra import ExactDiffusion
 from fedsim.api.requests import Gather, Mix
 from fedsim.columns import Counts
-from fedsim.engine.network import LocalNetwork
+from fedsim.engine.network.answers import LocalNetwork
 from fedsim.errors import InputError, RunError, Unsupported
 from fedsim.parallel.layout import Layout
-from fedsim.problems.quadratic import Quadratic
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.runtime.setting import RunSetting
 from fedsim.study.check import as_text, check
 from fedsim.topology.build import build

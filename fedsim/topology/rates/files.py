@@ -9,8 +9,9 @@ from numpy.typing import NDArray
 
 from fedsim.components.text import decoded
 from fedsim.errors import InputError
-from fedsim.topology import files, search_path
-from fedsim.topology.edge_lists import edge_list
+from fedsim.topology import search_path
+from fedsim.topology.readers import files
+from fedsim.topology.readers.edge_lists import edge_list
 from fedsim.topology.spectral import check_rates
 from fedsim.topology.topology import Topology, as_number
 

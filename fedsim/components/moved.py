@@ -1,0 +1,56 @@
+"""Keeps modules importable under the paths that they had in released versions.
+
+Programs and scenario files may name such a path, as in `fedsim.problems.logistic`. Python asks the finder of this
+module last, so it only sees names for which there is no file.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+# The old package, the new package, and the modules that kept their names.
+_FOLDERS = (
+    ("engine", "engine.rounds", "clients coroutines outputs pooled"),
+    ("engine", "engine.events", "clocks flow gradients kernel plain plain_first waves"),
+    ("engine", "engine.network", "halo mixing routes"),
+    ("engine", "engine.features", "adversary budget buffers guard noise queries"),
+    ("problems", "problems.analytic", "compiled least_squares logistic multinomial nonconvex_logistic quadratic"),
+    ("problems", "problems.analytic", "shared_curvature"),
+    ("problems", "problems.networks", "augment layout losses module"),
+    ("problems", "problems.black_boxes", "constraints functions image_attack metric_objective user_functions"),
+    ("topology", "topology.readers", "files"),
+    ("results", "results.comparison", "conclusion curves latex tables"),
+    ("results", "results.figures", "draw experts figure"),
+    ("laws", "invariants", "algorithms problems report"),
+)
+MOVED = {
+    **{f"fedsim.{old}.{name}": f"fedsim.{new}.{name}" for old, new, names in _FOLDERS for name in names.split()},
+    "fedsim.problems.black_box": "fedsim.problems.black_boxes.base",
+    "fedsim.laws": "fedsim.invariants",
+}
+
+
+class _Forwarder:
+    """Finds and loads an old path. The result is the same module object as under the new path."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in MOVED else None  # pyright: ignore[reportArgumentType]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        name = module.__name__
+        if name == "fedsim.laws":
+            # With the path of the new package, Python would load its files a second time, under the old names.
+            module.__path__ = []
+        else:
+            sys.modules[name] = import_module(MOVED[name])
+
+
+def forward_old_paths() -> None:
+    """Make the old paths importable in this process."""
+    sys.meta_path.append(_Forwarder())

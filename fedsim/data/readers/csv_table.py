@@ -1,0 +1,309 @@
+"""Reader for text tables: CSV and its variants."""
+
+from __future__ import annotations
+
+import io
+import mmap
+import re
+from collections.abc import Callable, Collection, Sequence
+from itertools import takewhile
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.components.compressed import opened
+from fedsim.components.text import UTF16, utf8
+from fedsim.data.missing import missing_cells
+from fedsim.data.readers.arrow import levels_of_text, named_columns
+from fedsim.data.readers.columns import Columns, Matrix, in_one_pass
+from fedsim.data.readers.csv_layout import MISSING, Layout, layout
+from fedsim.errors import InputError, quoted
+
+if TYPE_CHECKING:
+    import pyarrow
+
+FIRST = 1 << 16
+"""Number of bytes that are read to detect the layout. More bytes are read if the lines are long."""
+
+TYPED = 1 << 20
+"""Number of bytes that determine the column types of larger files, so that they can be read in one pass."""
+
+NO_NUMBER = {"None", "<NA>", "#NA", "-nan", "-NaN", "n.a.", "-", ".", "--"}
+"""Further texts that count as missing in columns of numbers. In text columns, they may be categories."""
+
+
+def csv_columns(
+    source: Path | bytes,
+    *,
+    name: str = "",
+    header: bool | None = None,
+    label: str = "",
+    drop: Collection[str] = (),
+    quote: str = "",
+) -> dict[str, NDArray[Any]]:
+    """Return the columns of a text table in the form that `encode` expects.
+
+    The reader detects semicolons, tabs and blanks as separators, decimal commas, UTF-16 and compressed files. It
+    ignores a title above the column names, empty rows, empty columns without a name, row labels, and blanks around
+    names and text.
+
+    Args:
+        source: path of the file, or its content.
+        name: name of the file in messages.
+        header: see `layout`.
+        label: see `layout`.
+        drop: see `layout`.
+        quote: see `layout`.
+
+    Raises:
+        InputError: the file is not a table, its layout is ambiguous, or two columns have the same name.
+    """
+    import pyarrow
+
+    name = name or f"data.file: {source}"
+    try:
+        with opened(source, name) as file:
+            return _columns(file, name, header, label, drop, quote)
+    except (pyarrow.ArrowException, OSError, EOFError, UnicodeError, ValueError) as error:
+        if isinstance(error, InputError):
+            raise
+        raise InputError(f"{name} is not a readable CSV file: {_reason(error)}") from None
+
+
+def _columns(
+    file: BinaryIO, name: str, header: bool | None, label: str, drop: Collection[str], quote: str
+) -> dict[str, NDArray[Any]]:
+    start = file.read(FIRST)
+    if start.startswith(UTF16):
+        file = io.BytesIO(utf8(start + file.read()))
+        start = file.read(FIRST)
+    # If the table has many columns, its lines are long: read more, to have at least 20 lines.
+    while start.count(b"\n") < 20 and (more := file.read(len(start))):
+        start += more
+    whole = not file.read(1)
+    if b"\0" in start:
+        raise InputError(f"{name} is not a text file. Save the table as CSV or Parquet.")
+    text = start.decode("utf-8-sig", "replace")
+    form = layout(name, text, header=header, label=label, drop=drop, quote=quote, whole=whole)
+    if any("\ufffd" in title for title in form.names):
+        raise InputError(f"{name}: names of columns are not in UTF-8. Save the file as such (of Excel: CSV UTF-8).")
+    if form.separator == " ":
+        return _separated_by_blanks(file, form)
+    return _read(file, form, {label, *drop})
+
+
+def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDArray[Any]]:
+    """Return the columns of the table.
+
+    Raises:
+        ArrowException: a row has a wrong number of cells.
+    """
+    import pyarrow
+    import pyarrow.csv
+
+    file.seek(0)
+    start = file.read(TYPED)
+    quoted_cells = _contains(file, form.quote.encode())
+    # pyarrow gets numbers instead of names, because names may repeat. `named_columns` reports this later.
+    places = [str(place) for place in range(len(form.names))]
+
+    # Larger blocks would not fit into the processor's cache. Each line must fit into one block.
+    block = max(1 << 19, 4 * max(map(len, start.split(b"\n"))))
+
+    def options(types: dict[str, Any], only: Sequence[str] = ()) -> dict[str, Any]:
+        return {
+            "read_options": pyarrow.csv.ReadOptions(
+                skip_rows=form.above,
+                column_names=places,
+                block_size=block,
+                use_threads=pyarrow.cpu_count() > 1,
+            ),
+            "parse_options": pyarrow.csv.ParseOptions(
+                delimiter=form.separator,
+                quote_char=form.quote,
+                newlines_in_values=quoted_cells,
+                invalid_row_handler=lambda row: "error" if row.text.strip(form.separator + " \t") else "skip",
+            ),
+            "convert_options": pyarrow.csv.ConvertOptions(
+                null_values=MISSING,
+                strings_can_be_null=True,
+                decimal_point=form.point,
+                column_types=types,
+                include_columns=only,
+            ),
+        }
+
+    def table(source: Any, types: dict[str, Any], only: Sequence[str] = ()) -> pyarrow.Table:
+        return pyarrow.csv.read_csv(source, **options(types, only))
+
+    if len(start) == TYPED:
+        end = start.rfind(b"\n") + 1
+        while end and start.count(form.quote.encode(), 0, end) % 2:
+            end = start.rfind(b"\n", 0, end - 1) + 1
+        first = table(io.BytesIO(start[:end]), {})
+        first = _with_long_numbers(first, io.BytesIO(start[:end]), table)
+        types = {field.name: _lasting(field.type) for field in first.schema}
+        records = len(first) * file.seek(0, io.SEEK_END) // max(1, end)
+        file.seek(0)
+        try:
+            reader = pyarrow.csv.open_csv(_source(file), **options(types))
+            return _cleaned(*in_one_pass(reader, form.names, apart, records), form)
+        except pyarrow.ArrowInvalid as error:
+            # The types at the beginning do not fit the rest of the file, or a line is longer than a block.
+            if "straddling" in str(error):
+                block = 1 << 26
+            elif "conversion error" not in str(error):
+                raise
+    file.seek(0)
+    whole = _with_long_numbers(table(_source(file), {}), file, table)
+    return _cleaned(whole.columns, None, form)
+
+
+def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[..., pyarrow.Table]) -> pyarrow.Table:
+    """Return a table in which whole numbers of 64 bits and more are exact, because clients often have such names.
+
+    Arrow reads them as floating point, in which different names could become equal.
+    """
+    import pyarrow
+    import pyarrow.compute as pc
+
+    places = [
+        field.name
+        for field, column in zip(table.schema, table.columns, strict=True)
+        if pyarrow.types.is_floating(field.type) and (pc.max(column).as_py() or 0) >= 2**63  # type: ignore[attr-defined]
+    ]
+    if not places:
+        return table
+    file.seek(0)
+    texts = read(_source(file), dict.fromkeys(places, pyarrow.string()), places)
+    for place in places:
+        if pc.all(pc.match_substring_regex(texts[place], r"^\s*\d+\s*$")).as_py():  # type: ignore[attr-defined]
+            try:
+                column = pc.utf8_trim_whitespace(texts[place]).cast(pyarrow.uint64())  # type: ignore[attr-defined]
+            except pyarrow.ArrowInvalid:
+                column = texts[place]
+            table = table.set_column(int(place), place, column)
+    return table
+
+
+def _source(file: BinaryIO) -> Any:
+    """Return the form of the file that pyarrow reads fastest."""
+    import pyarrow
+
+    return pyarrow.OSFile(str(file.name)) if isinstance(file, io.BufferedReader) else file
+
+
+def _contains(file: BinaryIO, quote: bytes) -> bool:
+    """Return whether a file may have quoted cells, which can contain line breaks.
+
+    For compressed files, the answer is always True, because the test would take too long.
+    """
+    if not isinstance(file, io.BufferedReader):
+        return True
+    with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        return content.find(quote) >= 0
+
+
+def _lasting(kind: pyarrow.DataType) -> pyarrow.DataType:
+    """Return the type with which to read a whole column, given its type at the beginning of the file."""
+    import pyarrow
+
+    return pyarrow.dictionary(pyarrow.int32(), pyarrow.string()) if pyarrow.types.is_string(kind) else kind
+
+
+def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]]:
+    import pandas as pd
+    import pyarrow
+
+    file.seek(0)
+    frame = pd.read_csv(
+        file,
+        sep=r"\s+",
+        header=None,
+        names=list(range(len(form.names))),
+        index_col=False,
+        skiprows=form.above,
+        quotechar=form.quote,
+        decimal=form.point,
+        na_values=list(MISSING),
+        keep_default_na=False,
+    )
+    return _cleaned(pyarrow.Table.from_pandas(frame.rename(columns=str), preserve_index=False).columns, None, form)
+
+
+def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[str, NDArray[Any]]:
+    """Return the columns without the empty rows, and the empty columns without a name, that spreadsheets add."""
+    import pyarrow
+    from pyarrow import types
+
+    names, kept = [name.strip() for name in form.names], list[int]()
+    for place, column in enumerate(columns):
+        if isinstance(column, pyarrow.ChunkedArray):
+            if not names[place] and column.null_count == len(column):
+                continue
+            if types.is_string(column.type) or types.is_dictionary(column.type):
+                columns[place] = _plain(column, form.point)
+                if not names[place] and missing_cells(columns[place]).all():
+                    continue
+        kept.append(place)
+    arrays = named_columns([names[place] for place in kept], [columns[place] for place in kept])
+    empty: NDArray[np.bool_] | None = None
+    for values in arrays.values():
+        absent = np.isnan(values) if values.dtype.kind == "f" else missing_cells(values)
+        empty = absent if empty is None else empty & absent
+        if not empty.any():
+            return arrays if matrix is None else Columns(arrays, matrix)
+    return {name: values if empty is None else values[~empty] for name, values in arrays.items()}
+
+
+def _plain(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
+    """Return a text column without blanks around its cells. It becomes numeric if all cells are numbers."""
+    levels, codes = levels_of_text(column)
+    texts = [_trimmed(text) for text in levels]
+    # Stop at the first cell that is not a number.
+    numbers = list(takewhile(lambda number: number is not None, (_number(text, point) for text in texts)))
+    if texts and len(numbers) == len(texts) and not all(map(np.isnan, numbers)):  # type: ignore[arg-type]
+        values = np.append(np.array(numbers, np.float64), np.nan)[codes]
+        whole = all(re.fullmatch(r"[-+−]?\d{1,15}", text) for text in texts if text not in MISSING)
+        return values.astype(np.int64) if whole and not np.isnan(values).any() else values
+    # Cells with the same text share one object.
+    return np.array([*(None if text in MISSING else text for text in texts), None], dtype=object)[codes]
+
+
+def _trimmed(text: str) -> str:
+    import unicodedata
+
+    return text.strip() if text.isascii() else unicodedata.normalize("NFC", text).strip()
+
+
+def _number(text: str, point: str) -> float | None:
+    """Return the number in a cell, NaN if it is missing, or None if it is text.
+
+    The number may have a typographic minus sign or single quotes.
+    """
+    if text in MISSING or text in NO_NUMBER:
+        return np.nan
+    if len(text) > 15 and text.isdecimal():
+        # Large identifiers that differ by 1 would become equal in floating point.
+        return None
+    if point == "," and "." in text:
+        # This is a separator of thousands, as in 1.250.
+        return None
+    plain = text.strip("'").replace("\u2212", "-").replace(point, ".")
+    return float(plain) if re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", plain) else None
+
+
+def _reason(error: Exception) -> str:
+    """Return the error message of pyarrow or pandas in a readable form."""
+    text = " ".join(str(error).split())
+    row = re.search(r"(?:Row #(\d+): )?Expected (\d+) columns, got (\d+): (.*)", text)
+    if not row:
+        return quoted(text, 300).strip("'\"")
+    number, names, cells, content = row.groups()
+    where = f"row {number}" if number else "a row"
+    return (
+        f"{where} has {cells} cells under {names} names ({quoted(content)}). Put double quotes around cells that"
+        " contain a separator"
+    )

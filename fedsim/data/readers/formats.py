@@ -1,0 +1,226 @@
+"""Tables in other formats than CSV: Excel, Stata, SAS, JSON, ARFF, Arrow and NumPy."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from collections.abc import Callable, Collection
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.components.compressed import ENDINGS, opened
+from fedsim.data.readers.arrow import arrow_columns, frame_columns
+from fedsim.data.readers.csv_table import csv_columns
+from fedsim.errors import InputError
+
+Columns = dict[str, NDArray[Any]]
+
+EXCEL = (".xlsx", ".xls", ".xlsm", ".xlsb", ".ods")
+FRAMES: dict[str, tuple[str, dict[str, Any]]] = {
+    ".dta": ("read_stata", {}),
+    ".sas7bdat": ("read_sas", {"format": "sas7bdat", "encoding": "infer"}),
+    ".xpt": ("read_sas", {"format": "xport", "encoding": "utf-8"}),
+    ".sav": ("read_spss", {}),
+}
+"""The pandas function that reads a format, and its arguments, by file extension."""
+
+ARROW = {".parquet": "parquet", ".feather": "feather", ".arrow": "feather", ".orc": "orc"}
+"""The module of pyarrow that reads a format, by file extension."""
+
+PANDAS = "python -c \"import pandas; pandas.{}.to_parquet('{}.parquet')\""
+R = "Rscript -e \"write.csv({}, '{}.csv', row.names=FALSE)\""
+CONVERSIONS = {
+    ".pkl": PANDAS.format("read_pickle('{file}')", "{stem}"),
+    ".pickle": PANDAS.format("read_pickle('{file}')", "{stem}"),
+    ".h5": PANDAS.format("read_hdf('{file}')", "{stem}"),
+    ".hdf5": PANDAS.format("read_hdf('{file}')", "{stem}"),
+    ".html": PANDAS.format("read_html('{file}')[0]", "{stem}"),
+    ".xml": PANDAS.format("read_xml('{file}')", "{stem}"),
+    ".rds": R.format("readRDS('{file}')", "{stem}"),
+    ".rda": R.format("get(load('{file}'))", "{stem}"),
+    ".rdata": R.format("get(load('{file}'))", "{stem}"),
+    ".mat": "python -c \"import numpy, scipy.io; numpy.savez('{stem}.npz', **{{k: v for k, v in"
+    " scipy.io.loadmat('{file}').items() if k[0] != '_'}})\"",
+    ".db": "sqlite3 -header -csv '{file}' 'SELECT * FROM name_of_table' > '{stem}.csv'",
+    ".sqlite": "sqlite3 -header -csv '{file}' 'SELECT * FROM name_of_table' > '{stem}.csv'",
+}
+"""Commands that convert files in unsupported formats, by file extension."""
+
+ATTRIBUTE = re.compile(r"""@attribute\s+('(?:[^'\\]|\\.)*'|"[^"]*"|\S+)\s*(.*)""", re.IGNORECASE)
+
+WEIGHT = re.compile(r",\s*\{[^{}'\"]*\}\s*$")
+"""The weight of a record, at the end of its line in an ARFF file."""
+
+
+def table_columns(path: Path, *, header: bool | None = None, label: str = "", drop: Collection[str] = ()) -> Columns:
+    """Return the columns of a table in the form that `encode` expects.
+
+    The file extension determines the format. Unknown extensions are read as CSV.
+
+    Args:
+        path: path of the file.
+        header: see `csv_columns`.
+        label: see `csv_columns`.
+        drop: see `csv_columns`.
+
+    Raises:
+        InputError: the table cannot be read. If a command can convert it, the message contains this command.
+    """
+    ending = next((end.lower() for end in reversed(path.suffixes) if end.lower() not in ENDINGS), "")
+    where = f"data.file: {path}"
+    if ending in CONVERSIONS:
+        command = CONVERSIONS[ending].format(file=path.name, stem=path.stem)
+        raise InputError(f"{where}: fedsim does not read {ending} files. Convert it:\n  {command}")
+    if ending in (".npz", ".svm", ".libsvm", ".svmlight"):
+        raise InputError(f"{where} is not a CSV file. Set data.kind: {'npz' if ending == '.npz' else 'libsvm'}.")
+    if ending in (".json", ".jsonl", ".ndjson"):
+        return _of_json(path, where, lines=ending != ".json")
+    if ending == ".npy":
+        return _of_array(path, where)
+    if ending == ".arff":
+        return _of_arff(path, where)
+    if ending in EXCEL:
+        # Excel sheets may have titles, empty rows and totals, which the CSV reader handles.
+        rows = _frame(path, where, "read_excel", {"header": None})
+        content = rows.to_csv(index=False, header=False).encode()
+        return csv_columns(content, name=where, header=header, label=label, drop=drop)
+    if ending in ARROW:
+        return read_by_arrow(path, ending)
+    if ending in FRAMES:
+        frame = _frame(path, where, *FRAMES[ending])
+        if ending == ".dta" and frame.columns[0] == "index" and list(frame["index"]) == list(range(len(frame))):
+            # By default, pandas also saves the row numbers.
+            frame = frame.drop(columns="index")
+        return frame_columns(frame.rename(columns=str))
+    return csv_columns(path, header=header, label=label, drop=drop)
+
+
+def read_by_arrow(path: Path, ending: str) -> Columns:
+    """Return the columns of a file whose format stores tables by column.
+
+    pandas would read whole numbers with gaps as floating point, where identifiers above 2**53 become equal.
+
+    Args:
+        path: path of the file, which may be compressed.
+        ending: key of `ARROW`.
+
+    Raises:
+        InputError: the file does not have this format.
+    """
+    import pyarrow
+
+    module = import_module(f"pyarrow.{ARROW[ending]}")
+    try:
+        if path.suffix.lower() in ENDINGS:
+            with opened(path, f"data.file: {path}") as file:
+                return arrow_columns(module.read_table(file))
+        return arrow_columns(module.read_table(path))
+    except (pyarrow.ArrowException, OSError) as error:
+        raise InputError(f"data.file: {path} is not a readable {ending} file: {error}") from None
+
+
+def _frame(path: Path, where: str, function: str, arguments: dict[str, Any]) -> Any:
+    import pandas as pd
+
+    read: Callable[..., Any] = getattr(pd, function)
+    try:
+        if path.suffix.lower() in ENDINGS:
+            with opened(path, where) as file:
+                return read(io.BytesIO(file.read()), **arguments)
+        return read(path, **arguments)
+    except ImportError as error:
+        package = re.search(r"['`](?:Import )?(\w+)['`]", str(error))
+        name = package[1] if package else "the package that pandas names"
+        raise InputError(f"{where}: pandas needs {name} to read this format. Run `pip install {name}`, or save the"
+                         " table as CSV (of Excel: CSV UTF-8).") from None  # fmt: skip
+    except (ValueError, OSError, KeyError, TypeError, AttributeError, UnicodeError) as error:
+        if isinstance(error, InputError):
+            raise
+        raise InputError(f"{where} is not a readable {path.suffix} file: {error}") from None
+
+
+def _of_json(path: Path, where: str, lines: bool) -> Columns:
+    """Return the columns of JSON records: one record per line, a list of records, or a table that pandas has saved."""
+    import pandas as pd
+    import pyarrow
+    import pyarrow.json
+
+    with opened(path, where) as file:
+        try:
+            if lines:
+                return arrow_columns(pyarrow.json.read_json(file))
+            content = json.load(file)
+            names, numbered = None, False
+            if isinstance(content, dict) and isinstance(content.get("data"), list):
+                numbered = "schema" in content
+                names, content = content.get("columns"), content["data"]
+            frame = pd.DataFrame(content, columns=names).rename(columns=str)
+            if numbered and "index" in frame and list(frame["index"]) == list(range(len(frame))):
+                # With `orient="table"`, pandas also saves the row numbers.
+                frame = frame.drop(columns="index")
+            return frame_columns(frame)
+        except (pyarrow.ArrowException, ValueError, TypeError, AttributeError) as error:
+            if isinstance(error, InputError):
+                raise
+            raise InputError(f"{where} is no table of JSON records, such as [{{...}}, {{...}}]: {error}") from None
+
+
+def _of_array(path: Path, where: str) -> Columns:
+    """Return the columns of a NumPy array by number, or those of a structured array by name."""
+    try:
+        table = np.load(path, allow_pickle=False)
+    except (ValueError, OSError, EOFError) as error:
+        hint = (
+            "it contains Python objects. Save numbers, or a pandas frame as Parquet"
+            if "pickle" in str(error)
+            else error
+        )
+        raise InputError(f"{where}: {hint}.") from None
+    if table.dtype.names:
+        columns = {name: table[name] for name in table.dtype.names}
+    elif table.ndim == 2:
+        columns = {str(place): column for place, column in enumerate(table.T)}
+    else:
+        raise InputError(f"{where}: the array has the shape {list(table.shape)}. A table has two axes; for other inputs"
+                         " save features and labels in one file (numpy.savez, data.kind: npz).")  # fmt: skip
+    return {name: a.astype(str).astype(object) if a.dtype.kind in "US" else a for name, a in columns.items()}
+
+
+def _of_arff(path: Path, where: str) -> Columns:
+    """Return the columns of an ARFF file, the format of Weka and OpenML. Nominal attributes become text."""
+    with opened(path, where) as file:
+        text = file.read().decode("utf-8-sig", "replace")
+    head, _, body = (
+        re.split(r"(?im)^(\s*@data.*)$", text, maxsplit=1) if re.search(r"(?im)^\s*@data", text) else ("",) * 3
+    )
+    attributes = [match.groups() for line in head.splitlines() if (match := ATTRIBUTE.match(line.strip()))]
+    rows = [line for line in body.splitlines() if line.strip() and not line.lstrip().startswith("%")]
+    if not attributes or not rows:
+        raise InputError(f"{where} is not a readable ARFF file: it needs lines with @attribute and @data.")
+    if rows[0].lstrip().startswith("{"):
+        raise InputError(f"{where}: the records are sparse. Save the table as LIBSVM or CSV.")
+    if any(WEIGHT.search(row) for row in rows):
+        raise InputError(f"{where}: the records have weights in braces, which fedsim does not use. Remove them.")
+    places = [f"column {place}" for place in range(len(attributes))]
+    content = "\n".join([",".join(places), *rows]).encode()
+    read, columns = csv_columns(content, name=where, header=True, quote="'" if '"' not in body else '"'), Columns()
+    for place, (quoted_name, kind) in zip(places, attributes, strict=True):
+        name, values = quoted_name.strip("'\"").replace("\\'", "'"), read[place]
+        if kind.startswith("{") and values.dtype.kind in "fiu":
+            levels = {_number(level): level for level in re.findall(r"[-+.\w]+", kind)}
+            values = np.array([None if np.isnan(v) else levels.get(float(v), f"{v:g}") for v in values], dtype=object)
+        columns[name] = values
+    return columns
+
+
+def _number(level: str) -> float | None:
+    """Return the number as which the CSV reader reads a nominal value, or None for text."""
+    try:
+        return {"true": 1.0, "false": 0.0}[level.lower()] if level.isalpha() else float(level)
+    except (KeyError, ValueError):
+        return None

@@ -1,0 +1,84 @@
+"""Starts a run with simple code if its fast player has not been compiled on this machine yet.
+
+To compile the event kernel takes some seconds, in which a short run is already finished without it. All players give
+identical results, so a longer run can switch between two events.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from fedsim.engine.events.clocks import Batch
+from fedsim.parallel.kernel_cache import is_saved
+from fedsim.parallel.machine import COMPILATION
+
+PATIENCE = 3.0
+"""Seconds of simple code after which a run switches. This is about as long as to compile the kernel."""
+SHORT = 0.3
+"""If a run takes more seconds of simple code than this, the next run compiles the kernel when it starts."""
+EVENTS = 10
+"""Number of events between two looks at the clock. With large models, simple code takes a second for a few events."""
+
+Play = Callable[[Batch], int]
+
+
+class PlainFirst:
+    """Runs batches of events, first with simple code, later with the compiled player.
+
+    Args:
+        plain: the simple player.
+        compiled: creates the compiled player.
+        note: file that tells later runs to compile at once.
+    """
+
+    def __init__(self, plain: Play, compiled: Callable[[], Play], note: Path) -> None:
+        self._plain, self._make_compiled, self._note = plain, compiled, note
+        self._compiled: Play | None = None
+        self._seconds = 0.0
+
+    def __call__(self, batch: Batch) -> int:
+        """Run a batch, and return the first event with a value that is not finite, or -1."""
+        begin, end = 0, len(batch.time)
+        while begin < end and self._compiled is None:
+            started = time.perf_counter()
+            # Like a compilation, this does not count as running time, so that first runs can be compared with others.
+            with COMPILATION.counted():
+                bad = self._plain(batch.part(begin, min(begin + EVENTS, end)))
+            if bad >= 0:
+                return begin + bad
+            begin += EVENTS
+            self._count(time.perf_counter() - started)
+        if begin >= end or self._compiled is None:
+            return -1
+        bad = self._compiled(batch.part(begin, end))
+        return begin + bad if bad >= 0 else -1
+
+    def _count(self, seconds: float) -> None:
+        """Add the duration of some events, and switch to the compiled player when it is time."""
+        if self._seconds <= SHORT < self._seconds + seconds:
+            # The folder may not be writable.
+            with suppress(OSError):
+                self._note.touch()
+        self._seconds += seconds
+        if self._seconds >= PATIENCE:
+            self._compiled = self._make_compiled()
+
+
+def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], Play]) -> Play:
+    """Return the compiled player, or a `PlainFirst` if numba's cache does not contain the kernel.
+
+    Args:
+        kernel: the compiled function of the player.
+        plain: creates the simple player.
+        compiled: creates the compiled player.
+    """
+    code = kernel.py_func.__code__
+    note = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
+    is_wanted = note.exists() and note.stat().st_mtime >= Path(code.co_filename).stat().st_mtime
+    if kernel.signatures or is_wanted or is_saved(kernel):
+        return compiled()
+    return PlainFirst(plain(), compiled, note)

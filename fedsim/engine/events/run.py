@@ -1,0 +1,453 @@
+"""Runs an asynchronous algorithm on Poisson clocks or from a recorded trace, with the fastest suitable player."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from inspect import signature
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.algorithm import DynamicsAlgorithm, EventAlgorithm
+from fedsim.api.rows import repeated, separate
+from fedsim.columns import COUNTS, Counts
+from fedsim.engine import sampling
+from fedsim.engine.events import kernel, plain
+from fedsim.engine.events.clocks import NO_PEER, REMOTE, Batch, Clocks
+from fedsim.engine.events.cross_rank import CrossRankExchanges, everywhere
+from fedsim.engine.events.flow import Flow
+from fedsim.engine.events.gradients import RowGradients
+from fedsim.engine.events.plain_first import plain_first
+from fedsim.engine.events.waves import Compiled, Waves
+from fedsim.engine.features.budget import NAMES, Budget
+from fedsim.engine.features.buffers import BUFFERS
+from fedsim.engine.runner import Runner
+from fedsim.engine.states import refuse_missing_model
+from fedsim.engine.sums import total
+from fedsim.errors import Diverged, InputError
+from fedsim.parallel.collectives import reduce_counts
+from fedsim.parallel.transport import as_bytes
+
+if TYPE_CHECKING:
+    from fedsim.api.algorithm import Sampling, Setting
+    from fedsim.api.problem import Problem
+    from fedsim.parallel.layout import Layout
+
+PlayerName = Literal["auto", "plain", "kernel", "waves"]
+Reals = NDArray[np.float64]
+Ints = NDArray[np.int64]
+
+TOGETHER = 1 << 26  # bytes of the state that are set to their initial values together
+GRADIENTS = ("gradient", "mean_gradient")  # gradients that `start` may request after x0
+
+
+class Events(Runner):
+    """A `Runner` of events; see `fedsim.engine.runner`. The unit of time is one gradient per node.
+
+    All players give the same results, identical bit for bit. If the problem has compiled gradients, `kernel` is used,
+    and otherwise `waves`, which computes gradients in batches. `plain` handles one event at a time. It is the reference
+    for the others, and supports every `EventAlgorithm`. On several ranks, `waves` calls compiled gradients immediately,
+    and `plain` also works in passes. With `auto`, the first run on a machine starts with `plain` instead of waiting for
+    the compilation of `kernel` (see `plain_first.py`).
+
+    Args:
+        algorithm: the resolved algorithm.
+        setting: the setting for which it was resolved.
+        rates: float64 `[m]`, exchanges per unit of time on each edge.
+        x0: `[rows, dim]`, initial models.
+        sampling: how a node samples the records of a gradient; None: it uses all of them.
+        output: `flowed` (models at the time `now`) or `lazy` (models at each node's last event, as in the plots of some
+            papers).
+        stop: upper bounds of counts.
+        node_rates: float64 `[n]`, gradients of each node per unit of time; default 1.
+
+    Attributes:
+        spent: the count whose bound ended the run. No further events are run.
+
+    Raises:
+        InputError: the chosen player does not support this run, or a batch needs more records than a node has.
+    """
+
+    def __init__(
+        self,
+        algorithm: DynamicsAlgorithm | EventAlgorithm,
+        setting: Setting,
+        problem: Problem,
+        layout: Layout,
+        rates: Reals,
+        x0: torch.Tensor,
+        seed: int,
+        sampling: Sampling | None = None,
+        output: Literal["flowed", "lazy"] = "flowed",
+        player: PlayerName = "auto",
+        stop: Mapping[str, float] | None = None,
+        node_rates: Reals | None = None,
+    ) -> None:
+        self._node_rates = node_rates
+        self._travels = problem.dim - problem.local_dim
+        self.counts = Counts()
+        self.spent: str | None = None
+        self._budget = Budget(stop or {}, layout)
+        self._algorithm, self._problem, self._layout, self._x0, self._seed = algorithm, problem, layout, x0, seed
+        self._sampling, self._output, self._ends = sampling, output, setting.edges
+        self._rates = np.asarray(rates, dtype=np.float64)
+        self._table = algorithm.table(setting) if isinstance(algorithm, DynamicsAlgorithm) else None
+        if self._table is not None and self._table.edge_scale is not None and len(self._table.edge_scale) != len(rates):
+            raise InputError(
+                f"Dynamics.edge_scale: got {len(self._table.edge_scale)} values for {len(rates)} edges. Give one each"
+            )
+        self._flow = None if self._table is None else Flow.of(self._table.flow)
+        if isinstance(algorithm, EventAlgorithm):
+            refuse_missing_model(algorithm.variables, algorithm)
+        self._row = np.full(layout.n, REMOTE, np.int64)
+        self._row[layout.nodes] = np.arange(layout.rows)
+        self._choose(player)
+
+    def _choose(self, wanted: PlayerName) -> None:
+        """Choose the player. The choice does not depend on the machine or the number of ranks."""
+        sampling.check(self._sampling, self._problem)
+        nodes, kind = self._layout.nodes, self._problem.kind
+        dual = self._table is not None and self._table.dual
+        compiles = not dual and self._problem.dtype == torch.float64
+        self._compiled = self._problem.compiled(nodes) if compiles else None
+        self._gradients = RowGradients(self._problem, nodes, self._sampling, self._seed, self.counts, self._compiled)
+        best: PlayerName = "plain" if self._table is None else "kernel" if self._compiled is not None else "waves"
+        self.player: PlayerName = best if wanted == "auto" else wanted
+        self._may_switch = wanted == "auto"
+        if self._table is None and self.player != "plain":
+            raise InputError(f"engine.player: {wanted} only supports tables of coefficients (Dynamics). Use plain")
+        if self.player == "kernel" and self._compiled is None:
+            why = "dual gradients" if dual else f"problem {kind!r}, which has no compiled gradient"
+            raise InputError(f"engine.player: kernel does not support {why}. Use waves or auto")
+
+    @property
+    def now(self) -> float:
+        """Current virtual time."""
+        return self._now
+
+    @property
+    def events(self) -> int:
+        """Number of events that this rank has run. An exchange counts on the rank of its first end."""
+        return self._events
+
+    @property
+    def row_names(self) -> frozenset[str]:
+        return frozenset([*self.final(), *self.state._fields, "node_next", "node_count"])
+
+    def start(self) -> None:
+        """Set clocks and variables to their initial values. The gradients and the mean that this needs are counted."""
+        rows = self._layout.rows
+        self._clocks = self.clocks()
+        self._now, self._events = 0.0, 0
+        v = self._start_values()
+        depth = np.full(rows, self.counts.exchanges, np.int64)
+        self.state = kernel.State(v, np.zeros(rows), np.zeros(rows, np.int64), depth)
+        # One starting point is enough from now on.
+        self._x0 = self._x0[:1].clone()
+        self._player = self._make_player()
+        self._budget.refuse_start(self.counts)
+        self.spent = self._budget.reached(self.counts)
+
+    def clocks(self) -> Clocks:
+        """Return the clocks of this rank's nodes and edges, at time 0."""
+        ticks = self._table is None or self._table.node_clocks
+        here = np.flatnonzero((self._row[self._ends] >= 0).any(axis=1))
+        return Clocks(self._seed, self._layout.nodes, here, self._ends, self._rates, self._row, ticks, self._node_rates)
+
+    def _start_values(self) -> NDArray:
+        x0, table, takes = self._x0, self._table, self._start_takes()
+        gradient = mean = x0.new_zeros((1, x0.shape[1]))
+        if takes:
+            gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
+        if "mean_gradient" in takes:
+            mean = self._mean(gradient)
+        if table is None:
+            assert isinstance(self._algorithm, EventAlgorithm)
+            given, x0 = {"gradient": gradient, "mean_gradient": mean}, separate(x0)
+            first = self._algorithm.start(x0, **{name: given[name] for name in takes})
+            plain.refuse_missing(self._algorithm, "start", first)
+            return torch.stack([first[name].expand_as(x0) for name in self._algorithm.variables], dim=1).numpy()
+        v = np.empty((len(x0), table.k, x0.shape[1]), x0.numpy().dtype)
+        terms = [repeated(term, len(x0)) if len(term) == 1 else term for term in (x0, gradient, mean)]
+        # A few rows at a time, since each sum needs temporary copies.
+        step = max(1, TOGETHER // v[:1].nbytes)
+        for begin in range(0, len(x0), step):
+            rows = slice(begin, begin + step)
+            for a, weights in enumerate(table.start):
+                parts = (w * term[rows].numpy() for w, term in zip(weights, terms, strict=True) if w != 0.0)
+                v[rows, a] = sum(parts)
+        return v
+
+    def _start_takes(self) -> list[str]:
+        """Return the gradients that the start needs. Only these are computed and counted."""
+        if self._table is not None:
+            return [name for column, name in enumerate(GRADIENTS, start=1) if self._table.start[:, column].any()]
+        assert isinstance(self._algorithm, EventAlgorithm)
+        return gradients_taken(self._algorithm)
+
+    def _mean(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Return the mean over all nodes `[1, dim]`. It counts as a sum: every node sends one row and receives one."""
+        rows = self._layout.rows
+        self.counts.charge_sum(rows, rows, gradient.nbytes, gradient.nbytes)
+        self.counts.exchanges += 2
+        mean = (total(gradient, self._layout) / self._layout.n)[None]
+        if self._travels == self._problem.dim:
+            return mean
+        return torch.cat([mean[:, : self._travels].expand(rows, -1), gradient[:, self._travels :]], dim=1)
+
+    def _make_player(self) -> Callable[[Batch], int]:
+        """Return a function that runs a batch and returns the first event with a non-finite value (-1: none)."""
+        if self._layout.size > 1:
+            hand = self._waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._rules())
+            dim, dtype = self._problem.dim, self.state.v.dtype
+            return CrossRankExchanges(hand, self._layout, self._ends, dim, dtype).play
+        if self.player == "kernel":
+            return plain_first(kernel.function(), self._plain, self._kernel) if self._may_switch else self._kernel()
+        return self._waves().play if self.player == "waves" else self._plain()
+
+    def _plain(self) -> Callable[[Batch], int]:
+        rules = self._rules()
+        return lambda batch: plain.play(*rules, batch)
+
+    def _rules(self) -> tuple[plain.Rules, RowGradients, kernel.State]:
+        if self._table is None or self._flow is None:
+            assert isinstance(self._algorithm, EventAlgorithm)
+            return plain.FunctionRules(self._algorithm, self._travels), self._gradients, self.state
+        rules = plain.TableRules(self._table, self._flow, self._gradients, self._travels)
+        return rules, self._gradients, self.state
+
+    def _waves(self) -> Waves:
+        assert self._table is not None
+        assert self._flow is not None
+        compiled = Compiled(*self._compiled_data()) if self.player == "kernel" else None
+        crosses = self._layout.size > 1
+        parts = self._table, self._flow, self._gradients, self.state, self.counts, compiled, crosses
+        return Waves(*parts, self._travels)
+
+    def _compiled_data(self) -> tuple[Any, kernel.Data]:
+        assert self._compiled is not None
+        records, nodes = self._problem.records, self._layout.nodes
+        return self._compiled.gradient, kernel.data(self._compiled, records, nodes, self._sampling, self._seed)
+
+    def _kernel(self) -> Callable[[Batch], int]:
+        assert self._table is not None
+        assert self._flow is not None
+        table, room = kernel.table(self._table, self._flow), kernel.scratch(self.state.v)
+        gradient, data = self._compiled_data()
+
+        def play(batch: Batch) -> int:
+            bad, samples = kernel.play(gradient, self.state, table, data, room, batch)
+            played = batch.b if bad < 0 else batch.b[: bad + 1]
+            self.counts.gradients += int(np.count_nonzero(played == NO_PEER))
+            self.counts.samples += samples
+            return bad
+
+        return play
+
+    def advance(self, until: float) -> None:
+        """Run all events up to the time `until`.
+
+        Raises:
+            Diverged: a value is not finite. The message contains the event, time and node.
+        """
+        while self._now < until and not self.spent:
+            end = min(self._now + self._clocks.window, until)
+            batch = self._clocks.until(end)
+            if self._budget:
+                batch, end = self._within_budget(batch, end)
+            self._play(batch)
+            self._now = end
+
+    def _within_budget(self, batch: Batch, end: float) -> tuple[Batch, float]:
+        """Return the events that the budget allows, and the time at which they end."""
+        own = batch.counted_here()
+        if not self._budget.near(self.counts, self._costs(own, bound=True)):
+            return batch, end
+        found = self._budget.last_allowed(self.counts, own.time, self._costs(own))
+        if found is None:
+            return batch, end
+        last, self.spent = found
+        return batch.part(0, int(np.searchsorted(batch.time, last, side="right"))), max(last, self._now)
+
+    def _costs(self, own: Batch, bound: bool = False) -> dict[str, Any]:
+        """Return the costs of this rank's events by name of the count, or (`bound`) an upper bound of their sums."""
+        steps, pairs = own.b == NO_PEER, own.b != NO_PEER
+        dual = self._table is not None and self._table.dual
+        message = self._travels * self.state.v.itemsize
+        costs = {name: np.zeros(len(own.time), np.int64) for name in NAMES}
+        costs |= {"gradients": steps.astype(np.int64), "dual_gradients": 2 * dual * pairs}
+        costs |= {"communications": pairs.astype(np.int64), "messages": 2 * pairs, "bytes": 2 * message * pairs}
+        if "samples" in self._budget.bounds:
+            rows = own.a[steps]
+            sizes = self._gradients.most_samples(rows) if bound else self._gradients.samples(rows, self._drawn(rows))
+            costs["samples"][steps] = sizes
+        return {name: int(c.sum()) if bound else c for name, c in costs.items()}
+
+    def _drawn(self, rows: Ints) -> Ints:
+        """Return the number of earlier gradients of each row, for a sequence of rows in the order of their events."""
+        drawn = np.empty(len(rows), np.int64)
+        for row in np.unique(rows):
+            places = np.flatnonzero(rows == row)
+            drawn[places] = self.state.gradients[row] + np.arange(len(places))
+        return drawn
+
+    def play(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> None:
+        """Run a recorded trace, with one entry per event, ordered by time. The clocks continue after it.
+
+        Args:
+            kind: 0: a gradient of node `a` (`b` is ignored), 1: an exchange between nodes `a` and `b`.
+            a, b: node numbers.
+            time: ascending times, from `now` on.
+
+        Raises:
+            InputError: two nodes of an exchange have no edge, or a time is earlier than the one before.
+            Diverged: as in `advance`.
+        """
+        times = np.asarray(time, dtype=np.float64)
+        if len(times) and np.diff(times, prepend=self._now).min() < 0.0:
+            place = int(np.argmax(np.diff(times, prepend=self._now) < 0.0))
+            raise InputError(f"trace: event {place} at time {times[place]:g} is earlier than the one before. Sort them")
+        self._play(self._batch(np.asarray(kind), np.asarray(a), np.asarray(b), times))
+        self._now = float(times[-1]) if len(times) else self._now
+        self._clocks.until(self._now)
+
+    def _batch(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> Batch:
+        """Convert a trace to row numbers and edge numbers."""
+        number = {(int(u), int(v)): e for e, (u, v) in enumerate(self._ends)}
+        edge = np.full(len(time), -1, np.int64)
+        for event in np.flatnonzero(kind == 1):
+            pair = int(min(a[event], b[event])), int(max(a[event], b[event]))
+            if pair not in number:
+                raise InputError(
+                    f"trace: event {event} is an exchange between {pair[0]} and {pair[1]}, which have no edge"
+                )
+            edge[event] = number[pair]
+        first, second = self._row[a], np.where(kind == 1, self._row[b], NO_PEER)
+        here = (first >= 0) | (second >= 0)
+        return Batch(time[here], first[here], second[here], edge[here])
+
+    def _play(self, batch: Batch) -> None:
+        bad = self._player(batch)
+        # An exchange is counted on the rank of its first end.
+        own = batch.a >= 0 if bad < 0 else batch.a[: bad + 1] >= 0
+        exchanges, counts = int(np.count_nonzero(own & (batch.b[: len(own)] != NO_PEER))), self.counts
+        counts.communications += exchanges
+        counts.messages += 2 * exchanges
+        counts.bytes += 2 * exchanges * self._travels * self.state.v.itemsize
+        counts.exchanges = int(self.state.depth.max())
+        self._refuse_divergence(batch, bad)
+        self._events += int(np.count_nonzero(own))
+
+    def _refuse_divergence(self, batch: Batch, bad: int) -> None:
+        """Raise, on every rank, if a value of any rank is not finite."""
+        row = max(batch.a[bad], batch.b[bad]) if bad >= 0 else -1
+        time = float(batch.time[bad]) if bad >= 0 else math.inf
+        node = int(self._layout.nodes[row]) if bad >= 0 else -1
+        number = self._events + bad
+        if self._layout.size > 1:
+            time, node, number = everywhere(time, node, lambda t: self._events + _earlier(batch, t), self._layout)
+        if time < math.inf:
+            raise Diverged(
+                f"event {number} at time {time:g}, node {self._layout.topology.label(node)!r}: a value is not finite."
+                " The step size is probably too large for this problem's L, or the gossip rates are below those that"
+                " the algorithm's theory needs (`fedsim check` prints both)"
+            )
+
+    def outputs(self) -> torch.Tensor:
+        """Return every node's model `[rows, dim]` in position order, without counting or changing anything."""
+        x = self._answers()
+        return torch.cat([x, self._gradients.buffers], dim=1) if self._problem.buffers else x
+
+    def _answers(self) -> torch.Tensor:
+        now = self._now if self._output == "flowed" else None
+        if self._table is None or self._flow is None:
+            return self._function_outputs(now)
+        last = self.state.last
+        state = self.state if now is not None else self.state._replace(last=np.zeros_like(last))
+        x = torch.from_numpy(kernel.outputs(state, self._flow, self._table.output, now or 0.0)).to(self._x0.dtype)
+        return self._problem.dual_gradient(x, self._layout.nodes) if self._table.dual else x
+
+    def state_metrics(self) -> dict[str, float]:
+        """Return no columns, because asynchronous algorithms do not define any."""
+        return {}
+
+    def facts(self) -> dict[str, Any]:
+        """Return the name of the player."""
+        return {"player": self.player}
+
+    def _function_outputs(self, now: float | None) -> torch.Tensor:
+        assert isinstance(self._algorithm, EventAlgorithm)
+        rows = plain.rows_by_name(self._algorithm.variables, self.state.v.copy())
+        if now is not None:
+            rows = self._algorithm.flow(rows, torch.from_numpy(now - self.state.last)[:, None])
+        return self._algorithm.local_model(rows).clone()
+
+    def save(self) -> dict[str, np.ndarray]:
+        """Return state, clocks and counts of all ranks, to resume the run. All ranks call this."""
+        counts = reduce_counts({"events": self._events, **self.counts.as_dict()}, self._layout)
+        return {
+            **self._buffers(),
+            **{name: np.array(array) for name, array in self.state._asdict().items()},
+            "now": np.array(self._now),
+            "numbers": np.array([*counts.values()], dtype=np.int64),
+            **self._all_edges(self._clocks.save()),
+        }
+
+    def _all_edges(self, saved: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+        """Return the clocks with the edges of all ranks. Every rank sends those of `_own_edges`."""
+        own = self._own_edges()
+        places = [part.view(np.int64) for part in self._layout.transport.all_gather(as_bytes(own))]
+        for name in ("edge_next", "edge_count"):
+            parts = self._layout.transport.all_gather(as_bytes(saved[name][own]))
+            for place, part in zip(places, parts, strict=True):
+                saved[name][place] = part.view(saved[name].dtype)
+        return saved
+
+    def _own_edges(self) -> Ints:
+        """Return the edges whose clocks this rank saves: those whose first end it holds."""
+        return np.flatnonzero(self._row[self._ends[:, 0]] >= 0)
+
+    def load(self, saved: dict[str, np.ndarray]) -> None:
+        """Restore the state that `save` returned, for the same scenario, after `start`."""
+        self._load_state(saved)
+        self._clocks.load(saved)
+
+    def _load_state(self, saved: dict[str, np.ndarray]) -> None:
+        for name, array in self.state._asdict().items():
+            array[:] = saved[name]
+        if BUFFERS in saved:
+            self._gradients.buffers = torch.from_numpy(np.array(saved[BUFFERS]))
+        # Events and counts are summed over ranks.
+        self._now, lead = float(saved["now"]), self._layout.rank == 0
+        self._events = int(saved["numbers"][0]) if lead else 0
+        counts = saved["numbers"][1:] if lead else np.zeros_like(saved["numbers"][1:])
+        # Older checkpoints contain fewer counts.
+        self.counts.restore(dict(zip(COUNTS, counts.tolist(), strict=False)))
+
+    def final(self) -> dict[str, np.ndarray]:
+        """Return each node's variables at its last event, the time of this event, and its number of gradients."""
+        variables = self._table.variables if self._table is not None else getattr(self._algorithm, "variables", ())
+        named = {name: self.state.v[:, a] for a, name in enumerate(variables)}
+        return {**named, **self._buffers(), "last event": self.state.last, "gradients": self.state.gradients}
+
+    def _buffers(self) -> dict[str, np.ndarray]:
+        return {BUFFERS: self._gradients.buffers.numpy().copy()} if self._problem.buffers else {}
+
+
+def _earlier(batch: Batch, time: float) -> int:
+    """Return the number of events before a time whose first end is on this rank."""
+    return int(np.count_nonzero((batch.a >= 0) & (batch.time < time)))
+
+
+def gradients_taken(algorithm: EventAlgorithm) -> list[str]:
+    """Return the gradients that a custom `start` needs: its parameters after `x0`. Reject unknown ones (InputError)."""
+    taken = list(signature(algorithm.start).parameters)[1:]
+    for name in taken:
+        if name not in GRADIENTS:
+            raise InputError(
+                f"{type(algorithm).__name__}.start: parameter {name!r} is unknown. After x0, use {', '.join(GRADIENTS)}"
+            )
+    return taken

@@ -1,0 +1,275 @@
+"""Runs events in waves, so that gradients of many nodes are computed in one batch.
+
+An event only waits for the previous event of its nodes. So a pass goes through the remaining events in order of time,
+and runs every event whose nodes are free. This is what happens to gradients g and exchanges x of four nodes:
+
+    events in order of time     g1   x12   g3   x34   g2
+    first pass                  g1 and g3 start; x12 waits for node 1, x34 for node 3, and g2 for x12
+    batch                       the gradients of nodes 1 and 3
+    second pass                 x12, x34; g2 starts
+    batch                       the gradient of node 2
+
+Events wait in this way for gradients that torch computes in batches, and for messages of other ranks, which
+`cross_rank_events.py` sends and receives. The results equal those of the plain loop, bit for bit, because the order of
+the events of each node is the same.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+from numba import njit
+from numpy.typing import NDArray
+
+from fedsim.engine.events.clocks import NO_PEER, REMOTE
+from fedsim.engine.events.kernel import (
+    Data,
+    State,
+    apply,
+    finish_dual_exchange,
+    finish_remote_exchange,
+    gossip,
+    gradient_event,
+    read,
+    scratch,
+    start_remote_exchange,
+    with_gradient,
+)
+from fedsim.engine.events.kernel import table as arrays_of
+
+if TYPE_CHECKING:
+    from fedsim.api.dynamics import Dynamics
+    from fedsim.columns import Counts
+    from fedsim.engine.events.clocks import Batch
+    from fedsim.engine.events.cross_rank import Inbox
+    from fedsim.engine.events.flow import Flow
+    from fedsim.engine.events.gradients import RowGradients
+
+Ints = NDArray[np.int64]
+
+
+class Wave(NamedTuple):
+    """Gradients and messages for which nodes wait.
+
+    Attributes:
+        event: `[rows]`, event of each awaited gradient. An exchange of dual gradients has two entries in succession.
+        row: `[rows]`, row of each awaited gradient.
+        point: `[rows, dim]`, point of each awaited gradient.
+        busy: `[rows]`, rows that must not change in this pass, because an earlier event has not finished.
+        begun: `[rows]`, exchanges with other ranks that this pass started.
+        away: `[rows]`, rows that wait for the answer to such an exchange.
+        message: `[rows * dim]` (empty with one rank), the messages that they have sent.
+    """
+
+    event: Ints
+    row: Ints
+    point: NDArray
+    busy: NDArray[np.bool_]
+    begun: Ints
+    away: NDArray[np.bool_]
+    message: NDArray
+
+
+class Nodes(NamedTuple):
+    """The state of a rank's nodes, the table of coefficients, and working memory, for compiled code."""
+
+    state: State
+    table: Any
+    room: Any
+
+
+class Compiled(NamedTuple):
+    """A compiled gradient, which passes call immediately, and its data."""
+
+    gradient: Any
+    data: Data
+
+
+class Waves:
+    """Runs a table of coefficients. On several ranks, it is a `fedsim.engine.events.cross_rank.LocalExecutor`.
+
+    Args:
+        gradients: the problem's gradients, in batches of rows.
+        counts: counts to which the gradients and samples of `compiled` are added.
+        compiled: the problem's compiled gradient, or None to compute `gradients` in batches.
+        crosses: whether some events have a node on another rank.
+        travels: number of coordinates that nodes exchange. These are the first ones.
+    """
+
+    def __init__(
+        self,
+        dynamics: Dynamics,
+        flow: Flow,
+        gradients: RowGradients,
+        state: State,
+        counts: Counts,
+        compiled: Compiled | None = None,
+        crosses: bool = False,
+        travels: int = 1 << 62,
+    ) -> None:
+        rows, _, dim = state.v.shape
+        self._dual, self._gradients, self._state, self._counts = dynamics.dual, gradients, state, counts
+        self._inline = compiled
+        flat, table = state._replace(v=state.v.reshape(-1)), arrays_of(dynamics, flow, travels)
+        self._nodes = Nodes(flat, table, scratch(state.v))
+        self._begun = np.zeros(0, np.int64)
+        self._wave = Wave(
+            np.zeros(rows, np.int64),
+            np.zeros(rows, np.int64),
+            np.zeros((0 if compiled else rows, dim), state.v.dtype),
+            np.zeros(rows, bool),
+            np.zeros(rows, np.int64),
+            np.zeros(rows, bool),
+            np.zeros(rows * dim if crosses else 0, state.v.dtype),
+        )
+
+    def play(self, batch: Batch) -> int:
+        """Run a batch of events. Return the first one with a value that is not finite, or -1."""
+        left, bad = np.arange(len(batch.time)), len(batch.time)
+        while len(left):
+            left, worst = self.step(batch, left)
+            # Continue with the events before the bad one, because an even earlier one may also be bad.
+            if worst < bad:
+                bad, left = worst, left[left < worst]
+        return bad if bad < len(batch.time) else -1
+
+    def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
+        """Run all events in `left` that need not wait. Return the remaining ones, and the first bad event.
+
+        If no event is bad, the second value is the number of events.
+        """
+        left, rest = left.copy(), (self._wave, self._dual)
+        if self._inline:
+            gradient, data = self._inline
+            found = with_gradient(_pass, gradient, self._nodes, data, batch, left, *rest)
+        else:
+            found = _pass_that_waits(None, self._nodes, None, batch, left, *rest)
+        kept, awaited, begun, taken, samples, worst = found
+        self._counts.gradients += taken
+        self._counts.samples += samples
+        self._begun = self._wave.begun[:begun].copy()
+        if awaited:
+            worst = min(worst, self._answer(batch, awaited))
+        return left[:kept], worst
+
+    def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
+        rows = np.maximum(batch.a[self._begun], batch.b[self._begun])
+        messages = self._wave.message.reshape(-1, self._state.v.shape[2])
+        return self._begun, messages[rows], self._state.depth[rows]
+
+    def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
+        return _meet(self._nodes, batch, events, self._wave, inbox.message.reshape(-1), inbox.depth, slots)
+
+    def _answer(self, batch: Batch, awaited: int) -> int:
+        """Compute the awaited gradients, and complete their events. Return the first one that is not finite."""
+        rows = self._wave.row[:awaited]
+        points = torch.from_numpy(self._wave.point[:awaited])
+        meets = batch.b[self._wave.event[:awaited]] != NO_PEER
+        answers = np.empty_like(self._wave.point[:awaited])
+        if not meets.all():
+            chosen = rows[~meets]
+            answers[~meets] = self._gradients.primal(
+                chosen, points[torch.from_numpy(~meets)], self._state.gradients[chosen]
+            )
+        if meets.any():
+            answers[meets] = self._gradients.dual(rows[meets], points[torch.from_numpy(meets)])
+        begun, bad = _finish(self._nodes, batch, self._wave, awaited, answers)
+        if begun:
+            self._begun = self._wave.begun[:begun].copy()
+        return bad
+
+
+def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover - compiled
+    """Run all events that need not wait. Without `data`, events also wait for gradients.
+
+    Returns the numbers of remaining events, awaited gradients, started exchanges, computed gradients and their records,
+    and the first bad event.
+    """
+    state, table, room = nodes
+    kept, awaited, begun, taken, samples, bad = 0, 0, 0, 0, 0, len(batch.time)
+    # With a compiled gradient there is no reference counting, which assignments of whole arrays need.
+    for row in range(len(wave.busy)):
+        wave.busy[row] = wave.away[row]
+    for place in range(len(left)):
+        event = left[place]
+        i, j, t = batch.a[event], batch.b[event], batch.time[event]
+        good, waits = True, True
+        if (i >= 0 and wave.busy[i]) or (j >= 0 and wave.busy[j]):
+            # A node plays its events in order, so both ends wait for the next pass.
+            left[kept] = event
+            kept += 1
+        elif j == NO_PEER and data is not None:
+            good, cost = gradient_event(gradient, state, table, data, room, i, t)
+            taken, samples, waits = taken + 1, samples + cost, False
+        elif (i == REMOTE or j == REMOTE) and not dual:
+            start_remote_exchange(state, table, room, max(i, j), t, wave.message, max(i, j) * len(room.x))
+            wave.away[max(i, j)] = True
+            wave.begun[begun] = event
+            begun += 1
+        elif j != NO_PEER and not dual:
+            good, waits = gossip(state, table, room, i, j, batch.edge[event], t), False
+        else:
+            # This is a gradient that torch computes, or an exchange of two dual gradients.
+            for row in (i, j):
+                if row >= 0:
+                    read(state, table, room, row, t)
+                    wave.event[awaited], wave.row[awaited] = event, row
+                    for c in range(len(room.x)):
+                        wave.point[awaited, c] = room.x[c]
+                    awaited += 1
+        if waits and i >= 0:
+            wave.busy[i] = True
+        if waits and j >= 0:
+            wave.busy[j] = True
+        if not good:
+            bad = min(bad, event)
+    return kept, awaited, begun, taken, samples, bad
+
+
+_pass_that_waits = njit(cache=True, error_model="numpy")(_pass)
+
+
+@njit(cache=True, error_model="numpy")
+def _finish(nodes, batch, wave, awaited, answers):  # pragma: no cover - compiled
+    """Use the awaited gradients. Return the number of exchanges that start with them, and the first bad event."""
+    state, table, room = nodes
+    begun, bad, place, dim = 0, len(batch.time), 0, len(room.x)
+    while place < awaited:
+        event, row, good = wave.event[place], wave.row[place], True
+        if batch.b[event] == NO_PEER:
+            room.g[:] = answers[place]
+            good = apply(state, table, room, row)
+        elif batch.a[event] == REMOTE or batch.b[event] == REMOTE:
+            wave.message[row * dim : (row + 1) * dim] = answers[place]
+            wave.away[row] = True
+            wave.begun[begun] = event
+            begun += 1
+        else:
+            room.g[:] = answers[place]
+            room.x[:] = answers[place + 1]
+            good = finish_dual_exchange(state, table, room, row, wave.row[place + 1], batch.edge[event])
+            place += 1
+        place += 1
+        if not good:
+            bad = min(bad, event)
+    return begun, bad
+
+
+@njit(cache=True, error_model="numpy")
+def _meet(nodes, batch, events, wave, inbox, depths, slots):  # pragma: no cover - compiled
+    """Complete exchanges with other ranks. Both nodes use the difference between the first and the second message."""
+    state, table, room = nodes
+    bad, dim = len(batch.time), len(room.x)
+    for place in range(len(events)):
+        event, slot = events[place], slots[place]
+        first = batch.a[event] >= 0
+        row = batch.a[event] if first else batch.b[event]
+        wave.away[row] = False
+        sign, edge, at = 1.0 if first else -1.0, batch.edge[event], slot * dim
+        if not finish_remote_exchange(
+            state, table, room, row, edge, sign, wave.message, row * dim, inbox, at, depths[slot]
+        ):
+            bad = min(bad, event)
+    return bad

@@ -1,0 +1,335 @@
+"""The privacy guard of a run: every release gets its noise, and an entry in the ledger.
+
+Private algorithms request releases instead of sums (`fedsim/api/privacy.py`). The guard answers these requests: it
+reserves the privacy budget in the ledger, adds the noise, and has the network compute the sum. The ledger is written
+before a release is made, so that a run that is killed has never released more than its ledger says.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.privacy import Charge, Perturb, PrivateRequest, Release, Spend, Subsample
+from fedsim.api.requests import Request, Sum
+from fedsim.engine.bounds import Spent
+from fedsim.engine.feature import Feature, PassOn, Run
+from fedsim.engine.features.noise import Noise
+from fedsim.errors import RunError
+from fedsim.privacy.ledger import FILE, Entry, Ledger, read
+
+if TYPE_CHECKING:
+    from fedsim.api.privacy import Privacy
+    from fedsim.api.problem import Problem
+    from fedsim.engine.network.answers import LocalNetwork
+    from fedsim.parallel.layout import Layout
+
+Tap = Callable[[Release | Perturb, NDArray[np.float64]], None]
+
+
+class PrivacyBudgetExceeded(Spent):
+    """A release would exceed the budget. Nothing of its round is computed."""
+
+
+class Guard(Feature):
+    """Answers private requests.
+
+    Args:
+        privacy: the privacy guarantee; None: no guarantee, so that releases are plain sums.
+        multipliers: standard deviation divided by sensitivity, by kind of release.
+        seed: seed of all secret random numbers, if they are reproducible.
+        budget: upper bound of epsilon; None: epsilon is only counted.
+
+    Attributes:
+        ledger: record of all releases; None without privacy.
+        refusal: description of the release that exceeded the budget, or None.
+        noise: source of all secret random numbers.
+        taps: functions that receive every release, and the values that an observer sees. Audits use them.
+    """
+
+    name: ClassVar[str] = "guard"
+
+    def __init__(
+        self,
+        privacy: Privacy | None,
+        multipliers: Mapping[str, float],
+        problem: Problem,
+        layout: Layout,
+        seed: int,
+        budget: float | None = None,
+    ) -> None:
+        self.privacy, self.multipliers, self.budget = privacy, dict(multipliers), budget
+        self._layout, self._shares, self._records = layout, problem.shares, problem.records
+        self._longest = int(problem.records.max())
+        secure = privacy is not None and privacy.secure_noise
+        self.noise, self._key = Noise(layout, None if secure else seed), "system" if secure else f"{seed:016x}"
+        self.refusal: str | None = None
+        self.taps: list[Tap] = []
+        self.ledger: Ledger | None = None
+        self.seconds = 0.0
+        self._spent: set[tuple[int, Charge]] = set()
+        if privacy is not None:
+            exposure = np.ones(layout.n) if privacy.trust == "local" else self._unit_weights / self._unit_weights.max()
+            self.ledger = Ledger(privacy.delta, privacy.relation, exposure.tolist(), fresh=privacy.secure_noise)
+
+    @property
+    def _unit_weights(self) -> NDArray[np.float64]:
+        """Weight of one unit (record, or worker) of each worker in a sum over workers, `[n]`."""
+        if self.privacy is not None and self.privacy.unit == "user":
+            return self._shares
+        return self._shares / self._records
+
+    def join(self, run: Run) -> None:
+        self._network: LocalNetwork = run.network
+
+    def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
+        """Return each block's answer to its private request."""
+        first = requests[0]
+        if not isinstance(first, PrivateRequest):
+            return pass_on(requests)
+        if isinstance(first, Spend):
+            self._spend(first)
+            return [None] * len(requests)
+        if isinstance(first, Subsample):
+            return self._subsample(first)
+        if isinstance(first, Perturb):
+            return self._perturb(first, requests)
+        assert isinstance(first, Release)
+        return self._release(first, requests)
+
+    def _spend(self, request: Spend) -> None:
+        if self.ledger is None:
+            return
+        clock = time.perf_counter()
+        entries = self.ledger.planned(self._entry(request.round, charge) for charge in request.charges)
+        if self.budget is not None and not self.ledger.fits(entries, self.budget):
+            names = ", ".join(sorted({charge.name for charge in request.charges}))
+            self.refusal = f"epsilon: round {request.round} ({names}) would exceed the budget of {self.budget:g}"
+            raise PrivacyBudgetExceeded("epsilon", f"{self.budget:g}", self.refusal)
+        self.ledger.write(entries)
+        self._spent = {(request.round, charge) for charge in request.charges}
+        self.seconds += time.perf_counter() - clock
+
+    def _entry(self, number: int, charge: Charge) -> Entry:
+        z = self.multipliers[charge.name]
+        return Entry(number, charge.name, charge.step, z, charge.rate, charge.worker, self._key)
+
+    def _paid(self, request: Release | Perturb) -> None:
+        """Reject a release without reserved budget. Each charge allows one release: two would reveal the noise."""
+        place = request.round, request.charge
+        if self.ledger is not None and place not in self._spent:
+            raise RunError(
+                f"release {request.charge.name!r} of round {request.round} has no budget reserved. Await Spend"
+                " first, with one charge (name, step, worker) for each release"
+            )
+        self._spent.discard(place)
+
+    def deviation(self, charge: Charge, radius: float) -> float:
+        """Return the standard deviation of the noise of a sum over workers: multiplier times sensitivity."""
+        assert self.privacy is not None
+        sensitivity = self.privacy.factor * radius * float(self._unit_weights.max()) / charge.rate
+        return self.multipliers[charge.name] * sensitivity
+
+    def message_deviations(self, charge: Charge, radius: float) -> NDArray[np.float64]:
+        """Return the standard deviation of the noise that each of this rank's messages gets, `[rows]`."""
+        assert self.privacy is not None
+        p, shares = self.privacy, self._shares[self._layout.nodes]
+        if p.trust == "local":
+            unit = self._unit_weights[self._layout.nodes] / shares
+            return self.multipliers[charge.name] * p.factor * radius * unit / charge.rate
+        honest = self._layout.n if p.honest is None else p.honest
+        return self.deviation(charge, radius) / (shares * math.sqrt(honest))
+
+    def deviations(self, request: Release | Perturb) -> NDArray[np.float64]:
+        """Return the standard deviation of the noise in each row that an observer sees of a release."""
+        if isinstance(request, Perturb):
+            return self.row_deviations(request.charge, request.radius)
+        if self.privacy is not None and self.privacy.trust == "local":
+            return self.message_deviations(request.charge, request.radius)
+        return np.array([self.deviation(request.charge, request.radius)])
+
+    def _release(self, first: Release, requests: list[Any]) -> list[torch.Tensor]:
+        self._paid(first)
+        network = self._network
+        values = [r.v for r in requests]
+        trust = None if self.privacy is None else self.privacy.trust
+        if trust in ("secagg", "local"):
+            self._refuse_missing_workers(first)
+            values = self._with_own_noise(first, values)
+        weights = [torch.from_numpy(self._shares[network.nodes[rows]]) for rows in network.blocks]
+        # The sum is a request like any other, so the features that follow see it, too.
+        sums: list[Request] = [Sum(v, weight=w, rows=first.rows) for v, w in zip(values, weights, strict=True)]
+        total = network.answer(sums)[0]
+        if trust == "central":
+            drawn = self.noise.common_normal(first.charge.name, self._step(first), total.shape[1])
+            total = total + (self.deviation(first.charge, first.radius) * torch.from_numpy(drawn)).to(total.dtype)
+        for tap in self.taps:
+            tap(first, (torch.cat(values) if trust == "local" else total).double().numpy())
+        return [total] * len(requests)
+
+    def _with_own_noise(self, request: Release, values: list[torch.Tensor]) -> list[torch.Tensor]:
+        drawn = self.noise.normal(request.charge.name, self._step(request), values[0].shape[1])
+        noise = torch.from_numpy(self.message_deviations(request.charge, request.radius)[:, None] * drawn)
+        parts = noise.to(values[0].dtype).split([len(v) for v in values])
+        return [v + part for v, part in zip(values, parts, strict=True)]
+
+    def _refuse_missing_workers(self, request: Release) -> None:
+        assert self.privacy is not None
+        if request.rows is None or self.privacy.trust == "local":
+            return
+        there = int(np.count_nonzero(request.rows))
+        if there < (self.privacy.honest or self._layout.n):
+            raise RunError(
+                f"secure aggregation: only {there} of {self._layout.n} workers take part in round {request.round}, so"
+                " the sum of their noise is too small. Set privacy.honest to the number that always participates"
+            )
+
+    def _perturb(self, first: Perturb, requests: list[Any]) -> list[torch.Tensor]:
+        self._paid(first)
+        if self.privacy is None:
+            return [r.v for r in requests]
+        v, radius = torch.cat([r.v for r in requests]), torch.cat([r.radius for r in requests])
+        whole = Perturb(first.round, v, first.charge, radius)
+        drawn = torch.from_numpy(self.noise.normal(first.charge.name, self._step(first), first.v.shape[1]))
+        noise = torch.from_numpy(self.row_deviations(first.charge, whole.radius))[:, None] * drawn
+        noisy = whole.v + noise.to(first.v.dtype)
+        for tap in self.taps:
+            tap(whole, noisy.double().numpy())
+        return list(noisy.split([len(r.v) for r in requests]))
+
+    def row_deviations(self, charge: Charge, radius: torch.Tensor) -> NDArray[np.float64]:
+        """Return the standard deviation of the noise in each row of a `Perturb`, `[rows]`; 0 for other workers."""
+        assert self.privacy is not None
+        nodes = self._layout.nodes
+        unit = (nodes == charge.worker) / (charge.rate * self._records[nodes])
+        return self.multipliers[charge.name] * self.privacy.factor * unit * radius[:, 0].double().numpy()
+
+    def _subsample(self, first: Subsample) -> list[Any]:
+        charge, blocks = first.charge, self._network.blocks
+        if first.of == "workers":
+            return [self.noise.common_uniform("workers", first.round, self._layout.n) < charge.rate] * len(blocks)
+        records = self._records[self._layout.nodes][:, None]
+        drawn = self.noise.uniform(f"batch {charge.name}", self._step(first), self._longest)
+        weights = ((drawn < charge.rate) & (np.arange(self._longest) < records)) / (charge.rate * records)
+        return [weights[rows] for rows in blocks]
+
+    @staticmethod
+    def _step(request: Release | Perturb | Subsample) -> int:
+        """Return a unique number for the round and the step of a release.
+
+        Raises:
+            RunError: all numbers are used.
+        """
+        if request.round >= 1 << 24 or request.charge.step >= 1 << 8:
+            raise RunError(
+                f"round {request.round}, step {request.charge.step}: at most 2^24 rounds of 2^8 steps have"
+                " independent noise"
+            )
+        return request.round + (request.charge.step << 24)
+
+    def columns(self) -> dict[str, float]:
+        """Return epsilon of the most exposed worker, against an observer of the broadcasts and against the server."""
+        if self.ledger is None or self.privacy is None:
+            return {}
+        clock = time.perf_counter()
+        spent = self.ledger.epsilon_so_far()
+        self.seconds += time.perf_counter() - clock
+        return {"epsilon": spent, "epsilon_server": math.inf if self.privacy.trust == "central" else spent}
+
+    def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
+        """Store the ledger in the run's folder. A resumed run continues the existing ledger.
+
+        Raises:
+            RunError: the ledger belongs to another run, has another privacy guarantee, or lacks releases of the
+                checkpoint or of the recorded epsilon.
+        """
+        if self.ledger is None or self.privacy is None:
+            return
+        promise = {name: getattr(self.privacy, name) for name in ("unit", "relation", "trust", "delta")}
+        header = {**promise, "exposure": self.ledger.exposure.tolist()}
+        found = self.ledger.open(folder, again) if self._layout.rank == 0 else ""
+        text = self._layout.transport.broadcast(np.frombuffer(found.encode(), np.uint8)).tobytes().decode()
+        try:
+            if text:
+                self._refuse_another(read(text)[0], header, folder / FILE)
+            self.ledger.merge(text, **_counted(saved))
+        except RunError:
+            self.close()
+            raise
+        if not text and self._layout.rank == 0:
+            self.ledger.begin(header)
+        recorded = observed("epsilon")
+        if self.ledger.epsilon() < recorded * (1 - 1e-9):
+            raise RunError(
+                f"{folder / FILE}: the ledger contains epsilon = {self.ledger.epsilon():.6g}, but the run had used"
+                f" {recorded:.6g}, so some releases are missing. Restore the ledger, or start a new run and count both"
+            )
+
+    @staticmethod
+    def _refuse_another(begun: dict[str, Any], header: dict[str, Any], file: Path) -> None:
+        """Reject a ledger with another privacy guarantee or other weights, since the costs depend on both."""
+        exposures = np.asarray(begun.pop("exposure", ())), np.asarray(header["exposure"])
+        now = {name: value for name, value in header.items() if name != "exposure"}
+        if begun != now:
+            raise RunError(f"{file}: started under {begun}, but the scenario now says {now}. Start a new run")
+        if exposures[0].shape != exposures[1].shape or not np.allclose(*exposures, rtol=1e-12, atol=0):
+            raise RunError(f"{file}: numbers or weights of records have changed since the start. Start a new run")
+
+    def save(self) -> dict[str, NDArray]:
+        """Return the number of releases in the ledger and their hash, for a checkpoint."""
+        if self.ledger is None:
+            return {}
+        seal = np.frombuffer(self.ledger.seal, np.uint8)
+        reached = np.array(self.ledger.reached)
+        return {"ledger.entries": np.array(len(self.ledger.entries)), "ledger.reached": reached, "ledger.seal": seal}
+
+    def close(self) -> None:
+        """Close the ledger."""
+        if self.ledger is not None:
+            self.ledger.close()
+
+    def facts(self) -> dict[str, Any]:
+        """Return the privacy guarantee, and what the run has used of its budget."""
+        if self.ledger is None or self.privacy is None:
+            return {}
+        return {"privacy": self._facts(self.ledger, self.privacy)}
+
+    def _facts(self, ledger: Ledger, p: Privacy) -> dict[str, Any]:
+        spent = ledger.by_worker()
+        server = [math.inf] * len(spent) if p.trust == "central" else spent
+        return {
+            "unit": p.unit,
+            "relation": p.relation,
+            "trust": p.trust,
+            "honest": p.honest or (len(spent) if p.trust == "secagg" else None),
+            "delta": p.delta,
+            "epsilon": max(spent),
+            "epsilon_server": max(server),
+            "epsilon_by_worker": {"broadcasts": spent, "server": server},
+            "budget": self.budget,
+            "multipliers": self.multipliers,
+            "releases": len(ledger.entries),
+            "accountant": "privacy loss distributions (dp-accounting)" if ledger.sampled else "exact Gaussian",
+            "calibration": p.calibration if p.epsilon is not None else "multipliers given",
+            "noise": SECURE if p.secure_noise else REPRODUCIBLE,
+            "refused": self.refusal,
+            "accounting_seconds": self.seconds,
+        }
+
+
+def _counted(saved: Mapping[str, NDArray]) -> dict[str, Any]:
+    """Return the counts in a checkpoint in the form that `Ledger.merge` needs."""
+    seal = saved["ledger.seal"].tobytes() if "ledger.seal" in saved else b""
+    least = int(saved.get("ledger.entries", 0))
+    return {"least": least, "seal": seal, "reached": int(saved.get("ledger.reached", least))}
+
+
+SECURE = "from the operating system's entropy"
+REPRODUCIBLE = "from the seed of the scenario, for research only. To protect real data, set privacy.secure_noise: true"

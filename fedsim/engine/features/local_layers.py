@@ -1,0 +1,96 @@
+"""Layers that stay with their node: they are trained like the others, but never sent.
+
+These numbers are the last ones of a model. A feature removes them from every request that contains models or gradients,
+and adds them to the answer again. Only the remaining numbers are sent and counted. In the answer, a node finds its own
+local numbers, as if it had no neighbours. So algorithms train local layers with a node's own gradients, without
+additional code.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, ClassVar
+
+import torch
+
+from fedsim.api.requests import Collect, Mean, Mix
+from fedsim.engine.feature import Feature, PassOn, Run
+from fedsim.engine.network.request_rows import visible
+from fedsim.errors import Unsupported
+
+
+class LocalLayers(Feature):
+    """Local layers of nodes that mix with their neighbours."""
+
+    name: ClassVar[str] = "local_layers"
+
+    def join(self, run: Run) -> None:
+        self._dim = run.problem.dim
+        self._sent_dim = run.problem.dim - run.problem.local_dim
+
+    def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
+        """Return the answers for the numbers that are sent, completed by the local ones.
+
+        Raises:
+            Unsupported: the request does not support local layers.
+        """
+        first: Any = requests[0]
+        v = getattr(first, "v", None)
+        # Short rows, such as weights or losses, are neither models nor gradients.
+        if isinstance(v, torch.Tensor) and v.shape[1] < self._dim:
+            return pass_on(requests)
+        if not self._is_supported(first):
+            raise Unsupported(
+                f"problem.local: this algorithm makes a {type(first).__name__} request, which does not support local"
+                " layers. Use decentralized_sgd, gradient_tracking or another algorithm that mixes whole models"
+            )
+        answers = pass_on([self._shortened(request) for request in requests])
+        return [self._completed(answer, visible(request)) for answer, request in zip(answers, requests, strict=True)]
+
+    def _is_supported(self, request: Any) -> bool:
+        return isinstance(request, Mean) or (isinstance(request, Mix) and request.matrix != "laplacian")
+
+    def _shortened(self, request: Any) -> Any:
+        """Return the request without the local numbers."""
+        if isinstance(request.v, torch.Tensor):
+            return replace(request, v=self._cut(request.v))
+        # The packet only contains numbers that are sent, so it is already short.
+        copies = getattr(request, "copies", None)
+        return replace(request, v=request.v.packet, **({} if copies is None else {"copies": self._cut(copies)}))
+
+    def _vectors(self, v: torch.Tensor) -> list[torch.Tensor]:
+        """Return the models or gradients in the rows, of which there may be several, and the rest of the rows."""
+        return list(v.split(self._dim, dim=1))
+
+    def _cut(self, v: torch.Tensor) -> torch.Tensor:
+        return torch.cat([part[:, : self._sent_dim] for part in self._vectors(v)], dim=1)
+
+    def _completed(self, answer: torch.Tensor, v: torch.Tensor) -> torch.Tensor:
+        """Return the answer with each node's local numbers of `v` in their places."""
+        vectors = self._vectors(v)
+        widths = [min(part.shape[1], self._sent_dim) for part in vectors]
+        answers = answer.expand(len(v), -1).split(widths, dim=1)
+        pairs = zip(answers, vectors, strict=True)
+        return torch.cat([part for sent, own in pairs for part in (sent, own[:, self._sent_dim :])], dim=1)
+
+
+class ServerLayers(LocalLayers):
+    """Local layers of a server's clients. The server has zeros in their places."""
+
+    name: ClassVar[str] = "server_layers"
+
+    def _is_supported(self, request: Any) -> bool:
+        return isinstance(request, Mean | Collect)
+
+    def _shortened(self, request: Any) -> Any:
+        shortened = super()._shortened(request)
+        if not isinstance(request, Collect):
+            return shortened
+        return replace(shortened, of=lambda rows: self._cut(request.of(self._completed(rows, request.v))[None])[0])
+
+    def _completed(self, answer: torch.Tensor, v: torch.Tensor) -> torch.Tensor:
+        """Return the answer with zeros in the places of the local numbers."""
+        widths = [part.shape[1] for part in self._vectors(v)]
+        answers = answer.split([min(width, self._sent_dim) for width in widths], dim=1)
+        pairs = zip(answers, widths, strict=True)
+        return torch.cat([torch.nn.functional.pad(part, (0, width - part.shape[1])) for part, width in pairs], dim=1)

@@ -1,0 +1,255 @@
+"""The list of all features, in the order in which the engine calls them.
+
+To add a feature, write its class in a new file and add one line here. `fedsim/engine/feature.py` describes the methods
+of such a class, and `docs/design.md` has an example.
+
+The order matters most for requests. The first feature of the list receives a request from the algorithm. It may change
+the request before the next feature receives it. The last feature is the first to receive the network's answer.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from fedsim.columns import COUNTS
+from fedsim.components.registry import comes_with_fedsim
+from fedsim.engine.feature import Bound, Feature, Run
+from fedsim.engine.feature_calls import Called, FeatureCalls
+
+if TYPE_CHECKING:
+    import torch
+    from numpy.typing import NDArray
+
+
+class Entry(NamedTuple):
+    """One feature.
+
+    Attributes:
+        name: the `name` of its class.
+        place: location of the class, as `module:Class`. It is imported when a run first needs it.
+        used: function that returns whether a run needs the feature although the scenario does not name it. The class is
+            then called without arguments.
+        waits_for: a hook whose first call makes the feature join the run. Only this call shows that it is needed.
+        section: whether scenarios have a section of this name. The fields of the class are its keys.
+    """
+
+    name: str
+    place: str
+    used: Callable[[Run], bool] | None = None
+    waits_for: str | None = None
+    section: bool = False
+
+
+FEATURES = (
+    # The guard answers requests that only it supports. Noise must be part of a message before other features see it.
+    Entry("guard", "fedsim.engine.features.guard:Guard"),
+    # Local layers are removed before other features count, attack or average a message, because they are never sent.
+    Entry(
+        "local_layers",
+        "fedsim.engine.features.local_layers:LocalLayers",
+        used=lambda run: run.problem.local_dim > 0 and not run.algorithm.plays_in_cohorts,
+    ),
+    Entry(
+        "server_layers",
+        "fedsim.engine.features.local_layers:ServerLayers",
+        used=lambda run: run.problem.local_dim > 0 and run.algorithm.plays_in_cohorts,
+    ),
+    # Byzantine nodes change what they send, so everything that follows must see the changed messages.
+    Entry("adversary", "fedsim.engine.features.adversary:Adversary"),
+    # Buffers are averaged like the last exchange of a round, so they must see that exchange as it is sent. The messages
+    # that carry them are timed, but they are not subject to the deadline again.
+    Entry(
+        "buffers",
+        "fedsim.engine.features.buffers:Buffers",
+        used=lambda run: run.problem.buffers > 0 and not run.algorithm.plays_in_cohorts,
+    ),
+    Entry(
+        "client_buffers",
+        "fedsim.engine.features.buffers:ClientBuffers",
+        used=lambda run: run.problem.buffers + run.problem.local_dim > 0 and run.algorithm.plays_in_cohorts,
+    ),
+    # The deadline needs the final size of every message to know which ones arrive in time.
+    Entry("deadline", "fedsim.cluster.deadline:Deadline"),
+    # A count that exceeds its bound ends the run before the clock is used, which may need a message between ranks.
+    Entry(
+        "budget",
+        "fedsim.engine.features.budget:CountBudget",
+        used=lambda run: any(name in run.stop for name in COUNTS if name != "queries"),
+    ),
+    Entry("clock", "fedsim.cluster.clock:ClusterClock"),
+    # The others change neither requests nor bounds, so their order has no effect.
+    Entry(
+        "global_generators",
+        "fedsim.engine.features.global_generators:GlobalGenerators",
+        used=lambda run: not (comes_with_fedsim(run.algorithm) and comes_with_fedsim(run.problem)),
+    ),
+    Entry("function_values", "fedsim.engine.features.queries:FunctionValues", waits_for="query"),
+    Entry("packets", "fedsim.engine.features.packet_costs:PacketStatistics", waits_for="compressed"),
+    Entry("pace", "fedsim.engine.features.pace:Pace"),
+)
+
+
+ALWAYS_SAVED = ("packets.packed", "packets.dense", "packets.excess")
+"""Numbers that every checkpoint has had since version 0.1.0. They are 0 if a run does not use their feature."""
+
+
+def load(entry: Entry) -> Any:
+    """Return the class of a feature."""
+    module, _, name = entry.place.partition(":")
+    return getattr(importlib.import_module(module), name)
+
+
+def sections() -> Mapping[str, Any]:
+    """Return the classes of the features that have a section in scenarios, by its name."""
+    return {entry.name: load(entry) for entry in FEATURES if entry.section}
+
+
+HOOKS = tuple(name for name in vars(FeatureCalls) if not name.startswith("_") and name != "answer")
+
+
+class Features:
+    """The features of one run, in the order of the list.
+
+    Args:
+        run: the run. Its `features` are set here.
+        chosen: features that the scenario asks for, in any order. Others join if the run needs them.
+
+    Attributes:
+        hooks: the methods that the engine calls.
+    """
+
+    def __init__(self, run: Run, chosen: Iterable[Feature] = ()) -> None:
+        self._run = run
+        self._active: dict[str, Feature] = {feature.name: feature for feature in chosen}
+        unlisted = self._active.keys() - {entry.name for entry in FEATURES}
+        if unlisted:
+            raise ValueError(
+                f"{', '.join(sorted(unlisted))}: no such feature in fedsim/engine/features/order.py; add a line"
+            )
+        self.hooks = FeatureCalls()
+        run.features = self
+        run.network.hooks = self.hooks
+        for oracle in run.oracles:
+            oracle.hooks = self.hooks
+        for entry in FEATURES:
+            if entry.used and entry.name not in self._active and entry.used(run):
+                self._active[entry.name] = load(entry)()
+        self._waiting = {e.name: e for e in FEATURES if e.waits_for and e.name not in self._active}
+        self._connect()
+        for feature in self._active.values():
+            feature.join(run)
+
+    def get(self, name: str) -> Any:
+        """Return the feature of this name; None if the run does not use it."""
+        return self._active.get(name)
+
+    def _connect(self) -> None:
+        """Fill `hooks` with the methods that the features define."""
+        self._active = {entry.name: self._active[entry.name] for entry in FEATURES if entry.name in self._active}
+        for hook in HOOKS if self._active else ():
+            setattr(self.hooks, hook, tuple(getattr(f, hook) for f in self._active.values() if _defines(f, hook)))
+        for entry in self._waiting.values():
+            assert entry.waits_for is not None
+            setattr(self.hooks, entry.waits_for, (partial(self._join_late, entry),))
+        answer = self._run.network.respond
+        for feature in reversed(self._active.values()):
+            if _defines(feature, "answer"):
+                answer = partial(feature.answer, pass_on=answer)
+                self.hooks.answer = answer
+
+    def _join_late(self, entry: Entry, *arguments: Any) -> Any:
+        """Add a feature at the first call of the hook that it waits for, and answer this call."""
+        feature = self._wake(entry)
+        return getattr(feature, str(entry.waits_for))(*arguments)
+
+    def _wake(self, entry: Entry) -> Feature:
+        feature = load(entry)()
+        self._active[entry.name] = feature
+        del self._waiting[entry.name]
+        self._connect()
+        feature.join(self._run)
+        return feature
+
+    @property
+    def row_names(self) -> frozenset[str]:
+        """Names of saved arrays that have one row for each node, also of features that may still join."""
+        classes = [*map(type, self._active.values()), *map(load, self._waiting.values())]
+        return frozenset().union(*(cls.row_names for cls in classes))
+
+    def save(self) -> dict[str, Any]:
+        """Return the arrays of all features for a checkpoint."""
+        return {**{name: np.array(0) for name in ALWAYS_SAVED}, **self.merged("save")}
+
+    def load(self, saved: Mapping[str, NDArray]) -> None:
+        """Continue from a checkpoint. Features join now if the checkpoint contains data for them."""
+        for entry in list(self._waiting.values()):
+            if any(name.startswith(load(entry).saved_as) and value.any() for name, value in saved.items()):
+                self._wake(entry)
+        for restore in self.hooks.load:
+            restore(saved)
+
+    def call(self, hook: str, *arguments: Any) -> None:
+        """Call a hook of all features."""
+        for method in getattr(self.hooks, hook):
+            method(*arguments)
+
+    def advancing(self) -> AbstractContextManager[Any]:
+        """Return the contexts of all features for the start, or for some rounds."""
+        return self._contexts(self.hooks.advancing)
+
+    def playing(self, step: int) -> AbstractContextManager[Any]:
+        """Return the contexts of all features for a round, or for the start."""
+        return self._contexts(self.hooks.playing, step)
+
+    def _contexts(self, hooks: Called, *arguments: Any) -> AbstractContextManager[Any]:
+        if not hooks:
+            return nullcontext()
+        contexts = ExitStack()
+        for hook in hooks:
+            contexts.enter_context(hook(*arguments))
+        return contexts
+
+    def present(self) -> NDArray[np.bool_] | None:
+        """Return the nodes that participate in the next round, `[n]`: those that no feature leaves out."""
+        masks = [mask for find in self.hooks.present if (mask := find()) is not None]
+        return np.logical_and.reduce(masks) if masks else None
+
+    def complete(self, x: torch.Tensor) -> torch.Tensor:
+        """Return whole models, given their parameters `[rows, dim]`."""
+        for complete in self.hooks.complete:
+            x = complete(x)
+        return x
+
+    def reached_bound(self) -> Bound | None:
+        """Return a bound that the run has exceeded, or else one that it has just reached."""
+        reached = None
+        for find in self.hooks.check_bounds:
+            bound = find()
+            if bound and bound.exceeded:
+                return bound
+            reached = reached or bound
+        return reached
+
+    def merged(self, hook: str, *arguments: Any) -> dict[str, Any]:
+        """Call a hook of all features, and return everything that they return in one dictionary."""
+        return {name: value for method in getattr(self.hooks, hook) for name, value in method(*arguments).items()}
+
+
+def _standalone_values(*arguments: Any) -> torch.Tensor:
+    """Return function values outside of a run."""
+    return load(next(entry for entry in FEATURES if entry.waits_for == "query"))().query(*arguments)
+
+
+STANDALONE = FeatureCalls()
+"""For oracles that do not belong to a run, or only observe one. They answer queries, and other features ignore them."""
+STANDALONE.query = (_standalone_values,)
+
+
+def _defines(feature: Feature, hook: str) -> bool:
+    return getattr(type(feature), hook) is not getattr(Feature, hook)

@@ -1,0 +1,307 @@
+"""Answers the requests of algorithms, and counts what the messages would cost between hosts.
+
+A request such as `Mix(v)` comes from every block of rows at the same time. The network computes the answer for all rows
+of this process at once. Rows of other processes arrive in messages, and are read where they were received.
+`accelerator.py` has the same network for rows on a GPU.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.requests import Collect, Gather, Gathered, Mean, Mix, Route, Sum
+from fedsim.columns import Counts
+from fedsim.engine.feature_calls import NO_HOOKS, FeatureCalls
+from fedsim.engine.network.exchange_plans import Plan, Plans
+from fedsim.engine.network.halo import Underway
+from fedsim.engine.network.mixing import mix_rows
+from fedsim.engine.network.request_rows import (
+    NUMPY,
+    dense,
+    describe,
+    lengths,
+    refuse_disagreement,
+    refuse_misfit,
+    visible,
+)
+from fedsim.engine.network.routes import Routes, rows_at
+from fedsim.engine.sums import sum_columns, weighted
+from fedsim.engine.sums import total as global_sum
+from fedsim.errors import RunError, Unsupported
+from fedsim.parallel.collectives import reduce_counts
+from fedsim.parallel.layout import Layout
+from fedsim.parallel.transport import as_bytes
+
+if TYPE_CHECKING:
+    from fedsim.engine.cohort import Cohort
+
+
+class LocalNetwork:
+    """The network of the rows of one process.
+
+    Args:
+        layout: distribution of the nodes over the ranks.
+        blocks: the rows of each block, in order.
+        matrices: sparse `[n, n]` over node numbers, by the name that `Mix` uses; `W` may be a `WeightSequence`.
+        counts: receives the costs of this rank's nodes. The sum over all ranks is the total.
+
+    Attributes:
+        nodes: int64, the node of each row, block after block.
+        here: bool `[n]` by node number, nodes that participate in this round; None: all of them.
+        hooks: the features that receive requests or messages.
+    """
+
+    def __init__(self, layout: Layout, blocks: Sequence[slice], matrices: dict[str, Any], counts: Counts) -> None:
+        self._layout = layout
+        self._blocks = blocks
+        self._counts = counts
+        self._plans = Plans(layout, matrices)
+        self._row_numbers = np.arange(layout.rows, dtype=np.int64)
+        # Bytes from the first row to every row, for the row length of the last request: most requests repeat it.
+        self._steps: dict[int, NDArray[np.int64]] = {}
+        self._cohort: Cohort | None = None
+        self.nodes = layout.nodes
+        self.here: NDArray[np.bool_] | None = None
+        self.hooks: FeatureCalls = NO_HOOKS
+        # Ranks compare the numbers of their requests, which start from 1 in every run.
+        layout.transport.request = 0, ""
+
+    @cached_property
+    def _routes(self) -> Routes:
+        return Routes(self._layout, self._blocks, self._counts)
+
+    @contextmanager
+    def serving(self, cohort: Cohort, blocks: Sequence[slice]) -> Iterator[None]:
+        """Answer the blocks of some clients only. Inside, the network behaves as if there were no other nodes."""
+        before = self._blocks, self.nodes
+        self._blocks, self.nodes, self._cohort = blocks, cohort.nodes, cohort
+        try:
+            yield
+        finally:
+            (self._blocks, self.nodes), self._cohort = before, None
+
+    @property
+    def blocks(self) -> Sequence[slice]:
+        """The rows of each block."""
+        return self._blocks
+
+    def answer(self, requests: list[Any]) -> list[Any]:
+        """Return each block's answer to its request. Features see the requests first.
+
+        Raises:
+            RunError: blocks make different requests, or a request does not fit its block.
+        """
+        if isinstance(requests[0], Mix | Gather | Sum | Mean | Collect):
+            for request, rows in zip(requests, self._blocks, strict=True):
+                refuse_misfit(request, rows.stop - rows.start, self._layout.n)
+        if self.hooks.answer is not None:
+            return self.hooks.answer(requests)
+        return self.respond(requests)
+
+    def respond(self, requests: list[Any]) -> list[Any]:
+        """Return the network's own answers, after all features have seen the requests."""
+        if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
+            taking_part = self.here if requests[0].rows is None else requests[0].rows & self.here
+            requests = [replace(request, rows=taking_part) for request in requests]
+        if len(requests) > 1:
+            refuse_disagreement(requests)
+        first = requests[0]
+        if self._layout.size > 1:
+            self._layout.transport.next_request(describe(first))
+        if isinstance(first, Sum | Mean):
+            return self._sum(requests, mean=isinstance(first, Mean))
+        if isinstance(first, Collect):
+            return self._collect(requests, first.of)
+        if isinstance(first, Mix | Gather | Route) and self._cohort is not None:
+            raise Unsupported(f"{describe(first)}: clients communicate with the server only; use Sum, Mean or Collect")
+        if isinstance(first, Mix):
+            return self._mix(requests, self._plan(first))
+        if isinstance(first, Gather):
+            return self._gather(requests, self._plans.of("row", first.rows))
+        if isinstance(first, Route):
+            return self._routes.answer(requests, self.hooks.exchanged)
+        raise Unsupported(f"request {type(first).__name__} is not answered by this engine")
+
+    def at_round(self, k: int) -> None:
+        """Use the matrices of round k from now on."""
+        self._plans.at_round(k)
+
+    def _plan(self, request: Mix) -> Plan:
+        if request.copies is not None and (self._plans.change or request.rows is not None):
+            raise Unsupported(
+                "compressed differences need the same neighbours in every round, because a node that misses a round has"
+                " outdated copies of its neighbours. Use a fixed mixing matrix, and let all nodes participate"
+            )
+        return self._plans.of(request.matrix, request.rows)
+
+    def _mix(self, requests: list[Any], plan: Plan) -> list[torch.Tensor]:
+        offsets, columns, weights = plan.csr
+        values = [visible(r).contiguous() for r in requests]
+        self._charge_edges(requests, values, plan)
+        base, addresses = self._addresses(values)
+        mixed = np.empty((self._layout.rows, *values[0].shape[1:]), NUMPY[values[0].dtype])
+        far = self._send(requests, values, base, addresses, plan)
+        if far is None:
+            mix_rows(0, offsets, columns, weights, base, addresses, mixed)
+        else:
+            # Rows that need no message are mixed while the messages are on their way.
+            addresses, inner = np.concatenate([addresses, far.addresses - base]), plan.inner
+            mix_rows(inner.start, offsets, columns, weights, base, addresses, mixed[inner])
+            far.finish()
+            mix_rows(0, offsets, columns, weights, base, addresses, mixed[: inner.start])
+            mix_rows(inner.stop, offsets, columns, weights, base, addresses, mixed[inner.stop :])
+        out = torch.from_numpy(mixed)
+        return [out] if len(self._blocks) == 1 else [out[rows] for rows in self._blocks]
+
+    def _send(
+        self, requests: list[Any], values: list[torch.Tensor], base: int, addresses: NDArray[np.int64], plan: Plan
+    ) -> Underway | None:
+        """Send the rows that other ranks need. The values are stored at `base + addresses`."""
+        if self._layout.size == 1:
+            return None
+        if isinstance(requests[0].v, torch.Tensor):
+            return plan.ghosts.send(base + addresses, values[0][0].detach().numpy())
+        packets = [r.v for r in requests]
+        # Gather requests have no copies.
+        if getattr(requests[0], "copies", None) is None:
+            return plan.ghosts.send_packed(packets, self._blocks)
+        like = values[0][0].detach().numpy()
+        return plan.ghosts.send_copies(requests[0].name, base + addresses, like, packets, self._blocks)
+
+    def forget(self) -> None:
+        """Remove the copies of other ranks' rows after the state was replaced. The next exchange sends new ones."""
+        self._plans.forget()
+
+    def _addresses(self, values: list[torch.Tensor]) -> tuple[int, NDArray[np.int64]]:
+        """Return the address of every row, as a base and offsets. `values` are contiguous and stay in memory."""
+        stride = values[0].stride(0) * values[0].element_size()
+        if stride not in self._steps:
+            self._steps = {stride: self._row_numbers * stride}
+        steps = self._steps[stride]
+        if len(values) == 1:
+            return values[0].data_ptr(), steps
+        return 0, np.concatenate([v.data_ptr() + steps[: len(v)] for v in values])
+
+    def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
+        values = [dense(r.v).detach().contiguous() for r in requests]
+        self._charge_edges(requests, values, plan)
+        base, addresses = self._addresses(values)
+        far = self._send(requests, values, base, addresses, plan)
+        if far is not None:
+            far.finish()
+            addresses = np.concatenate([addresses, far.addresses - base])
+        return self._neighbours(plan, lambda chosen: rows_at(base + addresses[chosen], values[0]))
+
+    def _neighbours(self, plan: Plan, rows_of: Callable[[NDArray[np.int64]], torch.Tensor]) -> list[Gathered]:
+        """Return each block's neighbours. `rows_of` selects rows from this rank's rows, followed by the ghosts."""
+        offsets, columns, weights = plan.neighbours
+        nodes = np.concatenate([self._layout.nodes, plan.ghosts.nodes])
+        answers = []
+        for rows in self._blocks:
+            begin, end = offsets[rows.start], offsets[rows.stop]
+            chosen, own = columns[begin:end], offsets[rows.start : rows.stop + 1] - begin
+            answers.append(Gathered(rows_of(chosen), own, nodes[chosen], weights[begin:end]))
+        return answers
+
+    def _sum(self, requests: list[Any], mean: bool) -> list[torch.Tensor]:
+        values = [dense(r.v) for r in requests]
+        weight = None if requests[0].weight is None else torch.cat([r.weight for r in requests])
+        mask = None if requests[0].rows is None else requests[0].rows[self.nodes]
+        total = sum_columns(values, lambda part: self.total(weighted(part, weight, mask)))
+        size = total.nbytes
+        if mean:
+            mass = self._mass(weight, mask, requests[0].rows)
+            if mass == 0.0:
+                raise RunError(
+                    f"{describe(requests[0])}: no node takes part with a positive weight. Check problem.weights, or"
+                    " the numbers of samples that algorithm.client returns"
+                )
+            total = total.div_(mass) if total.is_floating_point() else total.double() / mass
+        length = requests[0].length
+        self._charge_sum(requests, weight, mask, size if length is None else length(total))
+        return [total] * len(requests)
+
+    def _collect(self, requests: list[Any], of: Callable[[torch.Tensor], torch.Tensor]) -> list[torch.Tensor]:
+        values, nodes = torch.cat([r.v for r in requests]), self.nodes
+        rows = values.cpu()
+        if self._layout.size > 1:
+            gather, array = self._layout.transport.all_gather, np.ascontiguousarray(rows.numpy())
+            nodes = np.concatenate([part.view(np.int64) for part in gather(as_bytes(nodes))])
+            parts = [part.view(array.dtype).reshape(-1, array.shape[1]) for part in gather(as_bytes(array))]
+            rows = torch.from_numpy(np.concatenate(parts))
+        order = np.argsort(nodes)
+        order = order if self.here is None else order[self.here[nodes[order]]]
+        answer = of(rows[torch.from_numpy(order)])[None].to(values.device)
+        self._charge_sum(requests, None, None if self.here is None else self.here[self.nodes], answer.nbytes)
+        return [answer] * len(requests)
+
+    def total(self, terms: torch.Tensor) -> torch.Tensor:
+        """Return the sum over the rows of all ranks, without counting it. The terms of a cohort are overwritten."""
+        return self._cpu_total(terms)
+
+    def _cpu_total(self, terms: torch.Tensor) -> torch.Tensor:
+        return global_sum(terms, self._layout) if self._cohort is None else self._cohort.total(terms)
+
+    def _mass(
+        self, weight: torch.Tensor | None, mask: NDArray[np.bool_] | None, rows: NDArray[np.bool_] | None
+    ) -> float:
+        if weight is None:
+            members = None if self._cohort is None else self._cohort.members
+            if rows is None:
+                return float(self._layout.n if members is None else len(members))
+            return float(np.count_nonzero(rows if members is None else rows[members]))
+        weight = weight.cpu()
+        kept = weight.clone() if mask is None else torch.where(torch.from_numpy(mask), weight, torch.zeros_like(weight))
+        return float(self._cpu_total(kept[:, None])[0])
+
+    def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
+        """Count one message for every pair of neighbours and direction."""
+        counts, width = self._counts, values[0].nbytes // len(values[0])
+        if isinstance(requests[0].v, torch.Tensor):
+            sizes = np.array([width])
+            counts.bytes += plan.messages * width
+        else:
+            sizes = lengths(requests)
+            sent = int((plan.receivers * sizes).sum())
+            counts.bytes += sent
+            for note in self.hooks.compressed:
+                note(sent, plan.messages * width)
+        for note in self.hooks.exchanged:
+            note(plan.told, sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers))
+        counts.messages += plan.messages
+        # Counts are added up over ranks, so only one rank counts what all of them do together.
+        if self._layout.rank == 0:
+            counts.communications += plan.pairs
+            counts.exchanges += 1
+
+    def _charge_sum(
+        self,
+        requests: list[Any],
+        weight: torch.Tensor | None,
+        mask: NDArray[np.bool_] | None,
+        size: int,
+    ) -> None:
+        """Count a message to the server from every node with a weight above 0, and `size` bytes to all participants."""
+        sizes = lengths(requests)
+        taking_part = np.ones(len(sizes), bool) if mask is None else mask
+        sending = taking_part if weight is None else taking_part & (weight.cpu().numpy() != 0)
+        up, down = int(sending.sum()), int(taking_part.sum())
+        # Late clients receive the answer as well, before their next round.
+        if self._cohort is not None and self.here is not None:
+            down = len(sizes)
+        sizes_up = sizes[sending]
+        packets = reduce_counts({"up": int(sizes_up.sum())}, self._layout)["up"] if requests[0].forward else np.inf
+        size_down = int(min(packets, size))
+        self._counts.charge_sum(up, down, int(sizes_up.sum()), down * size_down)
+        for note in self.hooks.summed:
+            note(self.nodes[sending], sizes_up, self.nodes[taking_part], size_down, requests[0].behind)
+        if self._layout.rank == 0:
+            self._counts.exchanges += 2

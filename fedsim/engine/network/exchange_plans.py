@@ -1,0 +1,159 @@
+"""Communication plans: the rows that this rank needs for a mixing matrix, and those that it sends.
+
+A plan is built when a request first uses the matrix. It is cached as long as the same matrix may occur again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.engine.network.halo import Csr, Ghosts, Ints
+from fedsim.engine.network.mixing import by_position
+from fedsim.errors import Unsupported
+from fedsim.parallel.layout import Layout
+from fedsim.topology.weights import NAMES, Weights, WeightSequence, without
+
+
+class Plan:
+    """The communication plan of one matrix on this rank.
+
+    Args:
+        whole: the matrix over positions.
+
+    Attributes:
+        csr: this rank's rows of the matrix. Columns are its own rows, then the ghosts, in ascending position.
+        on_device: the same on an accelerator, if the rows are there.
+    """
+
+    def __init__(self, layout: Layout, whole: Csr) -> None:
+        self._layout, self._whole = layout, whole
+        self.on_device: Any = None
+        # A single process holds all rows, so it needs none of other ranks.
+        self.csr = whole if layout.size == 1 else self.ghosts.local(whole)
+
+    @cached_property
+    def ghosts(self) -> Ghosts:
+        """The rows of other ranks that this rank's rows need."""
+        return Ghosts(self._layout, self._whole)
+
+    @cached_property
+    def inner(self) -> slice:
+        """The longest range of rows that need no ghost. They are mixed while messages are on their way."""
+        return self.ghosts.inner(self.csr)
+
+    @cached_property
+    def _apart(self) -> tuple[Ints, Ints]:
+        """Receivers and senders of all messages between nodes, by position."""
+        offsets, columns, _ = self._whole
+        rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
+        other = rows != columns
+        return rows[other], columns[other]
+
+    @cached_property
+    def pairs(self) -> int:
+        """Number of pairs of nodes that exchange messages."""
+        receivers, senders = self._apart
+        return len(np.unique(np.minimum(receivers, senders) * self._layout.n + np.maximum(receivers, senders)))
+
+    @cached_property
+    def receivers(self) -> Ints:
+        """int64 `[rows]`, number of other nodes that receive each row of this rank."""
+        return np.bincount(self._apart[1], minlength=self._layout.n)[self._layout.lo : self._layout.hi]
+
+    @cached_property
+    def messages(self) -> int:
+        """Number of rows that this rank's nodes send, each counted once per receiver."""
+        return int(self.receivers.sum())
+
+    @cached_property
+    def told(self) -> tuple[Ints, Ints]:
+        """Node numbers of the senders and receivers of these messages, by position of the sender, then the receiver."""
+        receivers, senders = self._apart
+        own = np.flatnonzero((senders >= self._layout.lo) & (senders < self._layout.hi))
+        own = own[np.argsort(senders[own], kind="stable")]
+        order = self._layout.topology.order
+        return order[senders[own]], order[receivers[own]]
+
+    @cached_property
+    def neighbours(self) -> Csr:
+        """The matrix rows of this rank without the diagonal."""
+        offsets, columns, weights = self.csr
+        rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
+        other = columns != rows
+        return np.concatenate([[0], np.cumsum(other)])[offsets], columns[other], weights[other]
+
+
+class Plans:
+    """The plans of all matrices that requests may use.
+
+    Args:
+        given: matrices by name. `W` is a sparse matrix `[n, n]` over node numbers or a `WeightSequence`, which also
+            gives `row` and `column`.
+    """
+
+    def __init__(self, layout: Layout, given: Mapping[str, Any]) -> None:
+        self._layout, self._given = layout, dict(given)
+        if "W" in given and not isinstance(given["W"], WeightSequence):
+            self._given["W"] = WeightSequence.in_turn([Weights.of(given["W"])])
+        self._round = 0
+        self._lasting: dict[tuple[str, int | bytes], Plan] = {}
+        # Plans that are only used in this round, as the matrix or the participating nodes change.
+        self._passing: dict[tuple[str, int | bytes], Plan] = {}
+
+    def at_round(self, k: int) -> None:
+        """Use the matrices of round k from now on."""
+        if k != self._round:
+            self._passing.clear()
+        self._round = k
+
+    def of(self, name: str, awake: NDArray[np.bool_] | None = None) -> Plan:
+        """Return the plan of a matrix in this round, among the nodes of a mask `[n]` (None: all).
+
+        Raises:
+            Unsupported: the scenario has no such matrix.
+        """
+        period = self._given["W"].period if name in NAMES and "W" in self._given else 1
+        if awake is None and period is not None:
+            kept, key = self._lasting, (name, self._round % period)
+        else:
+            kept, key = self._passing, (name, b"" if awake is None else awake.tobytes())
+        if key not in kept:
+            kept[key] = Plan(self._layout, by_position(self._matrix(name, awake), self._layout.topology))
+        return kept[key]
+
+    @property
+    def change(self) -> bool:
+        """Whether the mixing matrix changes between rounds."""
+        return "W" in self._given and self._given["W"].changes
+
+    def forget(self) -> None:
+        """Remove all plans, together with their copies of other ranks' rows."""
+        self._lasting.clear()
+        self._passing.clear()
+
+    def _matrix(self, name: str, awake: NDArray[np.bool_] | None) -> Any:
+        if name in NAMES and "W" in self._given:
+            weights = self._given["W"].at(self._round)
+            found = (weights if awake is None else weights.only(_between(awake))).named(name)
+            if found is None:
+                sums = "rows and columns" if name == "W" else f"{name}s"
+                raise Unsupported(
+                    f"Mix needs weights whose {sums} sum to 1, but those of round {self._round} do not. The edges are"
+                    " directed, or some nodes skip the round and the weights are not symmetric. Use matrix='row' to"
+                    " average received values, or matrix='column' to split sent ones"
+                )
+            return found
+        if name not in self._given:
+            have = ", ".join(self._given) or "none: without edges there are Sum, Mean and Collect"
+            raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {have})")
+        return self._given[name] if awake is None else without(self._given[name], _between(awake), 0)
+
+
+def _between(awake: NDArray[np.bool_]) -> Callable[[Ints, Ints], NDArray[np.bool_]]:
+    """Return a function that tests for edges whether both their ends participate."""
+    return lambda receivers, senders: awake[receivers] & awake[senders]

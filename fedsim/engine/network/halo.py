@@ -1,0 +1,277 @@
+"""Ghosts: rows of other ranks that this rank needs to mix its own.
+
+The order of the nodes keeps neighbours close, and every rank holds a contiguous range of positions:
+
+    rank 0: a b c d | rank 1: e f g h          edges d-e, c-e
+    needs:        e |         c d              its ghosts
+
+The mixing matrix determines which rows of a rank another rank needs. fedsim computes this once per matrix. In every
+round, each pair of ranks exchanges one message in either direction, which contains each needed row once. Rows are not
+copied out of the message: the kernels use a table of addresses, in which ghosts follow the rank's own rows. While
+messages are on their way, the rows that need no ghost are mixed.
+
+Every message starts with the number of the request, a hash of its kind, and the length of a row. If an algorithm makes
+ranks make different requests, the receiver notices it and ends the job with an error instead of waiting forever.
+
+Compressed methods mix public copies of their neighbours' models. Every rank updates its neighbours' copies with the
+packets that arrive. Whole copies are only sent after the start and after a checkpoint. They are not counted, because
+real nodes would have stored them.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.engine.network.row_addresses import addresses_of, copy_rows
+from fedsim.errors import RunError
+from fedsim.parallel.transport import Bytes, Transport, as_bytes
+
+if TYPE_CHECKING:
+    from fedsim.api.requests import Packet
+    from fedsim.parallel.layout import Layout
+
+Ints = NDArray[np.int64]
+Csr = tuple[Ints, Ints, NDArray[np.float64]]
+# int64 words at the start of every message: number of the request, hash of its kind, bytes of a row.
+HEADER = 3
+
+
+@dataclass(frozen=True)
+class Underway:
+    """Messages with ghosts that have not arrived yet.
+
+    Attributes:
+        addresses: int64 `[ghosts]`, where each row will be in memory, as long as this object exists.
+        finish: waits for all messages. Raises RunError if another rank makes another request, and names both.
+    """
+
+    addresses: Ints
+    finish: Callable[[], None]
+
+
+@dataclass(frozen=True)
+class Messages:
+    """Buffers for rows of one width. They are reused, because most requests have the same width as the one before.
+
+    Attributes:
+        sends, receives: one message for each rank. addresses: int64 `[ghosts]`, of each ghost's row in `receives`.
+    """
+
+    sends: dict[int, Bytes]
+    receives: dict[int, Bytes]
+    addresses: Ints
+
+
+class Ghosts:
+    """The ghosts of this rank under one matrix, in ascending position.
+
+    Args:
+        csr: the whole matrix, over positions.
+
+    Attributes:
+        positions: int64 `[ghosts]`. nodes: their node numbers.
+        copies: public copies of the ghosts' models `[ghosts, dim]`, by the name that the algorithm gives them.
+    """
+
+    def __init__(self, layout: Layout, csr: Csr) -> None:
+        self._layout = layout
+        receivers, senders = _elsewhere(csr, layout)
+        mine = (receivers >= layout.lo) & (receivers < layout.hi)
+        self.positions: Ints = np.unique(senders[mine])
+        self.nodes: Ints = layout.topology.order[self.positions]
+        owners = layout.owner(self.positions)
+        # Places among the ghosts of those that each rank holds, and the own rows that each rank needs.
+        self._places = {int(r): np.flatnonzero(owners == r) for r in np.unique(owners)}
+        told, own = layout.owner(receivers[~mine]), senders[~mine] - layout.lo
+        self._to = {int(r): np.unique(own[told == r]) for r in np.unique(told)}
+        self.copies: dict[str, NDArray] = {}
+        self._messages: dict[int, Messages] = {}  # for the width of the last request
+
+    def local(self, csr: Csr) -> Csr:
+        """Return this rank's rows of a matrix over positions. Columns are own rows, then ghosts.
+
+        Entries keep their order, so that neighbours are added in ascending position on any number of ranks.
+        """
+        layout = self._layout
+        if layout.size == 1:
+            return csr
+        offsets, columns, weights = csr
+        begin, end = offsets[layout.lo], offsets[layout.hi]
+        chosen = columns[begin:end]
+        here = (chosen >= layout.lo) & (chosen < layout.hi)
+        place = np.where(here, chosen - layout.lo, layout.rows + np.searchsorted(self.positions, chosen))
+        return offsets[layout.lo : layout.hi + 1] - begin, place, weights[begin:end]
+
+    def inner(self, csr: Csr) -> slice:
+        """Return the longest range of rows that need no ghost, given the matrix that `local` returned."""
+        offsets, columns, _ = csr
+        rows = len(offsets) - 1
+        meets = np.ones(rows + 2, bool)
+        meets[1:-1] = np.bincount(np.repeat(np.arange(rows), np.diff(offsets))[columns >= rows], minlength=rows) > 0
+        ends = np.flatnonzero(meets)
+        longest = int(np.argmax(np.diff(ends)))
+        return slice(int(ends[longest]), int(ends[longest + 1]) - 1)
+
+    @property
+    def sent(self) -> dict[int, Ints]:
+        """The rows of this rank that every peer needs."""
+        return self._to
+
+    @property
+    def came(self) -> dict[int, slice]:
+        """Places of each peer's rows among the ghosts."""
+        return {peer: slice(int(place[0]), int(place[-1]) + 1) for peer, place in self._places.items()}
+
+    def compare(self, width: int) -> None:
+        """Compare the requests of neighbouring ranks if the rows, of `width` bytes each, travel between devices.
+
+        Raises:
+            RunError: as `Underway.finish`.
+        """
+        head = header(self._layout.transport, width)
+        theirs = {peer: np.empty(HEADER * 8, np.uint8) for peer in self._places}
+        self._layout.transport.exchange(dict.fromkeys(self._to, head), theirs)
+        for peer, message in theirs.items():
+            refuse_another(self._layout.transport, peer, message, head)
+
+    def send(self, places: Ints, like: NDArray) -> Underway | None:
+        """Send the rows that other ranks need. Return the expected ghosts, or None if there is only one rank.
+
+        Args:
+            places: `[rows]`, the address of each own row. Rows must not change until the ghosts have arrived.
+            like: one row, for its type and shape.
+        """
+        if self._layout.size == 1:
+            return None
+        head = header(self._layout.transport, like.nbytes)
+        messages = self._messages.get(like.nbytes)
+        if messages is None:
+            messages = self._buffers(like.nbytes)
+            self._messages = {like.nbytes: messages}
+        for peer, message in messages.sends.items():
+            message[: HEADER * 8] = head
+            copy_rows(places[self._to[peer]], like.nbytes, message.ctypes.data + HEADER * 8)
+        wait = self._layout.transport.start(messages.sends, messages.receives)
+
+        def finish() -> None:
+            wait()
+            for peer, message in messages.receives.items():
+                refuse_another(self._layout.transport, peer, message[: HEADER * 8], head)
+
+        return Underway(messages.addresses, finish)
+
+    def _buffers(self, width: int) -> Messages:
+        sends = {peer: np.empty(HEADER * 8 + len(rows) * width, np.uint8) for peer, rows in self._to.items()}
+        receives, addresses = {}, np.empty(len(self.positions), np.int64)
+        for peer, place in self._places.items():
+            message = receives[peer] = np.empty(HEADER * 8 + len(place) * width, np.uint8)
+            addresses[place] = message.ctypes.data + HEADER * 8 + np.arange(len(place)) * width
+        return Messages(sends, receives, addresses)
+
+    def send_packed(
+        self, packets: Sequence[Packet], blocks: Sequence[slice], onto: NDArray | None = None, name: str = ""
+    ) -> Underway | None:
+        """Send the compressed rows that other ranks need, and decode those of the ghosts.
+
+        Args:
+            onto: rows `[ghosts, dim]` to which the decoded ones are added. The sums become the copies called `name`.
+
+        Raises:
+            RunError: as `Underway.finish`.
+        """
+        if self._layout.size == 1:
+            return None
+        bodies = {r: [_body(packets, blocks, int(row)) for row in rows] for r, rows in self._to.items()}
+        # Packets differ in length, so receivers must know the lengths before they can allocate memory.
+        head = header(self._layout.transport, -1)
+        sizes = {r: np.array([*head.view(np.int64), *map(len, parts)], np.int64) for r, parts in bodies.items()}
+        theirs = {r: np.empty(8 * (HEADER + len(place)), np.uint8) for r, place in self._places.items()}
+        self._layout.transport.exchange({r: as_bytes(size) for r, size in sizes.items()}, theirs)
+        lengths = {r: message.view(np.int64)[HEADER:] for r, message in theirs.items()}
+        for peer, message in theirs.items():
+            refuse_another(self._layout.transport, peer, message[: HEADER * 8], head)
+        sends = {r: np.frombuffer(b"".join(parts), np.uint8) for r, parts in bodies.items()}
+        receives = {r: np.empty(int(length.sum()), np.uint8) for r, length in lengths.items()}
+        wait = self._layout.transport.start(sends, receives)
+        dense = packets[0].dense
+        far = torch.empty(len(self.positions), *dense.shape[1:], dtype=dense.dtype).numpy()
+
+        def finish() -> None:
+            wait()
+            for peer, body in receives.items():
+                ends = np.cumsum(lengths[peer])
+                for place, end, length in zip(self._places[peer], ends, lengths[peer], strict=True):
+                    far[place] = packets[0].decode(body[end - length : end].tobytes())
+            if onto is not None:
+                np.add(onto, far, out=far)
+                self.copies[name] = far
+
+        return Underway(addresses_of(far), finish)
+
+    def send_copies(
+        self, name: str, places: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
+    ) -> Underway | None:
+        """Send packets, and update the ghosts' public copies. Return None if there is only one rank.
+
+        Copies that this rank does not have, at the start and after a checkpoint, are sent as a whole.
+
+        Args:
+            places, like: of the own copies, as in `send`.
+
+        Raises:
+            RunError: as `Underway.finish`.
+        """
+        before = self.copies.get(name)
+        if before is not None:
+            return self.send_packed(packets, blocks, before, name)
+        came = self.send(places, like)
+        if came is None:
+            return None
+        whole = np.empty((len(self.positions), *like.shape), like.dtype)
+
+        def finish() -> None:
+            came.finish()
+            copy_rows(came.addresses, like.nbytes, whole.ctypes.data)
+            self.copies[name] = whole
+
+        return Underway(addresses_of(whole), finish)
+
+
+def header(transport: Transport, width: int) -> Bytes:
+    """Return the first bytes `[8 * HEADER]` of all messages of the current request, which ranks compare."""
+    number, words = transport.request
+    return as_bytes(np.array([number, zlib.crc32(words.encode()), width], np.int64))
+
+
+def refuse_another(transport: Transport, peer: int, theirs: Bytes, mine: Bytes) -> None:
+    """Raise a `RunError` if a message belongs to another request. It names both ranks and this rank's request."""
+    if theirs.tobytes() == mine.tobytes():
+        return
+    (number, _, width), (other, _, far_width) = mine.view(np.int64), theirs.view(np.int64)
+    raise RunError(
+        f"ranks disagree on the next request: rank {transport.rank} asks for {transport.request[1]} (request {number},"
+        f" {width} bytes a row), rank {peer} for something else (request {other}, {far_width} bytes a row)"
+    )
+
+
+def _elsewhere(csr: Csr, layout: Layout) -> tuple[Ints, Ints]:
+    """Return (row, column) of the entries that connect a row of this rank with one of another rank."""
+    if layout.size == 1:
+        return np.empty(0, np.int64), np.empty(0, np.int64)
+    offsets, columns, _ = csr
+    rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
+    here = [(end >= layout.lo) & (end < layout.hi) for end in (rows, columns)]
+    cut = here[0] != here[1]
+    return rows[cut], columns[cut]
+
+
+def _body(packets: Sequence[Packet], blocks: Sequence[slice], row: int) -> bytes:
+    block = next(b for b, rows in enumerate(blocks) if row < rows.stop)
+    return packets[block].encode(row - blocks[block].start)

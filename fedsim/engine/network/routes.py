@@ -1,0 +1,210 @@
+"""All-to-all transfer of items between nodes. Items arrive sorted by destination, source and place in the source."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numba import njit
+from numpy.typing import NDArray
+
+from fedsim.api.requests import Routed
+from fedsim.engine.feature_calls import Called
+from fedsim.engine.network.halo import HEADER, header, refuse_another
+from fedsim.engine.network.row_addresses import addresses_of, copy_rows
+from fedsim.errors import RunError
+from fedsim.parallel.transport import as_bytes
+
+if TYPE_CHECKING:
+    from fedsim.columns import Counts
+    from fedsim.parallel.layout import Layout
+
+Ints = NDArray[np.int64]
+
+
+class Routes:
+    """Sorts items by destination, sends them to the ranks of their destinations, and sorts the received ones.
+
+    Every rank receives two messages: the numbers of items for each pair of nodes, and the items.
+    """
+
+    def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Counts) -> None:
+        self._layout, self._blocks, self._counts = layout, blocks, counts
+        # This rank's rows by ascending node number.
+        self._rank_of_row = np.argsort(np.argsort(layout.nodes))
+        self._sources = [np.sort(layout.topology.order[a:b]) for a, b in pairwise(layout.ranges)]
+
+    def answer(self, requests: list[Any], listeners: Called = ()) -> list[Routed]:
+        """Return each block's items. `listeners` receive the size of every message between two nodes (`exchanged`).
+
+        Raises:
+            RunError: a destination or a source does not exist, or ranks make different requests.
+        """
+        values = requests[0].v if len(requests) == 1 else torch.cat([r.v for r in requests])
+        values = values.detach().contiguous()
+        to, source = self._addresses(requests, len(values))
+        order, table = sorted_items(to, source, self._layout.n, self._layout.rows)
+        self._charge(table, values, listeners)
+        if self._layout.size > 1:
+            return self._blockwise(*self._across(values, order, table))
+        ordered = values if order is None else self._taken(values, order)
+        return self._blockwise(ordered, table, np.sort(self._layout.nodes))
+
+    def _taken(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
+        return taken(values, order)
+
+    def _addresses(self, requests: list[Any], items: int) -> tuple[Ints, Ints]:
+        """Return the positions of the destinations, and the sources as indices of this rank's node numbers."""
+        to = np.concatenate([r.to for r in requests]).astype(np.int64)
+        source = np.concatenate([r.source + rows.start for r, rows in zip(requests, self._blocks, strict=True)])
+        for r, rows in zip(requests, self._blocks, strict=True):
+            _refuse_outside("source", np.asarray(r.source), rows.stop - rows.start, "rows in its block")
+        _refuse_outside("to", to, self._layout.n, "nodes")
+        if not len(to) == len(source) == items:
+            raise RunError(
+                f"Route: got {items} items, {len(to)} destinations and {len(source)} sources. Use equal numbers"
+            )
+        return self._layout.topology.position[to], self._rank_of_row[source]
+
+    def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
+        """Return the items of this rank's nodes, ordered, with their counts `[rows, n]` and all node numbers.
+
+        Items that stay on this rank but had to be sorted are copied once, directly to their final place. The others are
+        packed, sent, and then put in place.
+        """
+        layout, width, nodes = self._layout, _width(values), np.concatenate(self._sources)
+        tables = self._tables(table, width)
+        away, bounds = np.ones(layout.size, bool), [int(table[:r].sum()) for r in layout.ranges]
+        away[layout.rank] = order is None
+        # Order of the ranks in `places` below: first the received items, then those that stayed.
+        ranks = [*np.flatnonzero(away), *np.flatnonzero(~away)]
+        begin, whole = merged([tables[r] for r in ranks], np.argsort(np.concatenate([self._sources[r] for r in ranks])))
+        send = [(b - a) * width * int(w) for (a, b), w in zip(pairwise(bounds), away, strict=True)]
+        receive = [int(t.sum()) * width * int(w) for t, w in zip(tables, away, strict=True)]
+        stay = slice(bounds[layout.rank], bounds[layout.rank + 1])
+        packed = values if order is None else taken(values, np.delete(order, stay))
+        raw = layout.transport.all_to_all(as_bytes(packed.numpy()), send, receive)
+        arrived = torch.from_numpy(raw.view(values.numpy().dtype).reshape(-1, *values.shape[1:]))
+        if order is None:
+            return (arrived if begin is None else taken(arrived, begin)), whole, np.sort(nodes)
+        places = np.concatenate([addresses_of(arrived.numpy()), addresses_of(values.numpy())[order[stay]]])
+        return rows_at(places if begin is None else places[begin], values), whole, np.sort(nodes)
+
+    def _tables(self, table: Ints, width: int) -> list[Ints]:
+        """Exchange the numbers of items. Return, for every rank, those that it sends here: `[own rows, its rows]`."""
+        layout = self._layout
+        head = header(layout.transport, width)
+        parts = [np.concatenate([head.view(np.int64), table[a:b].ravel()]) for a, b in pairwise(layout.ranges)]
+        lengths = [(HEADER + layout.rows * len(s)) * 8 for s in self._sources]
+        raw = layout.transport.all_to_all(as_bytes(np.concatenate(parts)), [p.nbytes for p in parts], lengths)
+        tables = []
+        for rank, part in enumerate(np.split(raw, np.cumsum(lengths)[:-1])):
+            refuse_another(layout.transport, rank, part[: len(head)], head)
+            tables.append(part[len(head) :].view(np.int64).reshape(layout.rows, -1))
+        return tables
+
+    def _blockwise(self, values: torch.Tensor, table: Ints, nodes: Ints) -> list[Routed]:
+        """Split the sorted items into blocks. The shapes are `table [rows, sources]` and `nodes [sources]`."""
+        per_row = table.sum(axis=1)
+        offsets = np.concatenate([[0], np.cumsum(per_row)])
+        source = np.repeat(np.tile(nodes, len(table)), table.ravel())
+        answers = []
+        for rows in self._blocks:
+            begin, end = offsets[rows.start], offsets[rows.stop]
+            answers.append(Routed(values[begin:end], offsets[rows.start : rows.stop + 1] - begin, source[begin:end]))
+        return answers
+
+    def _charge(self, table: Ints, values: torch.Tensor, listeners: Called) -> None:
+        own = np.sort(self._layout.nodes)
+        others = table.copy()
+        others[self._layout.topology.position[own], np.arange(len(own))] = 0
+        pairs = int(np.count_nonzero(others))
+        self._counts.messages += pairs
+        self._counts.communications += pairs
+        self._counts.bytes += int(others.sum()) * _width(values)
+        for note in listeners:
+            target, source = np.nonzero(others)
+            ends = own[source], self._layout.topology.order[target]
+            note(ends, others[target, source] * _width(values))
+        # Counts are summed over ranks.
+        if self._layout.rank == 0:
+            self._counts.exchanges += 1
+
+
+def taken(values: torch.Tensor, order: Ints) -> torch.Tensor:
+    """Return `values[order]`."""
+    return rows_at(addresses_of(values.numpy())[order], values)
+
+
+def rows_at(places: Ints, like: torch.Tensor) -> torch.Tensor:
+    """Return the rows at these addresses, with the shape of the rows of `like`."""
+    # Memory of NumPy is faster here than that of torch, because NumPy requests huge pages.
+    made = np.empty((len(places), *like.shape[1:]), like.numpy().dtype)
+    copy_rows(places, _width(like), made.ctypes.data)
+    return torch.from_numpy(made)
+
+
+def sorted_items(to: Ints, source: Ints, destinations: int, sources: int) -> tuple[Ints | None, Ints]:
+    """Return the order by (destination, source, place), and the counts `[destinations, sources]`.
+
+    The order is None if the items are already sorted.
+    """
+    table = np.zeros((destinations, sources), np.int64)
+    order = np.empty(len(to), np.int64)
+    moved = _counting_sort(to, source, table, order)
+    return (order if moved else None), table
+
+
+@njit(cache=True)
+def _counting_sort(to, source, table, order):  # pragma: no cover - compiled
+    for i in range(len(to)):
+        table[to[i], source[i]] += 1
+    slot, total = np.empty_like(table), 0
+    for d in range(table.shape[0]):
+        for s in range(table.shape[1]):
+            slot[d, s] = total
+            total += table[d, s]
+    moved = False
+    for i in range(len(to)):
+        place = slot[to[i], source[i]]
+        order[place] = i
+        slot[to[i], source[i]] += 1
+        moved |= place != i
+    return moved
+
+
+def merged(tables: list[Ints], by_node: Ints) -> tuple[Ints | None, Ints]:
+    """Return the order that sorts arrivals (by rank, then destination, then source) by destination and source.
+
+    Args:
+        tables: counts of each rank, `[rows, its sources]`.
+        by_node: positions of all sources (one rank after the other), by ascending node number.
+
+    Returns:
+        The order, or None if the items are already sorted, and the counts `[rows, sources]` by ascending node number.
+    """
+    starts, before = [], 0
+    for table in tables:
+        runs = np.cumsum(np.concatenate([[0], table.ravel()]))
+        starts.append(before + runs[:-1].reshape(table.shape))
+        before += int(runs[-1])
+    begin, length = np.concatenate(starts, axis=1)[:, by_node], np.concatenate(tables, axis=1)[:, by_node]
+    begin, runs = begin.ravel(), length.ravel()
+    used = runs > 0
+    if (np.diff(begin[used]) > 0).all():
+        return None, length
+    place = np.cumsum(runs) - runs
+    return np.arange(before) + np.repeat(begin - place, runs), length
+
+
+def _width(values: torch.Tensor) -> int:
+    return values.shape[1:].numel() * values.element_size()
+
+
+def _refuse_outside(name: str, numbers: Ints, count: int, what: str) -> None:
+    if len(numbers) and not (numbers.min() >= 0 and numbers.max() < count):
+        bad = numbers[(numbers < 0) | (numbers >= count)][0]
+        raise RunError(f"Route: got {name} {bad}, but there are {count} {what}, numbered from 0")

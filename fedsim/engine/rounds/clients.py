@@ -1,0 +1,157 @@
+"""Rounds of federated methods, which only run the participating clients.
+
+The costs of a round depend on the number of participating clients, not on the number of all clients. The algorithm
+selects them (`cohort`), and then only sees their rows. `cohort.py` sums up their messages, and `client_rows.py` stores
+the data of the clients between their rounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.engine.bounds import TooFewClients
+from fedsim.engine.cohort import Cohort, checked_members
+from fedsim.engine.rounds.coroutines import Block, drive, drive_one
+from fedsim.engine.states import blocks_of, merged, share, taken
+from fedsim.engine.streams import RoundDraws, Streams
+
+if TYPE_CHECKING:
+    from fedsim.api.algorithm import SyncAlgorithm
+    from fedsim.engine.network.answers import LocalNetwork
+    from fedsim.engine.oracle import BlockOracle
+    from fedsim.parallel.layout import Layout
+
+# Bytes of one variable in a block. Blocks are larger than those of decentralised methods, because clients take many
+# steps between requests.
+BLOCK_BYTES = 4 << 20
+# At the start, all clients compute. Every block then copies the server's point, so there are at most this many blocks,
+# unless they would be smaller than BLOCK_BYTES. Without this limit, 100,000 clients had thousands of blocks.
+BLOCKS_AT_START = 8
+
+
+class Clients:
+    """Asks an algorithm for the participating clients of a round, and runs it on their rows.
+
+    Args:
+        everybody: the view of all nodes of this rank, from which the blocks of clients get theirs.
+        x0: `[rows, dim]`, initial models.
+        block: rows per block, or "auto".
+
+    Attributes:
+        played: the states that the blocks of the last round returned, and their node numbers.
+        idle: whether no client has taken part since the run was started or resumed; None before the first round.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        network: LocalNetwork,
+        everybody: BlockOracle,
+        streams: Streams,
+        x0: torch.Tensor,
+        block: int | Literal["auto"],
+    ) -> None:
+        self._layout = layout
+        self._network = network
+        self._everybody = everybody
+        self._streams = streams
+        self._x0 = x0
+        self._block: int | Literal["auto"] = block
+        self.idle: bool | None = None
+        self.played: tuple[Sequence[Any], Sequence[NDArray[np.int64]]] = (), ()
+
+    def start(self, algorithm: SyncAlgorithm, step: int) -> Any:
+        """Return the state of all nodes before round 0. `step` is the number of its random draws."""
+        everybody = Cohort(self._layout, np.arange(self._layout.n))
+
+        def points_of(blocks: Sequence[slice]) -> list[torch.Tensor]:
+            return [self._x0[rows] for rows in blocks]
+
+        state = self._play(everybody, None, step, points_of, algorithm.start)
+        self._x0 = self._x0[:0].clone()  # Only the type and the length of a row are needed from now on.
+        return state
+
+    def round(
+        self,
+        algorithm: SyncAlgorithm,
+        state: Any,
+        k: int,
+        here: NDArray[np.bool_] | None = None,
+        may_overwrite: bool = False,
+    ) -> Any:
+        """Return the state of all nodes after round k. Only nodes of the mask `here [n]` participate (None: all).
+
+        Args:
+            may_overwrite: whether clients can reuse the memory of their state, because nothing will need `state` again.
+        """
+        layout, no_nodes = self._layout, np.empty(0, np.int64)
+        chosen = drive_one(algorithm.cohort(k, layout.n, RoundDraws(self._streams, no_nodes, k)), self._network)
+        members = np.arange(layout.n) if chosen is None else checked_members(chosen, layout.n)
+        members = members if here is None else members[here[members]]
+        self.idle = not len(members) and self.idle is not False
+        if len(members) < algorithm.min_clients:
+            return state
+        work = algorithm.work(self._everybody.problem.records[members])
+        cohort = Cohort(layout, members, work, shared=True)
+
+        def states_of(blocks: Sequence[slice]) -> list[Any]:
+            return taken(state, cohort, blocks)
+
+        try:
+            self._everybody.may_overwrite = may_overwrite and len(members) == layout.n
+            return self._play(cohort, state, k, states_of, lambda s, f, rng: algorithm.round(s, k, f, rng))
+        except TooFewClients:
+            return state
+        finally:
+            self._network.here, self._everybody.may_overwrite = None, False
+
+    def _play(
+        self,
+        cohort: Cohort,
+        before: Any,
+        step: int,
+        arguments: Callable[[Sequence[slice]], list[Any]],
+        begin: Callable[..., Block],
+    ) -> Any:
+        """Run the clients of a cohort, and return the state of all nodes.
+
+        Args:
+            before: the state before the round; None: this is the start.
+            arguments: returns the first argument of `begin` for each block, given the blocks' rows in the cohort.
+            begin: returns the coroutine of a block, given this argument, its oracle and its random draws.
+
+        Raises:
+            TooFewClients: too many clients were late.
+        """
+        layout, network, everybody = self._layout, self._network, self._everybody
+        self.played = (), ()  # Old states need memory.
+        block_bytes = BLOCK_BYTES
+        if before is None:
+            row_bytes = self._x0[:1].numel() * self._x0.element_size()
+            block_bytes = max(block_bytes, len(cohort.nodes) * row_bytes // BLOCKS_AT_START)
+        # A single row may be computed twice to get the same bits as in a block of several rows.
+        least = 1 if everybody.problem.rows_alone else 2
+        blocks = blocks_of(len(cohort.nodes), self._x0, self._block, block_bytes, least)
+        members = cohort.members if len(cohort.members) < layout.n else None
+        oracles = [everybody.among(cohort.nodes[rows], members) for rows in blocks]
+        for prepare in network.hooks.begin_blocks:
+            prepare(oracles, cohort)
+        try:
+            with network.serving(cohort, blocks):
+                draws = [RoundDraws(self._streams, f.nodes, step, self._x0.device) for f in oracles]
+                coroutines = list(map(begin, arguments(blocks), oracles, draws))
+                states = drive(coroutines, network)
+                for finish in network.hooks.end_blocks:
+                    finish(oracles, cohort)
+        finally:
+            everybody.take_over(oracles[0])
+        share(states)
+        self.played = states, [f.nodes for f in oracles]
+        # Late clients keep the state that they had before the round.
+        in_time = None if network.here is None else network.here[layout.nodes[cohort.rows]]
+        return merged(states, before, cohort, in_time)

@@ -1,0 +1,283 @@
+"""Runs synchronous algorithms, round by round.
+
+The rows of a process are cut into blocks. A round of an algorithm is a coroutine that every block runs up to its next
+request; `coroutines.py` runs them, and the network answers. Blocks only matter for speed: one block of all rows is
+stacked-array code, one row per block is the program of a single node, and blocks of one or two megabytes per variable
+are fastest. The block size does not change the result, not even in the last bit.
+
+Features do everything else in a round (clocks, budgets, noise, buffers, ...), see `feature.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from copy import copy
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.algorithm import SyncAlgorithm
+from fedsim.api.problem import Problem
+from fedsim.columns import Counts
+from fedsim.engine import states
+from fedsim.engine.bounds import Spent, exceeded_at_start
+from fedsim.engine.client_rows import Kept
+from fedsim.engine.feature import Feature, Run
+from fedsim.engine.features.order import Features
+from fedsim.engine.network.accelerator import DeviceNetwork
+from fedsim.engine.network.answers import LocalNetwork
+from fedsim.engine.oracle import BlockOracle
+from fedsim.engine.rounds.clients import Clients
+from fedsim.engine.rounds.coroutines import drive
+from fedsim.engine.rounds.outputs import Outputs
+from fedsim.engine.runner import Runner
+from fedsim.engine.sampling import check
+from fedsim.engine.streams import RoundDraws, Streams
+from fedsim.parallel.collectives import reduce_counts
+from fedsim.parallel.layout import Layout
+
+if TYPE_CHECKING:
+    from fedsim.parallel.transport import Links
+
+START = 0xFFFFFFFF  # the step of random draws before round 0
+
+
+class Rounds(Runner):
+    """Runs a `SyncAlgorithm`.
+
+    Args:
+        algorithm: the resolved algorithm. problem: the objectives of the nodes. layout: the rows of this process.
+        matrices: sparse `[n, n]` over node numbers: "W" (or a `WeightSequence`), "laplacian".
+        x0: `[rows, dim]`, initial models in position order. seed: of minibatches and all other random numbers.
+        block: rows per block, or "auto". stop: the scenario's conditions, with the bounds of all nodes together.
+        links: connections between the devices of all processes; None: the rows are on the CPU.
+        features: features that the scenario asks for. Features that the problem or `stop` needs join by themselves.
+
+    Attributes:
+        spent: the bound that ended the run. The state is that of the last round within it. Function values of the next
+            round stay counted if it had requested some (with earlier messages, as far as other bounds allow).
+    """
+
+    def __init__(
+        self,
+        algorithm: SyncAlgorithm,
+        problem: Problem,
+        layout: Layout,
+        matrices: dict[str, Any],
+        x0: torch.Tensor,
+        seed: int,
+        block: int | Literal["auto"] = "auto",
+        stop: Mapping[str, float] | None = None,
+        links: Links | None = None,
+        features: Iterable[Feature] = (),
+    ) -> None:
+        self.counts = Counts()
+        self._algorithm = algorithm
+        self._layout = layout
+        self._x0 = x0
+        self._streams = Streams(seed)
+        if getattr(algorithm, "batch", None) is not None:
+            check(algorithm.batch, problem)  # type: ignore[attr-defined]
+        by_cohort = algorithm.plays_in_cohorts
+        self._blocks = (
+            [slice(0, layout.rows)] if by_cohort else states.blocks_of(layout.rows, x0, block, problem.block_bytes)
+        )
+        parts = layout, self._blocks, matrices, self.counts
+        self._network = LocalNetwork(*parts) if links is None else DeviceNetwork(*parts, x0.device, links)
+        nodes = [layout.nodes[rows] for rows in self._blocks]
+        self._oracles = [BlockOracle(problem, part, self._streams, self.counts) for part in nodes]
+        clients = layout, self._network, self._oracles[0], self._streams, x0, block
+        self._clients = Clients(*clients) if by_cohort else None
+        self._run = Run(algorithm, problem, layout, self.counts, self._network, self._oracles, x0, stop or {})
+        self._features = Features(self._run, features)
+        self._hooks = self._features.hooks
+        self._outputs = Outputs(self._run, self._features, self._streams)
+        self._states: list[Any] = []
+        self._round = 0
+
+    def feature(self, name: str) -> Any:
+        """Return a feature of this run by its name; None if the run does not use it."""
+        return self._features.get(name)
+
+    @property
+    def now(self) -> float:
+        """Number of completed rounds."""
+        return float(self._round)
+
+    @property
+    def row_names(self) -> frozenset[str]:
+        names = [name for name, is_rows in states.state_fields(type(self._states[0])).items() if is_rows]
+        # The rows of clients are saved as `Kept`, without those of clients that never participated.
+        saved = [] if self._clients else [f"state.{name}" for name in names]
+        return self._features.row_names.union(names, saved)
+
+    def start(self) -> None:
+        """Start the algorithm. Its requests and gradients are counted.
+
+        Raises:
+            InputError: the start alone exceeds a bound of `stop`.
+        """
+        try:
+            with self._features.advancing(), self._features.playing(START):
+                self._states = self._start_states()
+        except Spent as end:
+            raise exceeded_at_start(end.bound, end.limit) from None
+        # Only their type and device are needed from now on.
+        self._x0 = self._run.start = self._x0[:0].clone()
+        states.share(self._states)
+        states.refuse_missing_model(states.state_fields(type(self._states[0])), self._algorithm)
+        self._features.call("end_round")
+        bound = self._features.reached_bound()
+        if bound and bound.exceeded:
+            raise exceeded_at_start(bound.name, self._run.stop.get(bound.name))
+        self.spent = bound and bound.name
+
+    def _start_states(self) -> list[Any]:
+        if self._clients:
+            return [self._clients.start(self._algorithm, START)]
+        blocks = zip(self._blocks, self._oracles, strict=True)
+        starts = [self._algorithm.start(self._x0[rows], f, self._draws(f, START)) for rows, f in blocks]
+        return drive(starts, self._network)
+
+    def advance(self, until: float) -> None:
+        """Run rounds up to number `until`.
+
+        Raises:
+            Diverged: a row is no longer finite.
+        """
+        with self._features.advancing():
+            while self._round + 1 <= until and not self.spent:
+                self._next_round()
+        played = self._clients.played if self._clients else (self._states, [f.nodes for f in self._oracles])
+        states.refuse_divergence(*played, self._round)
+
+    def _next_round(self) -> None:
+        """Run a round. If a bound ends the run before it, restore the old state."""
+        k = self._run.round = self._round
+        hooks = self._hooks
+        self._network.at_round(k)
+        for begin in hooks.begin_round:
+            begin(k)
+        # A round is undone if it exceeds a bound, so keep what it changes. States are never modified, only replaced.
+        state, counts = (self._states, self.counts.as_dict()) if hooks.check_bounds else ([], {})
+        try:
+            with self._features.playing(k):
+                self._play_round(k)
+        except Spent as end:
+            self._features.call("discard_steps")
+            self._check_bounds(state, counts)
+            self.spent, self.reason = end.bound, end.reason
+            return
+        if hooks.check_bounds and self._check_bounds(state, counts):
+            return
+        states.share(self._states)
+        self._round += 1
+        for accept in hooks.end_round:
+            accept()
+
+    def _play_round(self, k: int) -> None:
+        algorithm = self._algorithm.in_round(k)
+        here = self._features.present() if self._hooks.present else None
+        # If this round can be undone, or if nodes skip it, the old state is needed again.
+        needs_old = here is not None or bool(self._hooks.check_bounds or self._hooks.answer)
+        needs_old = needs_old or "queries" in self._run.stop
+        if self._clients:
+            self._states = [self._clients.round(algorithm, self._states[0], k, here, may_overwrite=not needs_old)]
+            return
+        before = given = self._states
+        # Algorithms may delete fields of the state that they get, to free memory.
+        if needs_old:
+            given = [copy(s) for s in before]
+        else:
+            before = self._states = []
+        self._let_take_part(here)
+        blocks = zip(given, self._oracles, strict=True)
+        rounds = [algorithm.round(s, k, f, self._draws(f, k)) for s, f in blocks]
+        del given, blocks
+        self._states = drive(rounds, self._network)
+        for finish in self._hooks.end_blocks:
+            finish(self._oracles, None)
+        self._let_take_part(None)
+        if here is not None:
+            parts = zip(self._states, before, self._oracles, strict=True)
+            self._states = [states.stay(new, old, here[f.nodes]) for new, old, f in parts]
+
+    def _let_take_part(self, here: NDArray[np.bool_] | None) -> None:
+        """Let only some nodes compute and communicate, bool `[n]`; None: all of them."""
+        for part in (self._network, *self._oracles):
+            part.here = here
+
+    def _check_bounds(self, state: list[Any], counts: dict[str, int]) -> bool:
+        """If the round exceeds a bound, restore the state before it. Return whether it does."""
+        bound = self._features.reached_bound()
+        self.spent = bound and bound.name
+        if bound is None or not bound.exceeded:
+            return False
+        self._features.call("discard_steps")
+        self._states = state
+        self._features.call("undo_round")
+        self._network.forget()
+        # Function values stay counted, because they have been evaluated.
+        self.counts.restore({**counts, "queries": self.counts.queries})
+        return True
+
+    def outputs(self) -> torch.Tensor:
+        """Return every node's model with its buffers, `[rows, dim + buffers]`; see `Outputs.models`."""
+        return self._outputs.models(self._states)
+
+    def state_metrics(self) -> dict[str, float | None]:
+        """Return the columns of features, and the means over all nodes of the algorithm's own metrics."""
+        return self._features.merged("columns") | self._outputs.metrics(self._states)
+
+    def facts(self) -> dict[str, Any]:
+        return self._features.merged("facts")
+
+    local_facts = facts
+
+    def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
+        self._features.call("open", folder, again, saved, observed)
+
+    def logs(self, finished: bool) -> dict[str, Mapping[str, NDArray]]:
+        return self._features.merged("logs", finished)
+
+    def close(self) -> None:
+        self._features.call("close")
+
+    def notes(self) -> list[str]:
+        """Return notes for readers of the result. Private runs have none, because they would reveal a secret."""
+        if self._clients is None or not self._clients.idle or not self._algorithm.min_clients:
+            return []
+        return ["no client took part in any round since the run was started or resumed; see algorithm.participants"]
+
+    def final(self) -> dict[str, NDArray]:
+        """Return the state's fields: rows `[rows, ...]`, shared values `[1, ...]`."""
+        return {name: v.whole(self._layout.rows) if isinstance(v, Kept) else v for name, v in self.fields().items()}
+
+    def fields(self) -> dict[str, NDArray | Kept]:
+        return states.fields_of(self._states) | self._features.merged("fields")
+
+    def save(self) -> dict[str, NDArray]:
+        """Return the state, the round, the number of draws, and the counts of all ranks. All ranks call this."""
+        saved = states.saved_fields(self.fields(), self._layout)
+        saved["round"] = np.array([self._round, self._oracles[0].draws])
+        saved |= self._features.save()
+        counts = reduce_counts(self.counts.as_dict(), self._layout)
+        return saved | {f"count.{name}": np.array(count) for name, count in counts.items()}
+
+    def load(self, saved: dict[str, NDArray]) -> None:
+        self._network.forget()
+        self._round, draws = (int(number) for number in saved["round"])
+        # Counts are added up over ranks, so rank 0 continues with those of all.
+        counts = {name[6:]: int(count) for name, count in saved.items() if name.startswith("count.")}
+        self.counts.restore(counts if self._layout.rank == 0 else {})
+        for oracle in self._oracles:
+            oracle.draws = draws
+        blocks = zip(self._states, self._blocks, strict=True)
+        self._states = [states.restored(state, saved, rows, self._layout, self._x0.device) for state, rows in blocks]
+        self._features.load(saved)
+
+    def _draws(self, oracle: BlockOracle, step: int) -> RoundDraws:
+        return RoundDraws(self._streams, oracle.nodes, step, self._x0.device)

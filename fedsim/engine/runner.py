@@ -1,0 +1,102 @@
+"""The common interface of all players: rounds, events on simulated clocks, and events on real clocks."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    import numpy as np
+    import torch
+
+    from fedsim.columns import Counts
+    from fedsim.engine.client_rows import Kept
+
+
+class Runner(Protocol):
+    """Runs rounds or events up to a time. Observing and saving do not change the run.
+
+    Attributes:
+        counts: the costs of this rank's nodes.
+        spent: the condition of `stop` that the next round or event would exceed; None: the run can continue.
+        reason: why the run ends, if that is more than the name of this condition.
+        seconds_per_unit: seconds of real time in one unit of time; None: time is simulated.
+        ends_alone: whether the run usually ends before its horizon, so that its remaining time is unknown.
+    """
+
+    counts: Counts
+    spent: str | None = None
+    reason: str | None = None
+    seconds_per_unit: float | None = None
+    ends_alone: bool = False
+
+    @property
+    @abstractmethod
+    def row_names(self) -> frozenset[str]:
+        """Names of the arrays of `save` and `final` that have one row per node of this rank."""
+
+    @property
+    @abstractmethod
+    def now(self) -> float:
+        """Number of completed rounds, or virtual time."""
+
+    @abstractmethod
+    def start(self) -> None:
+        """Set the initial state, and compile the kernels."""
+
+    @abstractmethod
+    def advance(self, until: float) -> None:
+        """Run every round with a number below `until`, or every event up to this time."""
+
+    @abstractmethod
+    def outputs(self) -> torch.Tensor:
+        """Return every node's model `[rows, dim]` in position order, at the time `now`. This is not counted."""
+
+    @abstractmethod
+    def state_metrics(self) -> Mapping[str, float | None]:
+        """Return further columns for the table of metrics."""
+
+    @abstractmethod
+    def facts(self) -> dict[str, Any]:
+        """Return entries for `run.json`."""
+
+    @abstractmethod
+    def save(self) -> dict[str, np.ndarray]:
+        """Return everything that a resumed run needs."""
+
+    @abstractmethod
+    def load(self, saved: dict[str, np.ndarray]) -> None:
+        """Restore the state that `save` returned, in a run of the same scenario."""
+
+    @abstractmethod
+    def final(self) -> dict[str, np.ndarray]:
+        """Return the state for the digest: `[rows, ...]` in position order, shared values `[1, ...]`."""
+
+    def fields(self) -> Mapping[str, np.ndarray | Kept]:
+        """Return the same, but without the rows of clients that never participated."""
+        return self.final()
+
+    def open(
+        self, folder: Path, again: bool, saved: Mapping[str, np.ndarray], observed: Callable[[str], float]
+    ) -> None:
+        """Start to use files in the run's folder; see `Feature.open`."""
+
+    def logs(self, finished: bool) -> Mapping[str, Mapping[str, np.ndarray]]:
+        """Return tables for the run's folder; see `Feature.logs`."""
+        return {}
+
+    def notes(self) -> list[str]:
+        """Return notes about the course of the run that readers of the result need."""
+        return []
+
+    def write_trace(self, folder: Path) -> None:
+        """Save the events that real clocks have caused so far."""
+
+    def local_facts(self) -> Mapping[str, Any]:
+        """Return the entries for `run.json` that this rank knows without the others, which may have exited."""
+        return {}
+
+    def close(self) -> None:
+        """Close all files. Called at the end of a run, and again after an error."""

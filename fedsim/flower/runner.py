@@ -1,0 +1,303 @@
+"""Runs a Flower app as a run of fedsim.
+
+The server part of the app runs in a thread. The main thread calls the clients, and ends a round when the app sends the
+first message of the next one, or returns.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedsim.columns import Counts
+from fedsim.components.generators import seeded
+from fedsim.engine.runner import Runner
+from fedsim.errors import FedsimError, RunError, own_line
+from fedsim.flower import internals
+from fedsim.flower.app_folder import AppFolder
+from fedsim.flower.client_calls import Call, Reply, seed_of
+from fedsim.flower.clock import AppClock
+from fedsim.flower.components import Component
+from fedsim.flower.grid import Abandoned, Exchange, SimulatedGrid
+from fedsim.flower.log import LOG, log_to
+from fedsim.flower.ranks import Ranks
+from fedsim.flower.reply_log import ReplyLog
+from fedsim.flower.workers import Setup, Workers
+from fedsim.parallel.collectives import compute_on_root
+from fedsim.parallel.layout import Layout
+from fedsim.runtime.shutdown import interruptible
+
+ENDED = "the app has ended"
+SECONDS = 10.0  # to wait for the end of a server whose run has ended
+
+
+class AppRunner(Runner):
+    """Runs the rounds of an app.
+
+    Args:
+        app: the app.
+        layout: the clients, and the processes of the job.
+        seed: seed of the run.
+        data_seed: seed for numbers that the app's modules sample when they are imported.
+        processes: number of processes that call clients, for each process of the job.
+        client_timeout: seconds after which a client without a reply has failed, or None.
+        clock: computes the time on a cluster, if the scenario describes one.
+    """
+
+    ends_alone = True
+
+    def __init__(
+        self,
+        app: AppFolder,
+        layout: Layout,
+        seed: int,
+        data_seed: int,
+        processes: int = 1,
+        client_timeout: float | None = None,
+        clock: AppClock | None = None,
+    ) -> None:
+        self._app, self._layout, self._seed, self._data_seed = app, layout, seed, data_seed
+        self._processes, self._client_timeout, self._clock = processes, client_timeout, clock
+        self._exchanges: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
+        self._replies: SimpleQueue[Sequence[Reply] | None] = SimpleQueue()
+        self._next: Exchange | None = None
+        self._round = self._label = self._resumed = 0
+        self._results: list[Any] = []
+        self._names: dict[str, None] = {}
+        self._metrics: dict[str, float | None] = {}
+        self._openers: dict[str, Call] = {}  # the first call of the run for each kind of message
+        self._failures: Counter[tuple[int, str]] = Counter()
+        self._not_finite: set[str] = set()
+        self._thread: threading.Thread | None = None
+        self._log: ReplyLog | None = None  # only on rank 0
+        self._resources = ExitStack()
+        self._finished = self._abandoned = False
+
+    @property
+    def row_names(self) -> frozenset[str]:
+        return frozenset()
+
+    @property
+    def now(self) -> float:
+        return self._round
+
+    def start(self) -> None:
+        self.counts = Counts()
+
+    def load(self, saved: dict[str, np.ndarray]) -> None:
+        self._resumed = int(saved["round"])
+
+    def save(self) -> dict[str, np.ndarray]:
+        """Return the number of the round. Everything else follows from the replies in the run's folder."""
+        return {"round": np.array(self._round)}
+
+    def open(
+        self, folder: Path, again: bool, saved: Mapping[str, np.ndarray], observed: Callable[[str], float]
+    ) -> None:
+        """Start the app, and run it up to its first round, or to the round in which it was interrupted."""
+        transport = self._layout.transport
+        setup = Setup(self._app, seed_of(self._data_seed, "import"), self._seed, self._layout.n, folder / LOG)
+
+        def start() -> dict[str, Any]:
+            self._log = log = ReplyLog(folder, self._app.fingerprint(), again)
+            self._resources.callback(lambda: log.close(self._finished))
+            self._resources.callback(log_to(setup.log))
+            server = Component(self._app, "serverapp", setup.import_seed)
+            self._resources.enter_context(server.active())
+            self._thread = threading.Thread(target=self._serve, args=(server.app,), name="ServerApp", daemon=True)
+            return {}
+
+        # Another rank would wait for a server that could not start.
+        compute_on_root(start, transport)
+        if self._layout.rank > 0:
+            self._resources.callback(log_to(setup.log))
+        internals.act_as(internals.SERVER)
+        if self._processes > 1 or self._client_timeout is not None:
+            local = Workers(setup, self._processes, self._client_timeout, self._layout.size)
+        else:
+            local = setup.calls()
+        self._calls = Ranks(transport, local)
+        self._resources.callback(self._calls.close)
+        if self._thread is not None:
+            self._thread.start()
+        self._finish_round()
+        self.advance(self._resumed)
+
+    def advance(self, until: float) -> None:
+        while self._round < until and self.reason is None:
+            self._round += 1
+            with interruptible():
+                self._finish_round()
+
+    def outputs(self) -> torch.Tensor:
+        """Return empty models, since only the app knows its model."""
+        return torch.zeros((self._layout.rows, 0), dtype=torch.float64)
+
+    def state_metrics(self) -> dict[str, float | None]:
+        return self._metrics
+
+    def facts(self) -> dict[str, Any]:
+        return {"player": "flower", "flwr": internals.VERSION, "app": self._app.name, "config": dict(self._app.config)}
+
+    def final(self) -> dict[str, np.ndarray]:
+        """Return the hash of all messages. The metrics are a part of it, since the server may evaluate alone."""
+        if self._layout.rank > 0:
+            return {}
+        return {"messages": np.frombuffer(self._grid.public.digest(), np.uint8)}
+
+    def logs(self, finished: bool) -> Mapping[str, Mapping[str, np.ndarray]]:
+        self._finished = finished
+        return {}
+
+    def notes(self) -> list[str]:
+        failed = [
+            f"client {client} failed {times} time{'s' if times > 1 else ''}: {error} (see {LOG})"
+            for (client, error), times in self._failures.most_common(3)
+        ]
+        missing = [f"{name} was not finite in some rounds, which have no value" for name in sorted(self._not_finite)]
+        idle = (
+            "the clients took no step of a torch optimiser, so their training takes no simulated time. To count the "
+            "examples that they report, set cluster.compute.sample_seconds instead of gradient_seconds"
+        )
+        return [*failed, *missing, *([idle] if self._clock and self._clock.idle else [])]
+
+    def close(self) -> None:
+        self._abandoned = True
+        if self._thread is not None and self._thread.is_alive():
+            self._replies.put(None)
+            self._thread.join(SECONDS)
+        self._resources.close()
+
+    def _serve(self, server: Any) -> None:
+        """Run the ServerApp in its thread."""
+        try:
+            self._grid = SimulatedGrid(self._layout.n, self._answer)
+            context = internals.Context(internals.RUN, 0, {}, internals.RecordDict(), dict(self._app.config))
+            with (
+                internals.in_order(self._grid.gather, self._layout.n),
+                internals.collected_results(self._results),
+                seeded(seed_of(self._seed, "server")),
+            ):
+                server(self._grid, context)
+            self._exchanges.put(None)
+        except BaseException as error:
+            self._exchanges.put(error)
+
+    def _answer(self, exchange: Exchange) -> Sequence[Reply]:
+        """Pass an exchange from the ServerApp's thread to the main thread, and return its replies."""
+        if not self._abandoned:
+            self._exchanges.put(exchange)
+            replies = self._replies.get()
+            if replies is not None:
+                return replies
+        raise Abandoned
+
+    def _finish_round(self) -> None:
+        """Run the current round, whose result all ranks need."""
+        if self._layout.rank > 0:
+            result = self._calls.follow()
+        else:
+            try:
+                self._answer_messages()
+                result = self.reason, self._collected_metrics()
+            except FedsimError as error:
+                error.on_all_ranks = True
+                self._calls.tell(error)
+                raise
+            self._calls.tell(result)
+        if isinstance(result, FedsimError):
+            raise result
+        self.reason, self._metrics = result
+
+    def _answer_messages(self) -> None:
+        """Answer the messages of the current round."""
+        while True:
+            exchange = self._next or self._exchanges.get()
+            self._next = None
+            if exchange is None:
+                self.reason = ENDED
+                return
+            if isinstance(exchange, BaseException):
+                raise self._explained(exchange) from exchange
+            if exchange.round > self._round:
+                self._next = exchange
+                return
+            self._label = exchange.label
+            self._replies.put(self._call(exchange))
+
+    def _call(self, exchange: Exchange) -> list[Reply]:
+        """Return the replies of the clients, or those that they gave before an interruption."""
+        assert self._log is not None
+        replies = self._log.find(exchange.asked)
+        if replies is None:
+            replies = []
+            answers = self._calls.replies(exchange.calls, self._possible_openers(exchange.calls))
+            for call, (reply, trace) in zip(exchange.calls, answers, strict=True):
+                replies.append(reply)
+                if trace:
+                    logging.getLogger("flwr").error("Client %d failed:\n%s", call.client, trace)
+            self._refuse_incomplete_installation(replies)
+            self._log.append(exchange.asked, replies)
+        for call, reply in zip(exchange.calls, replies, strict=True):
+            if not reply.silent:
+                self._openers.setdefault(call.kind, call)
+            if reply.error:
+                self._failures[call.client, reply.error] += 1
+        sent, received = sum(exchange.sizes), sum(reply.size for reply in replies)
+        self.counts.charge_sum(len(replies), len(replies), received, sent)
+        self.counts.exchanges += 2
+        self.counts.gradients += sum(reply.steps for reply in replies)
+        self.counts.failures += sum(bool(reply.error) for reply in replies)
+        if self._clock is None:
+            return replies
+        is_late = self._clock.late_replies(exchange, replies)
+        return [reply._replace(late=bool(late)) for reply, late in zip(replies, is_late, strict=True)]
+
+    def _possible_openers(self, calls: Sequence[Call]) -> list[Call]:
+        """Return the first call of each kind. For new kinds, other calls follow, in case that this client is silent."""
+        messages: dict[str, bytes] = {}
+        new = [call for call in calls if call.kind not in self._openers]
+        # All of them share the first message, so that other processes receive it only once.
+        return [
+            *self._openers.values(),
+            *(call._replace(message=messages.setdefault(call.kind, call.message)) for call in new),
+        ]
+
+    def _collected_metrics(self) -> dict[str, float | None]:
+        """Return the app's metrics of the current round. Columns that have existed once remain."""
+        rows = (internals.metrics_of(result, self._label) for result in reversed(self._results))
+        row = next(filter(None, rows), {})
+        if not self._results:
+            # The app has no strategy that averages the metrics of its clients.
+            row, self._grid.averages = self._grid.averages, {}
+        numbers = {name: float(value) for name, value in row.items() if isinstance(value, int | float | np.number)}
+        finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
+        self._not_finite |= numbers.keys() - finite.keys()
+        self._names |= dict.fromkeys(numbers)
+        self._grid.public.update(repr(sorted(numbers.items())).encode())
+        clock = self._clock
+        simulated = {} if clock is None else {"cluster_seconds": clock.seconds, "late": clock.late}
+        return {name: finite.get(name) for name in self._names} | simulated
+
+    def _explained(self, error: BaseException) -> FedsimError:
+        """Return the error of a ServerApp with the line at which it failed."""
+        if isinstance(error, FedsimError):
+            return error
+        text = f"{type(error).__name__}: {error}"
+        return RunError(f"problem.app: the ServerApp failed in {own_line(error)}: {text}{self._app.advice(text)}")
+
+    def _refuse_incomplete_installation(self, replies: Sequence[Reply]) -> None:
+        """Raise an error if all clients lack a package, a file or a data set. The app would continue without them."""
+        advice = self._app.advice(replies[0].error)
+        if advice and not self._openers and all(reply.error for reply in replies):
+            raise RunError(f"problem.app: all clients failed (see {LOG}). {replies[0].error}{advice}")

@@ -1,0 +1,98 @@
+"""Short check of custom classes before a run: are results independent of the number of rows in a call?
+
+It computes the same rows in blocks of 1, 2, 3 and all rows. Classes that fail, for example because of gelu or float32
+convolutions, still run, and the result contains a note. `fedsim.testing.check` is more thorough.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from fedsim.api.algorithm import EventAlgorithm, SyncAlgorithm
+from fedsim.components.registry import comes_with_fedsim
+from fedsim.errors import MissingModel
+
+if TYPE_CHECKING:
+    from fedsim.api.algorithm import Algorithm
+    from fedsim.api.problem import Problem
+    from fedsim.runtime.build import Prepared
+
+ROWS, POINTS, SEEDS, ROUNDS = 7, 4, 32, 4  # enough to find a last bit that differs in one of a hundred numbers
+CALLS, SECONDS = 4, 2.0  # number of gradients per row and point, and time limit for checking a problem
+SMALL = 100_000  # largest state (in numbers) of a problem for checking an algorithm; otherwise use the default problem
+
+
+def broken_bits(p: Prepared) -> str | None:
+    """Return which results of this run may depend on the number of rows in a call, or None if the check finds nothing.
+
+    Only custom problems and algorithms are checked, because the built-in ones have tests.
+    """
+    for what, found in (("problem", _of_problem(p.problem)), ("algorithm", _of_algorithm(p.algorithm, p.problem))):
+        if found is not None:
+            return f"the result may depend on engine.block and on the number of processes. Custom {what}: {found}"
+    return None
+
+
+def _of_problem(problem: Problem) -> str | None:
+    if comes_with_fedsim(problem) or not problem.has_gradient:
+        return None
+    from fedsim.invariants.problems import check_rows
+
+    rows = min(ROWS, problem.n)
+    draws = np.random.default_rng(0).standard_normal((POINTS, rows, problem.dim))
+    affordable = int(SECONDS / (CALLS * rows * _seconds(problem)))
+    return _words(lambda: [check_rows(problem, torch.from_numpy(x).to(problem.dtype)) for x in draws[:affordable]])
+
+
+def _seconds(problem: Problem) -> float:
+    """Return the time of the second gradient of one row, or infinity if it fails."""
+    x, took = torch.zeros(1, problem.dim, dtype=problem.dtype), 0.0
+    for _ in range(2):
+        begin = time.perf_counter()
+        try:
+            problem.gradient(x, np.zeros(1, np.int64))
+        except Exception:
+            return math.inf
+        took = time.perf_counter() - begin
+    return took
+
+
+def _of_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
+    if comes_with_fedsim(algorithm):
+        return None
+    from fedsim.invariants.algorithms import check_functions, check_rounds
+    from fedsim.invariants.problems import default_problem
+
+    small = problem.has_gradient and problem.n * problem.dim <= SMALL  # values of a black box may be expensive
+    own = [problem] if small and _seconds(problem) * problem.n * SEEDS < SECONDS else []
+    if isinstance(algorithm, EventAlgorithm):
+        on = (own or [default_problem(ROWS)])[0]
+        return _words(lambda: [check_functions(algorithm, on, seed, min(ROWS, on.n)) for seed in range(SEEDS)])
+    if isinstance(algorithm, SyncAlgorithm):
+        found = (_words(partial(check_rounds, algorithm, on, ROUNDS)) for on in (*own, default_problem()))
+        return next((words for words in found if words), None)
+    return None
+
+
+def _words(look: Callable[[], object]) -> str | None:
+    """Return the message of a failed check, or None. A class that does not support the check counts as correct.
+
+    Raises:
+        MissingModel: the state has no model, so that no run of this class can have a result.
+    """
+    try:
+        look()
+    except AssertionError as error:
+        return str(error).partition(";")[0]
+    except MissingModel:
+        raise
+    except Exception:
+        return None
+    return None

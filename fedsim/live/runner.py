@@ -1,0 +1,280 @@
+"""Runs one rank of an asynchronous algorithm on real clocks."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.engine.events import kernel
+from fedsim.engine.events.clocks import Clocks
+from fedsim.engine.events.run import Events
+from fedsim.engine.features.pace import Pace
+from fedsim.errors import Diverged, Unsupported
+from fedsim.live.gossip import LOOK, Gossip, starts
+from fedsim.live.mesh import Mesh
+from fedsim.live.node_events import APPLY, READ, Moves, gradient_of
+from fedsim.live.replay import replay
+from fedsim.live.trace import Log, Trace, write
+from fedsim.parallel.transport import as_bytes
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+
+# Largest fraction of a rank's time that gossip may take. If it would take more, the unit of time is increased.
+BUSY = 0.5
+# Minimal number of exchanges for a meaningful rate.
+ENOUGH = 200
+# If a smaller fraction of the planned exchanges is completed, the unit of time is increased from then on.
+SUSTAINED = 0.9
+
+
+class LiveEvents(Events):
+    """A `Runner` on real clocks: `advance` takes as long in reality as in the run.
+
+    Between two calls of `advance`, no exchange is running and the clocks stand still, so that an observation or a
+    checkpoint sees a consistent state.
+
+    Args:
+        unit: seconds of one unit of time. None: the average time that this job's ranks need for one gradient of each of
+            their nodes, or longer if the measured transport could not sustain the gossip rates.
+        pace: minimal seconds of a gradient, and the slowness of this rank.
+    """
+
+    def __init__(self, *arguments: Any, unit: float | None, pace: Pace, **named: Any) -> None:
+        super().__init__(*arguments, **named)
+        if self._table is None or self._table.dual:
+            raise Unsupported(
+                "schedule.kind: live supports only algorithms with a table of coefficients "
+                "(DynamicsAlgorithm) and primal gradients"
+            )
+        self._unit, self._given, self._pace, self.stretched = unit or 0.0, unit is not None, pace, 1.0
+        self._lock, self._log, self._mesh = threading.Lock(), Log(), None
+        self._part, self._done = 0, np.zeros(len(self._ends), np.int64)
+
+    def start(self) -> None:
+        """Set the state, connect to the neighbours' ranks, and choose the unit of time."""
+        super().start()
+        assert self._table is not None
+        assert self._flow is not None
+        layout = self._layout
+        self._side = starts(layout, self._ends)
+        own = self._own_edges()
+        self._clocks = Clocks(self._seed, layout.nodes, own, self._ends, self._rates, self._row, node_clocks=False)
+        flat = self.state._replace(v=self.state.v.reshape(-1))
+        messages = np.zeros(layout.rows * self._problem.dim, self.state.v.dtype)
+        table, room = kernel.table(self._table, self._flow), kernel.scratch(self.state.v)
+        self.moves = Moves(flat, table, room, messages)
+        self._connect()
+        self._settle()
+
+    def _own_edges(self) -> NDArray[np.int64]:
+        return np.flatnonzero(self._row[self._ends[np.arange(len(self._ends)), self._side]] >= 0)
+
+    def _connect(self) -> None:
+        layout = self._layout
+        if self._mesh is None:
+            owner = layout.owner(layout.topology.position[self._ends])
+            crossing = np.flatnonzero((owner == layout.rank).any(axis=1) & (owner[:, 0] != owner[:, 1]))
+            far = owner[crossing].sum(axis=1) - layout.rank
+            edges = {int(rank): crossing[far == rank].tolist() for rank in np.unique(far)}
+            self._mesh = Mesh(layout.transport, list(edges), self._problem.dim, self.state.v.dtype)
+            self._mesh.share(layout.transport, edges)
+        self._gossip = Gossip(layout, self._row, self._ends, self._side, self.moves, self._log, self._mesh, self._lock)
+
+    def _settle(self) -> None:
+        """Measure a gradient and an exchange on copies of the state, and choose the unit of time."""
+        assert self._table is not None
+        gradient = self._gradient_seconds() if self._table.node_clocks else 0.0
+        exchange = self._exchange_seconds()
+        touching = self._rates[(self._row[self._ends] >= 0).any(axis=1)].sum()
+        mine = np.array([gradient * self._layout.rows, exchange * touching])
+        cycles = [part.view(np.float64) for part in self._layout.transport.all_gather(as_bytes(mine))]
+        wanted = float(np.mean([cycle[0] for cycle in cycles])) or 1e-3
+        least = max(float(cycle[1]) for cycle in cycles) / BUSY
+        if not self._given:
+            self._unit = max(wanted, least)
+        self.stretched = self._unit / wanted
+
+    def _gradient_seconds(self) -> float:
+        """Return the duration of one gradient on this rank, without its simulated slowness."""
+        before, best = self.counts.as_dict(), float("inf")
+        for row in [0, 0, min(1, self._layout.rows - 1)]:
+            clock = time.perf_counter()
+            gradient_of(self._gradients, row, self._x0[0].numpy().copy(), self.moves)
+            best = min(best, time.perf_counter() - clock)
+        self.counts.restore(before)
+        return max(best, self._pace.seconds)
+
+    def _exchange_seconds(self) -> float:
+        """Return the duration of an exchange: two updates of a copy of the state, and the transfer."""
+        v, last, gradients, depth = self.moves.state
+        state = kernel.State(v.copy(), last.copy(), gradients.copy(), depth.copy())
+        copy = Moves(state, self.moves.table, kernel.scratch(self.state.v), self.moves.messages.copy())
+        theirs, transport = np.zeros(self._problem.dim, self.state.v.dtype), self._layout.transport
+        # Compile the functions now, so that the measurement does not include it.
+        copy.read(0, 0.0)
+        copy.apply(0, 0.0, theirs)
+        moves, ways = [], []
+        assert self._mesh is not None
+        # Messages in shared memory need no transfer.
+        body = as_bytes(theirs)[: 1 if self._mesh.slots else None]
+        for _ in range(6):
+            clock = time.perf_counter()
+            copy.tell(0, 0.0, copy.message(0))
+            copy.end(0, 0.0, 0, True, copy.message(0), theirs, 0)
+            moves.append(time.perf_counter() - clock)
+            transport.all_gather(np.zeros(1, np.uint8))
+            clock = time.perf_counter()
+            transport.all_gather(body)
+            ways.append(time.perf_counter() - clock)
+        return min(moves) + (min(ways) if transport.size > 1 else 0.0)
+
+    @property
+    def unit(self) -> float:
+        """Seconds of one unit of time."""
+        return self._unit
+
+    @property
+    def seconds_per_unit(self) -> float:  # pyright: ignore[reportIncompatibleVariableOverride]
+        return self._unit
+
+    def advance(self, until: float) -> None:
+        """Run until the time `until`, and then until no node waits for another one.
+
+        Raises:
+            Diverged: a value is not finite.
+        """
+        if until <= self._now:
+            return
+        ticks, begin = self._clocks.until(until), self._now
+        self._layout.transport.all_gather(np.zeros(1, np.uint8))  # all begin together
+        origin = time.perf_counter()
+
+        def now() -> float:
+            return min(begin + (time.perf_counter() - origin) / self._unit, until)
+
+        failures: list[BaseException] = []
+        thread = threading.Thread(target=self._serve, args=(ticks, now, until, failures), name="fedsim gossip")
+        thread.start()
+        try:
+            self._compute(now, until, failures)
+            self._layout.transport.waiting = True
+            thread.join()
+            self._layout.transport.waiting = False
+        except BaseException:
+            self._gossip.given_up = True
+            thread.join()
+            raise
+        if failures:
+            raise failures[0]
+        self._end(until)
+
+    def _serve(self, ticks: Any, now: Callable[[], float], until: float, failures: list[BaseException]) -> None:
+        try:
+            self._gossip.serve(ticks, now, until, self._unit)
+        except BaseException as error:
+            failures.append(error)
+
+    def _compute(self, now: Callable[[], float], until: float, failures: list[BaseException]) -> None:
+        """Compute gradients of this rank's nodes until the time is up. The watch counts each one as progress."""
+        assert self._table is not None
+        transport = self._layout.transport
+        while (t := now()) < until and not failures:
+            transport.calls += 1
+            if not self._table.node_clocks:
+                time.sleep(min((until - t) * self._unit, LOOK))
+                continue
+            row = int(np.argmin(self.state.gradients))
+            with self._lock:
+                t = now()
+                point = self.moves.read(row, t)
+                self._log.add(int(self._layout.nodes[row]), READ, t)
+            with self._pace.computing(1):
+                gradient = gradient_of(self._gradients, row, point, self.moves)
+            with self._lock:
+                t = now()
+                self._gossip.finite &= self.moves.apply(row, t, gradient)
+                self._log.add(int(self._layout.nodes[row]), APPLY, t)
+
+    def _end(self, until: float) -> None:
+        """Update the counts, check that all values are finite, and increase the unit if the rates were too low."""
+        elapsed, self._now = until - self._now, until
+        done, self._gossip.done = self._gossip.done, np.zeros_like(self._gossip.done)
+        self._charge(done)
+        transport = self._layout.transport
+        parts = [
+            p.view(np.float64) for p in transport.all_gather(as_bytes(np.array([done.sum(), self._gossip.finite])))
+        ]
+        wanted, got = self._rates.sum() * elapsed, sum(part[0] for part in parts)
+        if not all(part[1] for part in parts):
+            raise Diverged(
+                f"at time {until:g}, a value is not finite. The step size is probably too large for this problem's L,"
+                " or the gossip rates are below those that the algorithm's theory needs (see run.json)"
+            )
+        if not self._given and wanted > ENOUGH and got < SUSTAINED * wanted:
+            factor = min(wanted / max(got, 1.0), 4.0)
+            self._unit, self.stretched = self._unit * factor, self.stretched * factor
+
+    def _charge(self, done: NDArray[np.int64]) -> None:
+        exchanges, counts = int(done.sum()), self.counts
+        counts.communications += exchanges
+        counts.messages += 2 * exchanges
+        counts.bytes += 2 * exchanges * self._problem.dim * self.state.v.itemsize
+        counts.exchanges = int(self.state.depth.max())
+        self._done = self._done + done
+        self._events += exchanges
+
+    def write_trace(self, folder: Path) -> None:
+        """Write the events since the last call into a run's folder. All ranks call this, and rank 0 writes."""
+        write(folder, self._part, self._log.take(), self._layout)
+        self._part += 1
+
+    def save(self) -> dict[str, np.ndarray]:
+        """Return the state for a resume, with the number of parts of the trace."""
+        return {**super().save(), "trace_parts": np.array(self._part)}
+
+    def load(self, saved: dict[str, np.ndarray]) -> None:
+        """Restore the state that `save` returned. Later parts of the trace will be overwritten."""
+        super().load(saved)
+        self._part = int(saved["trace_parts"])
+
+    def facts(self) -> dict[str, Any]:
+        """Return the unit of time and the achieved rates. All ranks call this."""
+        assert self._mesh is not None
+        mine = np.append(self._done, len(self._mesh.slots))
+        parts = self._layout.transport.all_gather(as_bytes(mine))
+        total = np.sum([part.view(np.int64) for part in parts], axis=0)
+        done, ends = total[:-1], total[-1]
+        used = self._rates > 0
+        achieved = done[used] / np.maximum(self._rates[used] * max(self._now, 1e-9), 1e-300)
+        return {
+            "player": "live",
+            "live": {
+                "unit_seconds": self._unit,
+                "stretched": self.stretched,
+                "ranks": self._layout.size,
+                "parts": self._part,
+                "shared_edges": int(ends) // 2,
+                "achieved": float(done[used].sum() / (self._rates[used].sum() * max(self._now, 1e-9))),
+                "worst_edge": float(achieved.min(initial=1.0)),
+                "edges": [
+                    [*map(int, self._ends[e]), float(self._rates[e]), int(done[e])] for e in np.flatnonzero(used)
+                ][:1000],
+            },
+        }
+
+    def replay(self, trace: Trace, now: float) -> None:
+        """Replay a recorded trace in this process instead of using clocks, and count its cost."""
+        for name in ("node", "edge"):
+            largest = int(getattr(trace, name).max(initial=-1))
+            if largest >= (self._layout.n if name == "node" else len(self._ends)):
+                raise Unsupported(f"the trace mentions {name} {largest}, which this scenario does not have")
+        exchanges = replay(trace, self.moves, self._gradients, self._row, self._ends)
+        self._now = now
+        self._charge(exchanges)

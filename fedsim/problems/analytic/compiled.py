@@ -1,0 +1,326 @@
+"""Problems whose gradient is one compiled function.
+
+Synchronous and asynchronous algorithms therefore get the same numbers, for any block size.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import cache, cached_property
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
+import torch
+from numba import njit, types
+from numpy.typing import NDArray
+
+from fedsim.api.pointers import address_of, function_at
+from fedsim.api.problem import CompiledObjective, Minibatch, Nodes, Problem
+from fedsim.data.record_lists import Parts, RecordLists
+from fedsim.data.records import size_of_numbers
+from fedsim.data.table import part
+from fedsim.errors import InputError, RunError
+from fedsim.problems.analytic.extreme_constants import MANY, SMALL, eigenvalue_bounds, largest
+from fedsim.problems.analytic.record_sums import dot
+from fedsim.problems.held_out import HeldOut
+from fedsim.problems.weights import Weights, intercept_under, scale_of
+
+if TYPE_CHECKING:
+    from fedsim.data.table import Data
+    from fedsim.problems.dense_per_record import DenseRecords, OutputGradient
+
+_reals, _ints = types.Array(types.float64, 1, "C"), types.Array(types.int64, 1, "C")
+_rows, _drawn = types.Array(types.float64, 2, "C"), types.Array(types.int64, 2, "C")
+
+GRADIENT = types.void(types.int64, _reals, _ints, _reals, _reals, _ints, _reals, _reals)
+"""(slot, x, indices, weights, reals, ints, scratch, out): see `fedsim.api.problem.CompiledObjective`."""
+LOSS = types.float64(types.int64, _reals, _reals, _ints, _reals)
+"""(slot, x, reals, ints, scratch) -> f_i(x) over all records."""
+
+
+_gradient_at, _loss_at = function_at(GRADIENT), function_at(LOSS)
+
+
+@njit(types.void(types.int64, _ints, _rows, _drawn, _rows, _reals, _ints, _reals, _rows), cache=True)
+def gradients(address, slots, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
+    """Write the gradient of every row to `out`, one after another."""
+    function = _gradient_at(address)
+    for row in range(len(slots)):
+        function(slots[row], x[row], indices[row], weights[row], reals, ints, scratch, out[row])
+
+
+@njit(types.void(types.int64, _ints, _rows, _reals, _ints, _reals, _reals), cache=True)
+def losses(address, slots, x, reals, ints, scratch, out):  # pragma: no cover - compiled
+    """Write the loss of every row to `out`. If x has a single row, it is used for all rows."""
+    function = _loss_at(address)
+    for row in range(len(slots)):
+        out[row] = function(slots[row], x[row if len(x) > 1 else 0], reals, ints, scratch)
+
+
+@cache
+def _everything(rows: int) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
+    """Return an empty minibatch for each row, which means all records."""
+    return np.empty((rows, 0), np.int64), np.empty((rows, 0))
+
+
+class CompiledProblem(Problem):
+    """Base class of problems with compiled functions `_gradient` and `_loss`, and their data `_reals` and `_ints`.
+
+    The last `n` entries of `_ints` map a slot to a node number, so that all subsets of nodes can use the same arrays.
+    """
+
+    _gradient: Any
+    _loss: Any
+    _reals: NDArray[np.float64]
+    _ints: NDArray[np.int64]
+    _scratch: int = 1
+
+    @cached_property
+    def _gradient_address(self) -> int:
+        return address_of(self._gradient, GRADIENT)
+
+    @cached_property
+    def _loss_address(self) -> int:
+        return address_of(self._loss, LOSS)
+
+    def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
+        rows = self._doubles(x)
+        indices, weights = _everything(len(nodes)) if batch is None else (batch.indices, batch.weights)
+        out, scratch = np.empty_like(rows), np.empty(self._scratch)
+        slots = np.ascontiguousarray(nodes, dtype=np.int64)
+        function = self._gradient_address
+        gradients(function, slots, rows, indices, weights, self._reals, self._ints, scratch, out)
+        return torch.from_numpy(out)
+
+    def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        out, scratch = np.empty(len(nodes)), np.empty(self._scratch)
+        rows = self._doubles(x)
+        losses(
+            self._loss_address, np.ascontiguousarray(nodes, dtype=np.int64), rows, self._reals, self._ints, scratch, out
+        )
+        return torch.from_numpy(out)
+
+    def _doubles(self, x: torch.Tensor) -> NDArray[np.float64]:
+        if x.dtype != torch.float64:
+            raise RunError(
+                f"problem {self.kind!r} computes in float64, but got points of type {x.dtype}. Keep "
+                "the model in double precision, and shorten only the messages (compression: "
+                "low_precision)"
+            )
+        return np.ascontiguousarray(x.numpy(force=True))
+
+    def compiled(self, nodes: Nodes) -> CompiledObjective:
+        ints = np.concatenate([self._ints[: len(self._ints) - self.n], np.asarray(nodes, np.int64)])
+        return CompiledObjective(self._gradient, self._reals, ints, self._scratch)
+
+
+class RecordsProblem(HeldOut, CompiledProblem):
+    """Base class of mean losses over records `(a, b)` plus `(l2/2) ||x||^2`, where l2 may exclude the intercept.
+
+    `reals` contains the features `[N, d]`, labels `[N]`, node scales `[n]`, l2, and 1 or 0 for whether l2 includes the
+    last feature. `ints` contains d, N, n, classes, offsets `[n + 1]` and slots. Records are sorted by node.
+
+    Attributes:
+        penalised: 1 for features that l2 penalises, otherwise 0, `[d]`.
+        needs_least: whether `mu` depends on the smallest eigenvalues of `A_i'A_i`.
+    """
+
+    needs_least: ClassVar[bool] = False
+
+    def __init__(
+        self,
+        data: Data,
+        labels: NDArray[np.float64],
+        parts: Parts,
+        l2: float,
+        weights: Weights,
+        penalise_bias: bool = True,
+    ) -> None:
+        self.parts = lists = RecordLists.of(parts)
+        self.n, self.records, self.offsets = len(lists), lists.sizes, lists.ends
+        self.l2 = float(l2)
+        self.data, self.notes = data, data.notes
+        self._seen = {}
+        self.scale = scale_of(weights, self.records)
+        total, d = len(lists.records), data.features.shape[1]
+        in_order = total == len(labels) and bool((lists.records[1:] > lists.records[:-1]).all())
+        # A view such as `features[::-1]` has the same base, but another order.
+        room = data.room.pop() if in_order and data.room and data.features.flags.c_contiguous else None
+        if room is not None and room is data.features.base and len(room) == size_of_numbers(total, d, self.n):
+            self._reals = room
+        else:
+            self._reals = np.empty(size_of_numbers(total, d, self.n))
+            self._reals[: total * d] = (data.features if in_order else data.features[lists.records]).reshape(-1)
+        self.features = self._reals[: total * d].reshape(total, d)
+        self.labels = self._reals[total * d : total * d + total]
+        self.labels[:] = labels if in_order else labels[lists.records]
+        if in_order:
+            self.data = replace(data, features=self.features)
+        has_intercept = data.feature_names[-1:] == ("bias",) and bool((data.features[:, -1] == 1).all())
+        if not penalise_bias and not has_intercept:
+            raise InputError(
+                "problem.penalise_bias: got false, but the records have no intercept. Set data.bias: true, or leave"
+                " penalise_bias out."
+            )
+        self.penalised = np.append(np.ones(d - 1), float(penalise_bias))
+        self.intercept = intercept_under(self.l2, penalise_bias) if has_intercept else ""
+        self._reals[total * d + total : -2] = self.scale
+        self._reals[-2:] = self.l2, self.penalised[-1]
+        head = [d, total, self.n, max(1, len(data.classes or ()))]
+        self._ints = np.concatenate([head, self.offsets, np.arange(self.n)]).astype(np.int64)
+
+    def regular_gradient(self, x: torch.Tensor) -> torch.Tensor:
+        if self.penalised.all():
+            return self.l2 * x
+        return self.l2 * x * torch.from_numpy(self.penalties()).to(x)
+
+    def penalties(self) -> NDArray[np.float64]:
+        """Return 1 for every coordinate of x that l2 penalises, otherwise 0, `[dim]`."""
+        return np.tile(self.penalised, self.dim // len(self.penalised))
+
+    def of(self, node: int) -> slice:
+        """Return the range of a node's records."""
+        return slice(int(self.offsets[node]), int(self.offsets[node + 1]))
+
+    @cached_property
+    def L(self) -> NDArray[np.float64]:  # pyright: ignore
+        """Smoothness constant of each `f_i`, `[n]`."""
+        return self.exact_L(np.arange(self.n))
+
+    @cached_property
+    def largest_L(self) -> float:  # pyright: ignore
+        """The largest entry of `L`. For many nodes, this is faster than the whole array."""
+        if "L" in vars(self) or self.eigenvalue_bounds is None:
+            return float(self.L.max())
+        return largest(self.smoothness(self.eigenvalue_bounds[1], np.arange(self.n)), self.exact_L)
+
+    @cached_property
+    def eigenvalue_bounds(self) -> NDArray[np.float64] | None:
+        """Lower and upper bounds of the eigenvalues of `A_i'A_i / m_i`, `[2, n]`, or None if they save no time."""
+        if self.n < MANY or min(self.features.shape[1], int(self.records.max())) > SMALL:
+            return None
+        # If l2 excludes the intercept, the smallest eigenvalue of the Hessian does not follow from that of `A_i'A_i`.
+        if self.needs_least and not self.penalised.all():
+            return None
+        return eigenvalue_bounds(self.features, self.offsets, self.needs_least)
+
+    def exact_L(self, nodes: Nodes) -> NDArray[np.float64]:
+        """Return the smoothness constants of these nodes."""
+        return self.smoothness(self.largest_eigenvalues(nodes), nodes)
+
+    @abstractmethod
+    def smoothness(self, eigenvalues: NDArray[np.float64], nodes: Nodes) -> NDArray[np.float64]:
+        """Return L of these nodes, if `A_i'A_i / m_i` has these largest eigenvalues. It increases with them."""
+
+    def largest_eigenvalues(self, nodes: Nodes) -> NDArray[np.float64]:
+        """Return the largest eigenvalue of `A_i'A_i / m_i` for each of these nodes."""
+        values = np.zeros(len(nodes))
+        for rows, a in self.stacks(nodes):
+            _, m, d = a.shape
+            across = a.transpose(0, 2, 1)
+            gram = across @ a if d <= m else a @ across
+            values[rows] = np.maximum(np.linalg.eigvalsh(gram / m)[:, -1], 0.0)
+        return values
+
+    def stacks(self, nodes: Nodes) -> Iterator[tuple[NDArray[np.int64], NDArray[np.float64]]]:
+        """Yield groups of nodes with the same number of records, and these records as `[nodes, records, d]`.
+
+        A single call for such a group is faster than one call per node, and gives identical results. Nodes are given by
+        their places in `nodes`.
+        """
+        sizes = self.records[nodes]
+        for m in np.unique(sizes):
+            places, step = np.flatnonzero(sizes == m), max(1, (1 << 20) // (int(m) * self.features.shape[1]))
+            for begin in range(0, len(places), step):
+                some = places[begin : begin + step]
+                yield some, self.features[self.offsets[nodes[some], None] + np.arange(m)]
+
+    def slices(self, numbers: int = 1 << 22) -> Iterator[slice]:
+        """Yield ranges of records with about this number of features in total."""
+        step = max(1, numbers // self.features.shape[1])
+        return (slice(begin, begin + step) for begin in range(0, len(self.labels), step))
+
+    def record_weights(self) -> NDArray[np.float64]:
+        """Return the weight of each record in `(1/n) sum_i f_i`, `[N]`."""
+        return np.repeat(self.scale / (self.n * self.records), self.records)
+
+    def dense(self, outputs: int, output_gradient: OutputGradient, labels: NDArray[Any]) -> DenseRecords:
+        """Return per-record gradients as those of one linear layer without bias."""
+        from fedsim.problems.dense_per_record import DenseRecords, Layer
+
+        features, targets = torch.from_numpy(self.features), torch.from_numpy(np.ascontiguousarray(labels))
+
+        def records(node: int, chosen: NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
+            if len(chosen) == self.records[node]:
+                return features[self.of(node)], targets[self.of(node)]
+            places = torch.from_numpy(self.offsets[node] + chosen)
+            return features[places], targets[places]
+
+        return DenseRecords([Layer(features.shape[1], outputs, bias=False)], "none", output_gradient, records)
+
+    @abstractmethod
+    def judge(self, x: NDArray[np.float64], data: Data) -> tuple[NDArray[np.float64], NDArray[np.bool_] | None]:
+        """Return the loss of each record at x `[dim]`, and whether x predicts its class correctly.
+
+        The second result is None if labels are not classes.
+        """
+
+    @property
+    def tells_classes(self) -> bool:  # pyright: ignore
+        """Whether labels are classes."""
+        return self.data.task != "regression"
+
+    @cached_property
+    def _tests(self) -> Data:
+        """Test records, which no node trains on."""
+        held_out = self.data.held_out
+        return part(self.data, np.concatenate(self.data.own_tests)) if held_out is None else held_out
+
+    def on_held_out(self, x: torch.Tensor) -> torch.Tensor:
+        return self._judged(x, [self._tests] * len(x))
+
+    def on_own_tests(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        return self._judged(x, [part(self.data, self.data.own_tests[node]) for node in nodes])
+
+    def _judged(self, x: torch.Tensor, tests: Sequence[Data]) -> torch.Tensor:
+        """Return mean loss and, if there are classes, accuracy of each model on its test records, `[rows, .]`."""
+        found = [self.judge(*row) for row in zip(x.double().numpy(force=True), tests, strict=True)]
+        means = [[float(np.mean(part)) for part in parts if part is not None] for parts in found]
+        return torch.tensor(means, dtype=torch.float64)
+
+
+@njit(inline="always")
+def place(slot, ints):  # pragma: no cover - compiled
+    """Return (d, N, n, first record, end of records, node) of a slot in the arrays of `RecordsProblem`."""
+    d, total, n = ints[0], ints[1], ints[2]
+    node = ints[4 + n + 1 + slot]
+    return d, total, n, ints[4 + node], ints[4 + node + 1], node
+
+
+@njit(inline="always")
+def finish(x, reals, total, d, n, node, out):  # pragma: no cover - compiled
+    """Scale by the node's weight and add `l2 x`: `f_i` is `scale * (mean loss + (l2/2) ||x||^2)`.
+
+    If l2 excludes the last feature, its coefficients are only scaled.
+    """
+    scale, l2 = reals[total * d + total + node], reals[total * d + total + n]
+    if reals[total * d + total + n + 1] != 0.0:
+        for c in range(len(out)):
+            out[c] = scale * (out[c] + l2 * x[c])
+    else:
+        for c in range(len(out)):
+            out[c] = scale * (out[c] + (l2 * x[c] if c % d < d - 1 else 0.0))
+
+
+@njit(inline="always")
+def penalty(x, reals, total, d, n):  # pragma: no cover - compiled
+    """Return `(l2/2) ||x||^2`, without the coefficients of the last feature if l2 excludes it."""
+    if reals[total * d + total + n + 1] != 0.0:
+        square = dot(x, 0, x, 0, len(x))
+    else:
+        square = 0.0
+        for begin in range(0, len(x), d):
+            square += dot(x, begin, x, begin, d - 1)
+    return 0.5 * reals[total * d + total + n] * square

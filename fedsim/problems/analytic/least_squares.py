@@ -1,0 +1,231 @@
+"""Least squares and ridge regression."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from numba import njit
+from numpy.typing import NDArray
+
+from fedsim.api.problem import Nodes
+from fedsim.data.record_lists import Parts
+from fedsim.data.table import Data
+from fedsim.errors import InputError, Unsupported
+from fedsim.problems.analytic.compiled import GRADIENT, LOSS, RecordsProblem, finish, penalty, place
+from fedsim.problems.analytic.extreme_constants import largest
+from fedsim.problems.analytic.record_sums import add_records, total_loss
+from fedsim.problems.weights import Weights
+
+if TYPE_CHECKING:
+    from fedsim.problems.dense_per_record import DenseRecords
+
+
+RANK = float(np.finfo(np.float64).eps)  # rounding error of a singular value 0, divided by the size of the matrix
+LARGE = 1 << 20  # number of features of all records from which on the normal equations are tried first
+WELL_CONDITIONED = 1e-8  # smallest eigenvalue of the Hessian, relative to the largest one, that they need
+CACHED = 1 << 15  # number of features that fit into the cache together with a copy
+SINGULAR = 1e-13  # smallest eigenvalue of an invertible Hessian, relative to the largest one
+
+
+@njit
+def _slope(product, label, weight):  # pragma: no cover - compiled
+    """Return the derivative of a record's weighted loss with respect to `a'x`."""
+    return 2.0 * weight * (product - label)
+
+
+@njit(GRADIENT, cache=True)
+def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
+    d, total, n, first, end, node = place(slot, ints)
+    add_records(_slope, x, first, end, indices, weights, reals, total * d, d, out)
+    finish(x, reals, total, d, n, node, out)
+
+
+@njit
+def _record_loss(product, label):  # pragma: no cover - compiled
+    return (product - label) * (product - label)
+
+
+@njit(LOSS, cache=True)
+def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
+    d, total, n, first, end, node = place(slot, ints)
+    value = total_loss(_record_loss, x, first, end, reals, total * d, d)
+    return reals[total * d + total + node] * (value / (end - first) + penalty(x, reals, total, d, n))
+
+
+class LeastSquares(RecordsProblem):
+    """`f_i(x) = (1/m_i) sum_j (a_ij'x - b_ij)^2 + (l2/2) ||x||^2`. Ordinary least squares has l2 = 0.
+
+    `L_i = (2/m_i) lambda_max(A_i'A_i) + l2`, and `mu_i` is the same with lambda_min. fedsim computes both from singular
+    values of `A_i`. Eigenvalues of `A_i'A_i` would lose a `mu_i` below 1e-16 `L_i`, and half the digits of larger ones.
+    """
+
+    _gradient, _loss = staticmethod(_gradient), staticmethod(_loss)
+    needs_least = True
+
+    def __init__(
+        self,
+        data: Data,
+        parts: Parts,
+        l2: float = 0.0,
+        weights: Weights = "uniform",
+        kind: str = "least_squares",
+        penalise_bias: bool = True,
+    ) -> None:
+        if data.task != "regression":
+            raise InputError(f"problem {kind}: data {data.name!r} has classes. Use numbers (task: regression)")
+        super().__init__(data, data.labels, parts, l2, weights, penalise_bias)
+        self.kind, self.dim = kind, self.features.shape[1]
+        self._inverse: dict[int, np.ndarray] = {}
+
+    @cached_property
+    def L(self) -> NDArray[np.float64]:  # pyright: ignore
+        """Smoothness constant of each `f_i`, `[n]`."""
+        return self._constants[1]
+
+    @cached_property
+    def mu(self) -> NDArray[np.float64]:  # pyright: ignore
+        """Strong convexity constant of each `f_i`, `[n]`."""
+        return self._constants[0]
+
+    @cached_property
+    def smallest_mu(self) -> float:  # pyright: ignore
+        """The smallest entry of `mu`. For many nodes, this is faster than the whole array."""
+        if "mu" in vars(self) or self.eigenvalue_bounds is None:
+            return float(self.mu.min())
+        bounds = self.smoothness(self.eigenvalue_bounds[0], np.arange(self.n))
+        return -largest(-bounds, lambda nodes: -self._constants_of(nodes)[0])
+
+    def smoothness(self, eigenvalues: NDArray[np.float64], nodes: Nodes) -> NDArray[np.float64]:
+        """Return L of these nodes, if `A_i'A_i / m_i` has these largest eigenvalues."""
+        return self.scale[nodes] * (2 * eigenvalues + self.l2)
+
+    def exact_L(self, nodes: Nodes) -> NDArray[np.float64]:
+        """Return the smoothness constants of these nodes."""
+        return self._constants_of(nodes)[1]
+
+    @cached_property
+    def _constants(self) -> NDArray[np.float64]:
+        return self._constants_of(np.arange(self.n))
+
+    def _constants_of(self, nodes: Nodes) -> NDArray[np.float64]:
+        """Return mu and L of these nodes, `[2, nodes]`."""
+        # If l2 excludes the intercept, the penalty changes the eigenvectors and must be added to the matrix.
+        penalty, l2 = (None, self.l2) if self.penalised.all() else (0.5 * self.l2 * self.penalised, 0.0)
+        extremes = np.empty((2, len(nodes)))
+        for places, records in self.stacks(nodes):
+            extremes[:, places] = _extreme_eigenvalues(records, penalty)
+        return self.scale[nodes] * (2 * extremes + l2)
+
+    def per_record(self) -> DenseRecords:
+        """Return per-record gradients: one output."""
+        from fedsim.problems.dense_per_record import square_slope
+
+        return self.dense(1, square_slope, self.labels)
+
+    def judge(self, x: NDArray[np.float64], data: Data) -> tuple[NDArray[np.float64], None]:
+        """Return each record's squared residual."""
+        return (data.features @ x - data.labels) ** 2, None
+
+    def optimum(self) -> torch.Tensor | None:
+        """Return the minimiser by QR decomposition of the weighted records, or None if it is not unique.
+
+        Columns are normalised first, because their units must not affect the rank.
+        """
+        if self.features.size >= LARGE:
+            x = self._refined_optimum()
+            if x is not None:
+                return torch.from_numpy(x)
+        root = np.sqrt(2 * self.record_weights())
+        ridge = np.sqrt(self.l2 * float(np.mean(self.scale))) * np.diag(self.penalised)
+        a = np.vstack([self.features * root[:, None], ridge])
+        b = np.concatenate([self.labels * root, np.zeros(self.dim)])
+        lengths = np.linalg.norm(a, axis=0)
+        if not lengths.all():
+            return None
+        a /= lengths
+        q, r = np.linalg.qr(a)
+        if len(r) < self.dim or np.abs(np.diag(r)).min() <= RANK * max(a.shape):
+            return None
+        x = np.linalg.solve(r, q.T @ b)
+        x += np.linalg.solve(r, q.T @ (b - a @ x))  # one step of refinement
+        return torch.from_numpy(x / lengths)
+
+    def _refined_optimum(self) -> NDArray[np.float64] | None:
+        """Return the minimiser by the normal equations, or None if they are too ill-conditioned for full accuracy.
+
+        This needs less time and memory than a QR decomposition. Every step of refinement multiplies the error by the
+        rounding error times the condition number of the Hessian.
+        """
+        ridge = self.l2 * float(np.mean(self.scale)) * self.penalised
+        hessian, weights = np.diag(ridge), 2 * self.record_weights()
+        # Every slice adds a whole matrix, so slices of long records must not be short.
+        size = CACHED if self.dim <= 1024 else self.dim**2
+        for part in self.slices(size):
+            a = self.features[part]
+            hessian += (a * weights[part, None]).T @ a
+        lengths = np.sqrt(np.diag(hessian))
+        if not lengths.all():
+            return None
+        hessian /= np.outer(lengths, lengths)
+        values = np.linalg.eigvalsh(hessian)
+        if values[0] < WELL_CONDITIONED * values[-1]:
+            return None
+        x = np.zeros(self.dim)
+        for _ in range(3):
+            slope = -ridge * x
+            for part in self.slices(size):
+                a = self.features[part]
+                slope += (weights[part] * (self.labels[part] - a @ x)) @ a
+            x += np.linalg.solve(hessian, slope / lengths) / lengths
+        return x
+
+    def dual_gradient(self, s: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        """Return `grad f_i^*(s_i)`: the solution of `grad f_i(x) = s_i`.
+
+        Raises:
+            Unsupported: a node's Hessian is singular, or so ill-conditioned that its inverse would be meaningless.
+        """
+        assert self.mu is not None
+        assert self.L is not None
+        if not (self.mu > SINGULAR * self.L).all():
+            node = int(np.argmin(self.mu / self.L))
+            raise Unsupported(
+                f"problem {self.kind!r}: node {node}'s records are not of full column rank"
+                f" (mu/L = {self.mu[node] / self.L[node]:.1g}), so it has no dual gradient; use ridge, more records per"
+                " node, or a primal algorithm"
+            )
+        out = np.empty(tuple(s.shape))
+        for row, node in enumerate(np.asarray(nodes)):
+            a, b = self.features[self.of(node)], self.labels[self.of(node)]
+            right = s[row].numpy() / self.scale[node] + 2 * (a.T @ b) / len(a)
+            out[row] = (self._inverted(int(node)) * right).sum(axis=1)
+        return torch.from_numpy(out)
+
+    def _inverted(self, node: int) -> np.ndarray:
+        if node not in self._inverse:
+            a = self.features[self.of(node)]
+            self._inverse[node] = np.linalg.inv(2 * (a.T @ a) / len(a) + self.l2 * np.diag(self.penalised))
+        return self._inverse[node]
+
+
+def _extreme_eigenvalues(a: np.ndarray, penalty: np.ndarray | None = None) -> tuple[np.ndarray, np.ndarray]:
+    """Return the smallest and the largest eigenvalue of each `a'a / m + diag(penalty)`, `a [nodes, m, d]`.
+
+    The smallest eigenvalue is 0 if it is below the rounding error.
+    """
+    nodes, m, d = a.shape
+    if penalty is not None:
+        root = np.diag(np.sqrt(m * penalty))
+        a = np.concatenate([a, np.broadcast_to(root, (nodes, *root.shape))], axis=1)
+    values = np.linalg.svd(a, compute_uv=False)
+    least, largest = values[:, -1], values[:, 0]
+    hidden = (least <= RANK * m * largest) | (d > a.shape[1])
+    return _squares(np.where(hidden, 0.0, least)) / m, _squares(largest) / m
+
+
+def _squares(values: np.ndarray) -> np.ndarray:
+    """Return the squares, computed one by one. NumPy rounds squares of an array differently, which changes digests."""
+    return np.array([value**2 for value in values.tolist()])

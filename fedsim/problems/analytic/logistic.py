@@ -1,0 +1,136 @@
+"""Binary logistic regression."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numba import njit
+from numpy.typing import NDArray
+
+from fedsim.api.problem import Nodes
+from fedsim.data.record_lists import Parts
+from fedsim.data.table import Data
+from fedsim.problems.analytic.compiled import GRADIENT, LOSS, RecordsProblem, finish, penalty, place
+from fedsim.problems.analytic.newton import minimise
+from fedsim.problems.analytic.record_sums import add_records, total_loss
+from fedsim.problems.weights import Weights
+
+if TYPE_CHECKING:
+    from fedsim.problems.dense_per_record import DenseRecords
+
+
+@njit
+def _slope(product, label, weight):  # pragma: no cover - compiled
+    """Return the derivative of a record's weighted loss with respect to `a'x`."""
+    return -label * weight * 0.5 * (1.0 - math.tanh(0.5 * (label * product)))
+
+
+@njit(inline="always")
+def logistic_gradient(slot, x, indices, weights, reals, ints, out):  # pragma: no cover - compiled
+    """Write the gradient of the mean logistic loss, without penalty and the node's weight, to `out [d]`."""
+    d, total, _, first, end, _ = place(slot, ints)
+    add_records(_slope, x, first, end, indices, weights, reals, total * d, d, out)
+
+
+@njit
+def _record_loss(product, label):  # pragma: no cover - compiled
+    margin = label * product
+    return max(-margin, 0.0) + math.log1p(math.exp(-abs(margin)))
+
+
+@njit(inline="always")
+def logistic_loss(slot, x, reals, ints):  # pragma: no cover - compiled
+    """Return the mean logistic loss, without penalty and the node's weight."""
+    d, total, _, first, end, _ = place(slot, ints)
+    return total_loss(_record_loss, x, first, end, reals, total * d, d) / (end - first)
+
+
+@njit(GRADIENT, cache=True)
+def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
+    d, total, n, _, _, node = place(slot, ints)
+    logistic_gradient(slot, x, indices, weights, reals, ints, out)
+    finish(x, reals, total, d, n, node, out)
+
+
+@njit(LOSS, cache=True)
+def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
+    d, total, n, _, _, node = place(slot, ints)
+    scale = reals[total * d + total + node]
+    return scale * (logistic_loss(slot, x, reals, ints) + penalty(x, reals, total, d, n))
+
+
+class Logistic(RecordsProblem):
+    """`f_i(x) = (1/m_i) sum_j log(1 + exp(-y_ij a_ij'x)) + (l2/2) ||x||^2`, y = -1 or +1.
+
+    `L_i = lambda_max(A_i'A_i)/(4 m_i) + l2`, because the Hessian is largest at 0. `mu_i = l2`. If l2 excludes the
+    intercept, `mu_i = 0`, because the loss becomes flat for a large intercept.
+    """
+
+    kind = "logistic"
+    _gradient, _loss = staticmethod(_gradient), staticmethod(_loss)
+
+    def __init__(
+        self,
+        data: Data,
+        parts: Parts,
+        l2: float = 0.0,
+        weights: Weights = "uniform",
+        penalise_bias: bool = True,
+    ) -> None:
+        super().__init__(data, data.signs, parts, l2, weights, penalise_bias)
+        self.dim = self.features.shape[1]
+        self.mu = (self.scale * l2 * penalise_bias).astype(np.float64)
+        self._found: torch.Tensor | None = None
+
+    def smoothness(self, eigenvalues: NDArray[np.float64], nodes: Nodes) -> NDArray[np.float64]:
+        """Return L of these nodes, if `A_i'A_i / m_i` has these largest eigenvalues."""
+        return self.scale[nodes] * (eigenvalues / 4 + self.l2)
+
+    def per_record(self) -> DenseRecords:
+        """Return per-record gradients: one output."""
+        from fedsim.problems.dense_per_record import logistic_slope
+
+        return self.dense(1, logistic_slope, self.labels)
+
+    def judge(self, x: NDArray[np.float64], data: Data) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
+        """Return the loss of each record, and whether the predicted sign is correct."""
+        return judged_signs(x, data)
+
+    def optimum(self) -> torch.Tensor | None:
+        """Return the minimiser by Newton's method, or None if it may not exist: without l2, or with only one class."""
+        if self.l2 == 0 or not (self.penalised.all() or len(np.unique(self.labels[self.record_weights() > 0])) == 2):
+            return None
+        if self._found is None:
+            self._found = torch.from_numpy(minimise(self._pooled_gradient, self._pooled_hessian, self.dim))
+        return self._found
+
+    def _pooled_gradient(self, x: np.ndarray) -> np.ndarray:
+        g, weight = self.l2 * float(np.mean(self.scale)) * self.penalties() * x, self.record_weights()
+        for part in self.slices():
+            a, y = self.features[part], self.labels[part]
+            g += a.T @ (-0.5 * weight[part] * y * (1 - np.tanh(0.5 * y * (a @ x))))
+        return g
+
+    def _pooled_hessian(self, x: np.ndarray) -> np.ndarray:
+        p = 0.5 * (1 + np.tanh(0.5 * self.labels * (self.features @ x)))
+        curvature = self.record_weights() * p * (1 - p)
+        damping = self.l2 * float(np.mean(self.scale)) * np.diag(self.penalised)
+        return (self.features.T * curvature) @ self.features + damping
+
+
+def judged_signs(x: NDArray[np.float64], data: Data) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
+    """Return the logistic loss of each record at x `[dim]`, and whether `a'x` has the sign of its label."""
+    scores, signs = data.features @ x, data.signs
+    return np.logaddexp(0.0, -signs * scores), (scores > 0.0) == (signs > 0.0)
+
+
+def __getattr__(name: str) -> Any:
+    """Return `Multinomial`, which this module defined in version 0.1.0."""
+    if name != "Multinomial":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from fedsim.problems.analytic.multinomial import Multinomial
+
+    return Multinomial

@@ -1,0 +1,154 @@
+"""Multinomial logistic regression, in a separate file so that only its users wait for its compilation."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from numba import njit
+from numpy.typing import NDArray
+
+from fedsim.api.problem import Nodes
+from fedsim.data.record_lists import Parts
+from fedsim.data.table import Data
+from fedsim.errors import InputError
+from fedsim.problems.analytic.compiled import GRADIENT, LOSS, RecordsProblem, finish, penalty, place
+from fedsim.problems.analytic.newton import minimise
+from fedsim.problems.analytic.record_sums import dot, four_dots
+from fedsim.problems.weights import Weights
+
+if TYPE_CHECKING:
+    from fedsim.problems.dense_per_record import DenseRecords
+
+
+@njit(inline="always")
+def _softmax(record, x, reals, d, classes, scratch):  # pragma: no cover - compiled
+    """Write the classes' probabilities to `scratch`; return the log of the normaliser (largest logit added back)."""
+    largest, last = -np.inf, classes - 1
+    for first in range(0, classes, 4):
+        places = first * d, min(first + 1, last) * d, min(first + 2, last) * d, min(first + 3, last) * d
+        logits = four_dots(x, places, reals, record * d, d)
+        for k in range(first, min(first + 4, classes)):
+            scratch[k] = logits[k - first]
+            largest = max(largest, scratch[k])
+    total = 0.0
+    for k in range(classes):
+        scratch[k] = math.exp(scratch[k] - largest)
+        total += scratch[k]
+    for k in range(classes):
+        scratch[k] /= total
+    return largest + math.log(total)
+
+
+@njit(GRADIENT, cache=True)
+def _softmax_gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
+    d, total, n, first, end, node = place(slot, ints)
+    classes = ints[3]
+    out[:] = 0.0
+    count = len(indices) if len(indices) else end - first
+    for j in range(count):
+        record = first + (indices[j] if len(indices) else j)
+        weight = weights[j] if len(indices) else 1.0 / (end - first)
+        if weight != 0.0:
+            _softmax(record, x, reals, d, classes, scratch)
+            scratch[int(reals[total * d + record])] -= 1.0
+            for k in range(classes):
+                factor = weight * scratch[k]
+                for c in range(d):
+                    out[k * d + c] += factor * reals[record * d + c]
+    finish(x, reals, total, d, n, node, out)
+
+
+@njit(LOSS, cache=True)
+def _softmax_loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
+    d, total, n, first, end, node = place(slot, ints)
+    classes = ints[3]
+    value = 0.0
+    for record in range(first, end):
+        normaliser = _softmax(record, x, reals, d, classes, scratch)
+        value += normaliser - dot(reals, record * d, x, int(reals[total * d + record]) * d, d)
+    scale = reals[total * d + total + node]
+    return scale * (value / (end - first) + penalty(x, reals, total, d, n))
+
+
+class Multinomial(RecordsProblem):
+    """Softmax regression: `f_i(X) = (1/m_i) sum_j [log sum_k exp(X_k'a_ij) - X_{y_ij}'a_ij] + (l2/2) ||X||^2`.
+
+    `x` contains the rows of X, `dim = classes * features`. `L_i = lambda_max(A_i'A_i)/(2 m_i) + l2`, because the
+    eigenvalues of `diag(p) - pp'` are at most 1/2. `mu_i = l2`, or 0 if l2 excludes the intercepts.
+    """
+
+    kind = "multinomial"
+    _gradient, _loss = staticmethod(_softmax_gradient), staticmethod(_softmax_loss)
+
+    def __init__(
+        self,
+        data: Data,
+        parts: Parts,
+        l2: float = 0.0,
+        weights: Weights = "uniform",
+        penalise_bias: bool = True,
+    ) -> None:
+        if data.task == "regression":
+            raise InputError(f"problem multinomial: data {data.name!r} has numbers as labels. Use classes")
+        super().__init__(data, np.asarray(data.labels, dtype=np.float64), parts, l2, weights, penalise_bias)
+        self.classes = int(self._ints[3])
+        self.dim, self._scratch = self.classes * self.features.shape[1], self.classes
+        self.mu = (self.scale * l2 * penalise_bias).astype(np.float64)
+        self._found: torch.Tensor | None = None
+
+    def smoothness(self, eigenvalues: NDArray[np.float64], nodes: Nodes) -> NDArray[np.float64]:
+        """Return L of these nodes, if `A_i'A_i / m_i` has these largest eigenvalues."""
+        return self.scale[nodes] * (eigenvalues / 2 + self.l2)
+
+    def per_record(self) -> DenseRecords:
+        """Return per-record gradients: one output per class."""
+        from fedsim.problems.dense_per_record import cross_entropy_slope
+
+        return self.dense(self.classes, cross_entropy_slope, self.labels.astype(np.int64))
+
+    def judge(self, x: NDArray[np.float64], data: Data) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
+        """Return the loss of each record, and whether its class has the largest logit."""
+        logits = data.features @ x.reshape(self.classes, -1).T
+        own = logits[np.arange(len(data)), data.labels]
+        return np.logaddexp.reduce(logits, axis=1) - own, logits.argmax(axis=1) == data.labels
+
+    def optimum(self) -> torch.Tensor | None:
+        """Return the minimiser by Newton's method with conjugate gradients, or None if it is not unique.
+
+        It is not unique without l2, or if l2 excludes the intercepts, because adding the same number to all intercepts
+        does not change the probabilities.
+        """
+        if self.l2 == 0 or not self.penalised.all():
+            return None
+        if self._found is None:
+            self._found = torch.from_numpy(minimise(self._pooled_gradient, self._pooled_product, self.dim))
+        return self._found
+
+    def _pooled_gradient(self, x: np.ndarray) -> np.ndarray:
+        g, weight = self.l2 * float(np.mean(self.scale)) * x, self.record_weights()[:, None]
+        for part in self.slices():
+            p = _probabilities(self.features[part], x, self.classes)
+            p[np.arange(len(p)), self.labels[part].astype(int)] -= 1
+            g += ((weight[part] * p).T @ self.features[part]).ravel()
+        return g
+
+    def _pooled_product(self, x: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
+        p, weight = _probabilities(self.features, x, self.classes), self.record_weights()[:, None]
+        damping = self.l2 * float(np.mean(self.scale))
+
+        def product(v: np.ndarray) -> np.ndarray:
+            u = self.features @ v.reshape(self.classes, -1).T
+            u = p * (u - (p * u).sum(axis=1, keepdims=True))
+            return ((weight * u).T @ self.features).ravel() + damping * v
+
+        return product
+
+
+def _probabilities(features: np.ndarray, x: np.ndarray, classes: int) -> np.ndarray:
+    logits = features @ x.reshape(classes, -1).T
+    p = np.exp(logits - logits.max(axis=1, keepdims=True))
+    return p / p.sum(axis=1, keepdims=True)

@@ -1,0 +1,67 @@
+"""Binary logistic regression with a bounded penalty, which makes the problem non-convex."""
+
+from __future__ import annotations
+
+import numpy as np
+from numba import njit
+from numpy.typing import NDArray
+
+from fedsim.api.problem import Nodes
+from fedsim.data.record_lists import Parts
+from fedsim.data.table import Data
+from fedsim.problems.analytic.compiled import GRADIENT, LOSS, RecordsProblem, place
+from fedsim.problems.analytic.logistic import judged_signs, logistic_gradient, logistic_loss
+from fedsim.problems.weights import Weights, intercept_under
+
+
+@njit(GRADIENT, cache=True)
+def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
+    d, total, n, _, _, node = place(slot, ints)
+    penalty, scale = reals[total * d + total + n], reals[total * d + total + node]
+    logistic_gradient(slot, x, indices, weights, reals, ints, out)
+    for c in range(d):
+        bound = 1.0 + x[c] * x[c]
+        weight = penalty if c < d - 1 or reals[total * d + total + n + 1] != 0.0 else 0.0
+        out[c] = scale * (out[c] + 2.0 * weight * x[c] / (bound * bound))
+
+
+@njit(LOSS, cache=True)
+def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
+    d, total, n, _, _, node = place(slot, ints)
+    penalty, scale = reals[total * d + total + n], reals[total * d + total + node]
+    bounded = 0.0
+    for c in range(d if reals[total * d + total + n + 1] != 0.0 else d - 1):
+        bounded += x[c] * x[c] / (1.0 + x[c] * x[c])
+    return scale * (logistic_loss(slot, x, reals, ints) + penalty * bounded)
+
+
+class NonconvexLogistic(RecordsProblem):
+    """`f_i(x) = (1/m_i) sum_j log(1 + exp(-y_ij a_ij'x)) + penalty * sum_k x_k^2 / (1 + x_k^2)`, y = -1 or +1.
+
+    `L_i = lambda_max(A_i'A_i)/(4 m_i) + 2 penalty`, because the Hessian is largest at 0. The curvature of the penalty
+    can be as low as `-penalty/2`. There is therefore no mu and no known optimum.
+    """
+
+    kind = "nonconvex_logistic"
+    _gradient, _loss = staticmethod(_gradient), staticmethod(_loss)
+
+    def __init__(
+        self,
+        data: Data,
+        parts: Parts,
+        penalty: float,
+        weights: Weights = "uniform",
+        penalise_bias: bool = True,
+    ) -> None:
+        # The compiled functions read the penalty from the entry that contains l2 in other problems.
+        super().__init__(data, data.signs, parts, penalty, weights, penalise_bias)
+        self.intercept = intercept_under(penalty, penalise_bias, term="the penalty") if self.intercept else ""
+        self.l2, self.penalty, self.dim = 0.0, float(penalty), self.features.shape[1]
+
+    def smoothness(self, eigenvalues: NDArray[np.float64], nodes: Nodes) -> NDArray[np.float64]:
+        """Return L of these nodes, if `A_i'A_i / m_i` has these largest eigenvalues."""
+        return self.scale[nodes] * (eigenvalues / 4 + 2 * self.penalty)
+
+    def judge(self, x: NDArray[np.float64], data: Data) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
+        """Return the loss of each record, without the penalty, and whether the predicted sign is correct."""
+        return judged_signs(x, data)

@@ -1,0 +1,162 @@
+"""Quadratic problems with random or user-defined coefficients, and average consensus."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from numba import njit
+from numpy.typing import NDArray
+
+from fedsim.api.problem import Nodes
+from fedsim.errors import InputError
+from fedsim.problems.analytic.compiled import GRADIENT, LOSS, CompiledProblem
+from fedsim.problems.analytic.record_sums import dot
+
+
+@njit(GRADIENT, cache=True)
+def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
+    d, n, wide = ints[0], ints[1], ints[2]
+    node = ints[3 + slot]
+    centre = n * wide + node * d
+    for c in range(d):
+        scratch[c] = x[c] - reals[centre + c]
+    if wide == d:
+        for c in range(d):
+            out[c] = reals[node * d + c] * scratch[c]
+    else:
+        for c in range(d):
+            out[c] = dot(reals, node * wide + c * d, scratch, 0, d)
+
+
+@njit(LOSS, cache=True)
+def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
+    d, n, wide = ints[0], ints[1], ints[2]
+    node = ints[3 + slot]
+    centre = n * wide + node * d
+    for c in range(d):
+        scratch[c] = x[c] - reals[centre + c]
+    value = 0.0
+    for c in range(d):
+        row = reals[node * d + c] * scratch[c] if wide == d else dot(reals, node * wide + c * d, scratch, 0, d)
+        value += row * scratch[c]
+    return 0.5 * value
+
+
+class Quadratic(CompiledProblem):
+    """`f_i(x) = (1/2) (x - b_i)' A_i (x - b_i)`.
+
+    Args:
+        curvature: the `A_i`, as diagonals `[n, dim]` or as symmetric matrices `[n, dim, dim]`.
+        centre: the `b_i`, `[n, dim]`.
+        extremes: smallest and largest eigenvalue of each `A_i`, `[n, 2]`, if they are known.
+        numbers: an array `[2, n, dim]` that consists of curvature and centre. The problem keeps it instead of a copy.
+
+    Raises:
+        InputError: the shapes do not fit together, a number is not finite, or an `A_i` is not symmetric and positive
+            definite.
+    """
+
+    kind = "quadratic"
+    _gradient, _loss = staticmethod(_gradient), staticmethod(_loss)
+
+    def __init__(
+        self,
+        curvature: NDArray[np.float64],
+        centre: NDArray[np.float64],
+        extremes: NDArray[np.float64] | None = None,
+        numbers: NDArray[np.float64] | None = None,
+    ) -> None:
+        self.n, self.dim = centre.shape
+        if curvature.shape not in ((self.n, self.dim), (self.n, self.dim, self.dim)):
+            raise InputError(f"problem {self.kind}: curvatures {curvature.shape} and centres {centre.shape} do not fit")
+        self.diagonal = curvature.ndim == 2
+        self._refuse_unusable(curvature, centre)
+        self.records = np.zeros(self.n, dtype=np.int64)
+        self._scratch = self.dim
+        self._reals = np.concatenate([curvature.ravel(), centre.ravel()]) if numbers is None else numbers.reshape(-1)
+        self._curvature = self._reals[: curvature.size].reshape(curvature.shape)
+        self._centre = self._reals[curvature.size :].reshape(centre.shape)
+        self._ints = np.concatenate([[self.dim, self.n, curvature[0].size], np.arange(self.n)]).astype(np.int64)
+        if extremes is None:
+            values = np.sort(curvature, axis=1) if self.diagonal else np.linalg.eigvalsh(curvature)
+            extremes = np.asarray(values[:, [0, -1]], dtype=np.float64)
+        self.mu, self.L = least, _ = np.ascontiguousarray(extremes.T)
+        if not (least > 0).all():
+            node = int(np.argmin(least))
+            raise InputError(
+                f"problem {self.kind}: the curvature of node {node} has the eigenvalue "
+                f"{least[node]:g}. All eigenvalues must be positive"
+            )
+
+    def _refuse_unusable(self, curvature: NDArray[np.float64], centre: NDArray[np.float64]) -> None:
+        for name, values in (("curvature", curvature), ("centre", centre)):
+            if not np.isfinite(values).all():
+                node = int(np.argmin(np.isfinite(values).reshape(self.n, -1).all(axis=1)))
+                raise InputError(f"problem {self.kind}: the {name} of node {node} contains NaN or infinity")
+        if not self.diagonal:
+            gap = np.abs(curvature - curvature.transpose(0, 2, 1)).max(axis=(1, 2))
+            if (gap > 1e-12 * np.abs(curvature).max(axis=(1, 2))).any():
+                raise InputError(f"problem {self.kind}: the curvature of node {int(gap.argmax())} is not symmetric")
+
+    def optimum(self) -> torch.Tensor:
+        """Return the solution of `sum_i A_i (x - b_i) = 0`."""
+        a, b = self._curvature, self._centre
+        if self.diagonal:
+            return torch.from_numpy((a * b).sum(axis=0) / a.sum(axis=0))
+        return torch.from_numpy(np.linalg.solve(a.sum(axis=0), np.einsum("nij,nj->i", a, b)))
+
+    def dual_gradient(self, s: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        """Return `b_i + A_i^{-1} s_i`."""
+        own, centre = self._curvature[nodes], torch.from_numpy(self._centre[nodes])
+        if self.diagonal:
+            return centre + s / torch.from_numpy(own)
+        inverse = torch.from_numpy(np.stack([np.linalg.inv(a) for a in own]))
+        return centre + (inverse * s[:, None, :]).sum(dim=2)
+
+    def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        """Return `b_i + (I + step A_i)^{-1} (v_i - b_i)`."""
+        own, centre = self._curvature[nodes], torch.from_numpy(self._centre[nodes])
+        if self.diagonal:
+            return centre + (v - centre) / (1 + step * torch.from_numpy(own))
+        sizes = step.numpy()[:, 0]
+        inverse = np.stack([np.linalg.inv(np.eye(self.dim) + s * a) for s, a in zip(sizes, own, strict=True)])
+        return centre + (torch.from_numpy(inverse) * (v - centre)[:, None, :]).sum(dim=2)
+
+    def start(self, nodes: Nodes) -> torch.Tensor | None:
+        """Return the minimiser of each node's objective, `[rows, dim]`."""
+        return torch.from_numpy(self._centre[nodes].copy())
+
+
+class Consensus(Quadratic):
+    """Average consensus, `f_i(x) = ||x - b_i||^2 / 2`. The optimum is the mean of the `b_i`, `[n, dim]`."""
+
+    kind = "consensus"
+
+    def __init__(self, values: NDArray[np.float64]) -> None:
+        numbers = np.empty((2, *values.shape))
+        numbers[0], numbers[1] = 1.0, values
+        super().__init__(numbers[0], numbers[1], np.ones((len(values), 2)), numbers)
+
+
+def random_quadratic(
+    n: int, dim: int, condition: float, heterogeneity: float, diagonal: bool, rng: np.random.Generator
+) -> Quadratic:
+    """Return quadratics whose eigenvalues are log-spaced from 1 to `condition` on every node.
+
+    Diagonal matrices have them in a random order, and full matrices in a random orthonormal basis, which differs
+    between the nodes. With `dim = 1`, the curvatures of the nodes are log-spaced, in a random order.
+    """
+    numbers = np.empty((2, n, dim))
+    curvature, centre = numbers
+    rng.standard_normal(out=centre)
+    centre *= heterogeneity
+    if dim == 1:
+        return Quadratic(rng.permutation(np.geomspace(1.0, condition, n))[:, None], centre)
+    values = np.geomspace(1.0, condition, dim)
+    extremes = np.repeat([[values[0], values[-1]]], n, axis=0)
+    if diagonal:
+        curvature[:] = values
+        return Quadratic(rng.permuted(curvature, axis=1, out=curvature), centre, extremes, numbers)
+    basis = np.linalg.qr(rng.standard_normal((n, dim, dim)))[0]
+    curvature = np.einsum("nik,k,njk->nij", basis, values, basis)
+    return Quadratic((curvature + curvature.transpose(0, 2, 1)) / 2, centre, extremes)

@@ -1,0 +1,277 @@
+"""Evaluation of user functions and commands, if necessary in separate processes.
+
+This module does not import torch. A process that evaluates a function therefore starts ten times faster.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import pickle
+import shlex
+import subprocess
+import sys
+import threading
+import traceback
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.components import registry
+from fedsim.components.generators import follow
+from fedsim.components.processes import GROUP, answers_alone, end
+from fedsim.errors import own_line
+
+Point = NDArray[np.float64]
+
+
+class Failed(Exception):
+    """A failed evaluation. The text is the reason."""
+
+
+class Evaluate(Protocol):
+    """Function that returns the value of client `node` at x `[dim]`, in the user's units.
+
+    Several threads may call it at the same time. Random numbers of the user code follow `seed`.
+    """
+
+    def __call__(self, x: Point, node: int, seed: int) -> float:
+        """Return a finite number, or raise `Failed`."""
+        ...
+
+    def stop(self) -> None:
+        """Stop all running evaluations."""
+        ...
+
+
+class Here:
+    """Evaluates a function in this process. Error messages call it `name`.
+
+    The caller restores the global random generators.
+    """
+
+    def __init__(self, function: Callable[[Point, int], Any], name: str) -> None:
+        self._function, self._name = function, name
+
+    def __call__(self, x: Point, node: int, seed: int) -> float:
+        """Return the function's value."""
+        follow(seed)
+        had_torch = "torch" in sys.modules
+        try:
+            answer = self._function(x.copy(), node)
+            if not had_torch and "torch" in sys.modules:
+                # The function has just imported torch, so its random numbers from torch did not follow the seed.
+                follow(seed)
+                answer = self._function(x.copy(), node)
+        except (Exception, SystemExit) as error:
+            what = traceback.format_exception_only(error)[-1].strip()
+            raise Failed(f"{self._name} raised {what} ({own_line(error)})") from error
+        try:
+            return _finite(float(answer))
+        except (TypeError, ValueError):
+            raise Failed(f"{self._name} returned {answer!r}; a finite number is needed") from None
+
+    def stop(self) -> None:
+        """Do nothing, because evaluations run in the calling thread."""
+
+
+class InProcesses:
+    """Evaluates a function in other processes, so that a crash or a timeout does not affect the run.
+
+    Args:
+        name: `file.py:name` or `package.module:name`.
+        base: folder that relative names refer to.
+        timeout: time limit in seconds, or None.
+    """
+
+    def __init__(self, name: str, base: Path, timeout: float | None) -> None:
+        self._name, self._base, self._timeout = name, str(base), timeout
+        self._idle: list[_Child] = []
+        self._busy: set[_Child] = set()
+
+    def __call__(self, x: Point, node: int, seed: int) -> float:
+        """Return the value of the function, computed by an idle process."""
+        try:
+            child = self._idle.pop()
+        except IndexError:
+            child = _Child(self._name, self._base)
+        self._busy.add(child)
+        try:
+            value, reason = child.ask((x, node, seed), self._timeout)
+        except TimeoutError:
+            child.end()
+            raise Failed(f"{self._name} did not finish within {self._timeout:g} seconds") from None
+        except (EOFError, OSError):
+            with suppress(subprocess.TimeoutExpired):
+                child.process.wait(1.0)  # wait for the exit code, which shows the reason
+            child.end()
+            how = _ended(child.process.returncode or 0)
+            raise Failed(f"{self._name}: its process {how} before it answered") from None
+        finally:
+            self._busy.discard(child)
+        self._idle.append(child)
+        if reason:
+            raise Failed(reason)
+        return value
+
+    def stop(self) -> None:
+        """End the processes that are evaluating."""
+        for child in list(self._busy):
+            child.end()
+
+
+class _Child:
+    """A process that evaluates one function. It ends together with the current process."""
+
+    def __init__(self, name: str, base: str) -> None:
+        code = f"from fedsim.problems.black_boxes.evaluation import serve; serve({name!r}, {base!r})"
+        paths = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
+        self.process = subprocess.Popen(
+            [sys.executable, "-c", code],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={**os.environ, **paths},
+            start_new_session=True,
+            creationflags=GROUP,
+        )
+        assert self.process.stdin
+        assert self.process.stdout
+        self._questions, self._answers = self.process.stdin, self.process.stdout
+        self.end = weakref.finalize(self, _end, self.process)
+        with suppress(EOFError, OSError):  # if the process has failed to start, the first evaluation reports it
+            pickle.load(self._answers)  # wait for the imports, which do not count towards the time limit
+
+    def ask(self, question: tuple[Point, int, int], timeout: float | None) -> tuple[float, str]:
+        """Return a value and "", or nan and the reason of the failure.
+
+        Raises:
+            TimeoutError: the evaluation has exceeded the time limit.
+            EOFError, OSError: the process has exited.
+        """
+        late = threading.Event()
+        clock = threading.Timer(timeout or 0.0, lambda: (late.set(), end(self.process)))
+        clock.daemon = True
+        if timeout is not None:
+            clock.start()
+        try:
+            _pass(self._questions, question)
+            return pickle.load(self._answers)
+        except (EOFError, OSError, pickle.UnpicklingError) as error:
+            raise TimeoutError if late.is_set() else EOFError from error
+        finally:
+            clock.cancel()
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    """End a process and all processes that it has started."""
+    end(process)
+    with suppress(OSError):  # the process may have exited before it read its input
+        process.__exit__(None, None, None)
+
+
+def _pass(to: IO[bytes], what: object) -> None:
+    pickle.dump(what, to)
+    to.flush()
+
+
+def serve(name: str, base: str) -> None:
+    """Evaluate a function for the parent process, through standard input and output, until the parent exits."""
+    answers, questions = answers_alone(), os.fdopen(os.dup(0), "rb")
+    with open(os.devnull, "rb") as nothing:
+        os.dup2(nothing.fileno(), 0)
+    evaluate = Here(registry.find("problem", name, Path(base)), name)
+    _pass(answers, True)
+    with suppress(EOFError, OSError):
+        while True:
+            question = pickle.load(questions)
+            try:
+                answer = evaluate(*question), ""
+            except Failed as error:
+                answer = math.nan, str(error)
+            _pass(answers, answer)
+
+
+class Command:
+    """Evaluates a command that reads a point, one number per line, and prints the value as its last line.
+
+    The environment variable FEDSIM_SEED contains a random seed for the command, a number below 2^32.
+
+    Args:
+        words: the words of the command. `{node}` stands for the number of the client.
+        folder: working directory of the command.
+        timeout: time limit in seconds, or None. fedsim then ends the command and all processes that it has started.
+    """
+
+    def __init__(self, words: list[str], folder: Path, timeout: float | None) -> None:
+        self._words, self._folder, self._timeout = words, folder, timeout
+        self._running: set[subprocess.Popen[str]] = set()
+
+    def __call__(self, x: Point, node: int, seed: int) -> float:
+        """Return the number in the last line of the command's output."""
+        command = [word.replace("{node}", str(node)) for word in self._words]
+        said = shlex.join(command)
+        try:
+            code, out, err = self._output(command, "".join(f"{v!r}\n" for v in x.tolist()), seed % 2**32)
+        except subprocess.TimeoutExpired:
+            raise Failed(f"{said} did not finish within {self._timeout:g} seconds") from None
+        except OSError as error:
+            raise Failed(f"{said}: cannot be started: {error}") from None
+        if code:
+            raise Failed(f"{said}: {_ended(code)}: {err.strip()[-500:] or 'without an error message'}")
+        last = (out.strip().splitlines() or [""])[-1]
+        try:
+            return _finite(float(last))
+        except ValueError:
+            raise Failed(f"{said}: printed {last[-500:]!r} as its last line. Print a finite number") from None
+
+    def _output(self, command: list[str], text: str, seed: int) -> tuple[int, str, str]:
+        """Return the exit code, output and error output of a command.
+
+        The command runs in a separate session, so that fedsim can also end all processes that it has started.
+
+        Raises:
+            subprocess.TimeoutExpired: the command has exceeded the time limit.
+            OSError: the command cannot be started.
+        """
+        pipe = subprocess.PIPE
+        with subprocess.Popen(
+            command,
+            stdin=pipe,
+            stdout=pipe,
+            stderr=pipe,
+            cwd=self._folder,
+            env={**os.environ, "FEDSIM_SEED": str(seed)},
+            text=True,
+            errors="replace",
+            start_new_session=True,
+            creationflags=GROUP,
+        ) as process:
+            self._running.add(process)
+            try:
+                out, err = process.communicate(text, self._timeout)
+            except BaseException:
+                end(process)
+                raise
+            finally:
+                self._running.discard(process)
+            return process.returncode, out, err
+
+    def stop(self) -> None:
+        """End all running commands."""
+        for process in list(self._running):
+            end(process)
+
+
+def _ended(code: int) -> str:
+    return f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
+
+
+def _finite(value: float) -> float:
+    if not math.isfinite(value):
+        raise ValueError(value)
+    return value

@@ -1,0 +1,110 @@
+"""Federated black-box attack: find a small change of an image that misleads the classifiers of many clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedsim.api.ranges import Count, NonNegativeFloat, NonNegativeInt, Share
+from fedsim.data.draws import generator
+from fedsim.data.record_lists import Parts
+from fedsim.data.table import Data
+from fedsim.errors import InputError
+from fedsim.problems.black_boxes import tanh_network
+from fedsim.problems.black_boxes.base import BlackBox
+from fedsim.problems.parameters import OnRecords
+
+
+@dataclass(frozen=True)
+class AttackParameters(OnRecords):
+    """Black-box attack on an image. `f_i` is the margin of client i's classifier, which is negative if it errs.
+
+    fedsim trains the classifier of each client before the run, on the records that `partition` assigns to the client.
+
+    Attributes:
+        epsilon: largest change of a pixel, as a share of the range of pixel values.
+        image: index of the attacked image, from 0, among the images that the mean of the classifiers classifies
+            correctly. By default it depends on the data seed, so that `data_seed: each` attacks a different image with
+            every seed.
+        hidden: widths of the hidden tanh layers of the classifiers.
+        seed: seed for training the classifiers.
+        noise: standard deviation of the noise in every queried value.
+    """
+
+    epsilon: Share = 0.3
+    image: NonNegativeInt | None = None
+    hidden: list[Count] = field(default_factory=lambda: [32])
+    noise: NonNegativeFloat = 0.0
+    seed: int = 0
+
+    def from_records(self, data: Data, parts: Parts, seed: int) -> Attack:
+        """Return the problem for the clients' parts of the data."""
+        return Attack(self, data, parts, seed if self.image is None else self.image)
+
+
+class Attack(BlackBox):
+    """`f_i(x) = z_true - max_{c != true} z_c` of client i's classifier at `clip(image + epsilon (2 x - 1))`.
+
+    x = 0.5 is the unchanged image. The attack succeeds if the mean of the margins is below 0.
+
+    Reference: arXiv 2308.04077, section 6.2. There are two differences to the paper. fedsim uses small networks and
+    images from an installed package. It starts from the unchanged image, and the paper from the lower end of the box
+    (its 0). Success is defined by the mean margin, as in the authors' code.
+    """
+
+    kind = "attack"
+
+    def __init__(self, p: AttackParameters, data: Data, parts: Parts, image: int) -> None:
+        super().__init__(len(parts), data.features.shape[1], p.noise)
+        if data.task == "regression":
+            raise InputError(f"problem attack: data {data.name!r} has numbers as labels. Use images with classes")
+        self._p, self._widths = p, (self.dim, *p.hidden, len(data.classes))
+        self._low, self._high = float(data.features.min()), float(data.features.max())
+        pixels = (data.features - self._low) / (self._high - self._low)
+        labels = np.asarray(data.labels, dtype=np.int64)
+        self._models = [self._classifier(node, pixels[part], labels[part]) for node, part in enumerate(parts)]
+        self._classes = [sorted({data.classes[c] for c in labels[part]}) for part in parts]
+        self._image, self._true = self._choose(pixels, labels, image)
+
+    def _classifier(self, node: int, pixels: np.ndarray, labels: np.ndarray) -> torch.Tensor:
+        rng = generator(self._p.seed, "classifier", node)
+        return tanh_network.trained(self._widths, pixels, labels, rng, 1e-4, 60)
+
+    def _choose(self, pixels: np.ndarray, labels: np.ndarray, image: int) -> tuple[torch.Tensor, int]:
+        inputs, true = torch.from_numpy(np.ascontiguousarray(pixels)), torch.from_numpy(labels)
+        margins = torch.stack([_margins(tanh_network.logits(m, self._widths, inputs), true) for m in self._models])
+        right = np.flatnonzero(margins.mean(dim=0).numpy() > 0)
+        if not len(right):
+            raise InputError(
+                "problem attack: the clients' mean classifies no image correctly. Give each client more classes"
+            )
+        self._record = int(generator(0, "attacked images").permutation(right)[image % len(right)])
+        return inputs[self._record], int(labels[self._record])
+
+    def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
+        """Return the margins `[count]` of one classifier."""
+        changed = (self._image + self._p.epsilon * (2.0 * points - 1.0)).clamp(0.0, 1.0)
+        outputs = tanh_network.logits(self._models[node], self._widths, changed)
+        return _margins(outputs, torch.full((len(points),), self._true))
+
+    def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:
+        """Return `success`, which is 1 if the mean margin is below 0."""
+        return {"success": self._success}
+
+    def _success(self, x: torch.Tensor) -> float:
+        nodes = np.arange(self.n)
+        return float(float(self.loss(x, nodes).mean()) < 0.0)
+
+    def facts(self) -> dict[str, Any]:
+        """Return the attacked image, and the classes in the records of each client."""
+        return {"record": self._record, "true_class": self._true, "classes": self._classes}
+
+
+def _margins(outputs: torch.Tensor, true: torch.Tensor) -> torch.Tensor:
+    own = outputs.gather(1, true[:, None])[:, 0]
+    others = outputs.scatter(1, true[:, None], float("-inf"))
+    return own - others.amax(dim=1)

@@ -1,0 +1,236 @@
+"""Custom black boxes: a Python function, or a command that reads a point and prints a value."""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+import shutil
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.problem import Nodes
+from fedsim.api.ranges import Count, NonNegativeFloat, Positive
+from fedsim.components.generators import seeded
+from fedsim.errors import InputError
+from fedsim.problems.black_boxes.base import BlackBox, Failures
+from fedsim.problems.black_boxes.constraints import Box, Constraints, own_function
+from fedsim.problems.black_boxes.evaluation import Command, Evaluate, Failed, Here, InProcesses
+from fedsim.problems.parameters import Parameters
+
+SHOWN = 10  # number of coordinates of a point that error messages show
+SCRIPTS = (".py", ".sh", ".R", ".jl", ".m", ".pl")  # a first argument with such an ending is a script
+
+
+@dataclass(frozen=True)
+class OwnFailures(Failures):
+    """Treatment of evaluations that raise an error, crash, take too long, or return no finite number.
+
+    Attributes:
+        timeout: time limit in seconds, by default none. fedsim then ends the evaluation and all processes that it has
+            started.
+    """
+
+    timeout: Positive | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnParameters(Parameters):
+    """Common options of functions and commands.
+
+    Attributes:
+        dim: length of x.
+        lower: lower bounds of x, in your units: one number for all coordinates, or a list `[dim]`.
+        upper: upper bounds of x, in the same form.
+        constraints: further constraints on x, by default none. `{kind: linear, matrix, upper}` requires
+            `matrix x <= upper`. `{kind: projection, function}` uses a custom projection `project(x) -> x`.
+        start: initial point, in your units. The default is the centre of the box.
+        workers: number of simultaneous evaluations in each process of the run.
+        noise: standard deviation of the noise that is added to every queried value.
+        failures: `{retries, penalty, timeout}`, for evaluations that raise an error, crash, take more than `timeout`
+            seconds or return no finite number. fedsim repeats them up to `retries` times, and then uses the value
+            `penalty`. Without a penalty, the method continues without a value.
+    """
+
+    dim: Count
+    lower: float | list[float] = 0.0
+    upper: float | list[float] = 1.0
+    constraints: Constraints | None = None
+    start: list[float] | None = None
+    workers: Count = 1
+    noise: NonNegativeFloat = 0.0
+    failures: OwnFailures = field(default_factory=OwnFailures)
+
+
+@dataclass(frozen=True)
+class FunctionParameters(OwnParameters):
+    """Custom function `f(x, node) -> float`. The argument x is float64 `[dim]`, in your units.
+
+    With several workers or a time limit, fedsim evaluates the function in separate processes.
+
+    Attributes:
+        function: `file.py:name` for a file in the scenario's folder, or `package.module:name` for a module that is
+            installed or in this folder.
+    """
+
+    function: str
+
+    def problem(self, n: int, seed: int, base: Path) -> OwnBlackBox:
+        """Return the problem. This imports the function."""
+        found = own_function(self.function, "problem.function", base)
+        if self.workers == 1 and self.failures.timeout is None:
+            return OwnBlackBox(self, n, base, Here(found, self.function), {"function": self.function})
+        evaluate = InProcesses(self.function, base, self.failures.timeout)
+        return OwnBlackBox(self, n, base, evaluate, {"function": self.function})
+
+
+@dataclass(frozen=True)
+class CommandParameters(OwnParameters):
+    """Custom command that reads a point from its input, one number per line, and prints the value as its last line.
+
+    `{node}` in the command stands for the number of the client. The command does not run in a shell.
+
+    Attributes:
+        command: the command, which runs in the scenario's folder.
+    """
+
+    command: str
+
+    def problem(self, n: int, seed: int, base: Path) -> OwnBlackBox:
+        """Return the problem. This does not run the command."""
+        try:
+            # Backslashes separate folders on Windows, so they must not escape the next character.
+            own = self.command.replace("\\", "\\\\") if sys.platform == "win32" else self.command
+            words = shlex.split(own)
+        except ValueError as error:
+            raise InputError(f"problem.command: {self.command!r}: {error}") from None
+        if not words:
+            raise InputError(
+                "problem.command: it is empty. Give the command to run, such as: python simulate.py {node}"
+            )
+        _refuse_what_cannot_start(words, base)
+        evaluate = Command(words, base, self.failures.timeout)
+        return OwnBlackBox(self, n, base, evaluate, {"command": self.command})
+
+
+def _refuse_what_cannot_start(words: list[str], base: Path) -> None:
+    """Raise an InputError for unknown placeholders, and if the program or its script does not exist."""
+    for word in words:
+        unknown = re.search(r"\{(?!node\})\w+\}", word)
+        if unknown and not re.search(r"[\s\"'()$]", word):  # otherwise it is code, which may contain braces
+            raise InputError(
+                f"problem.command: {unknown[0]} is unknown. Only {{node}} is replaced, by the number of the client"
+            )
+    program, *rest = (word.replace("{node}", "0") for word in words)
+    if shutil.which((base / program).absolute() if Path(program).name != program else program) is None:
+        raise InputError(f"problem.command: there is no program {program}, or it is not executable")
+    script = next((word for word in rest if not word.startswith("-")), "")
+    if script.endswith(SCRIPTS) and not (base / script).exists():
+        raise InputError(f"problem.command: there is no file {base / script}")
+
+
+class OwnBlackBox(BlackBox):
+    """Black box whose `f_i` are evaluated by user code. The user's box is mapped to the unit cube."""
+
+    kind = "own"
+    own_start = True
+
+    def __init__(self, p: OwnParameters, n: int, base: Path, evaluate: Evaluate, named: dict[str, str]) -> None:
+        super().__init__(n, p.dim, p.noise)
+        self._p, self._evaluate, self._named, self.failures = p, evaluate, named, p.failures
+        low, high = self._corner("lower", p.lower), self._corner("upper", p.upper)
+        if not (low < high).all():
+            where = int(np.flatnonzero(low >= high)[0])
+            raise InputError(
+                f"problem.upper: got {high[where]:g} at coordinate {where}, which is not above lower = {low[where]:g}"
+            )
+        self._units = Box(low, high)
+        self._feasible = None if p.constraints is None else p.constraints.within(self._units, base)
+        self._begin = self._unit_start(p.start)
+        self._pool: ThreadPoolExecutor | None = None
+
+    def _corner(self, name: str, given: float | list[float]) -> NDArray[np.float64]:
+        corner = np.asarray(given, dtype=np.float64)
+        if corner.ndim and corner.shape != (self.dim,):
+            raise InputError(
+                f"problem.{name}: got {len(corner)} numbers for dim = {self.dim}. Give {self.dim} "
+                "numbers, or one for all"
+            )
+        return np.broadcast_to(corner, (self.dim,))
+
+    def _unit_start(self, given: list[float] | None) -> NDArray[np.float64]:
+        point = np.full(self.dim, 0.5) if given is None else self._units.unit(self._corner("start", given))
+        if not ((point >= 0) & (point <= 1)).all():
+            raise InputError("problem.start: a coordinate is outside the bounds. Use values between lower and upper")
+        inside = self.inside(torch.from_numpy(point)).numpy()
+        if given is not None and np.abs(inside - point).max() > 1e-9:
+            raise InputError(
+                f"problem.start: it violates problem.constraints. The nearest feasible point is {self.real(inside)}"
+            )
+        return inside
+
+    def real(self, points: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return points `[..., dim]` of the unit cube in the user's units."""
+        return self._units.real(points)
+
+    def in_user_units(self, x: torch.Tensor) -> torch.Tensor:
+        return torch.from_numpy(self.real(self.inside(x.double()).numpy()))
+
+    def inside(self, x: torch.Tensor) -> torch.Tensor:
+        """Return the projection of the points `[..., dim]` onto the cube and the constraints."""
+        clamped = super().inside(x)
+        if self._feasible is None:
+            return clamped
+        moved = self._feasible(clamped.double().reshape(-1, self.dim).numpy())
+        return torch.from_numpy(moved).to(x).view(x.shape)
+
+    def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        """Return the values of the user code, `[rows, count]`. With several workers, it runs them in parallel."""
+        inside = self.inside(points.double())
+        real, seeds = self.real(inside.numpy()), self.seeds_of(inside, nodes).tolist()
+        rows = zip(real, nodes, seeds, strict=True)
+        tasks = [(x, int(node), seed) for row, node, own in rows for x, seed in zip(row, own, strict=True)]
+        if self._p.workers > 1 and self._pool is None:
+            self._pool = ThreadPoolExecutor(self._p.workers)
+        try:
+            with seeded():
+                answers = list((self._pool.map if self._pool else map)(self._answer, tasks))
+        except BaseException:  # for example after Ctrl-C: end the remaining evaluations
+            self._evaluate.stop()
+            raise
+        self.reason = next((reason for _, reason in answers if reason), self.reason)
+        return torch.tensor([value for value, _ in answers], dtype=torch.float64).view(points.shape[:2])
+
+    def _answer(self, task: tuple[NDArray[np.float64], int, int]) -> tuple[float, str]:
+        """Return a value and "", or nan and the reason of the failure."""
+        x, node, seed = task
+        try:
+            return self._evaluate(x, node, seed), ""
+        except Failed as error:
+            shown = ", ".join(f"{v!r}" for v in x[:SHOWN].tolist())
+            return math.nan, f"{error}, for client {node} at x = [{shown}{', ...' if len(x) > SHOWN else ''}]"
+        finally:
+            self.evaluations += 1
+
+    def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
+        return self.values(points[None], np.array([node]))[0]
+
+    def start(self, nodes: Nodes) -> torch.Tensor:
+        """Return the initial point, by default the centre of the box, on every row."""
+        return torch.from_numpy(np.repeat(self._begin[None], len(nodes), axis=0))
+
+    def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:
+        """Return the coordinates of the mean point in the user's units: `x.0`, `x.1`, ..."""
+        return {f"x.{j}": lambda x, j=j: self.in_user_units(x)[0, j].item() for j in range(self.dim)}
+
+    def facts(self) -> dict[str, Any]:
+        """Return the function or command, and the box."""
+        return {**self._named, "lower": self._p.lower, "upper": self._p.upper}

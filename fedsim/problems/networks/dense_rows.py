@@ -1,0 +1,242 @@
+"""Compiled gradients of many networks that consist of linear layers.
+
+The result equals that of `vmap(grad(...))` up to rounding. It is faster, because the intermediate results of a row stay
+in the CPU cache between two products.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+import torch
+from numba import njit
+
+from fedsim.problems.networks.layout import ModelLayout
+from fedsim.problems.networks.losses import PerRecord, cross_entropy
+
+FEW = 16  # up to this number of records, a matrix library needs more time to rearrange the weights than to multiply
+ACTIVATIONS = {torch.nn.ReLU: False, torch.nn.Tanh: True}
+
+
+class DenseRows:
+    """Gradient of `sum_j weights_j cross_entropy(model_x(a_j), b_j)` with respect to x, for linear layers.
+
+    Args:
+        widths: number of features of a record, and number of outputs of each layer.
+        activation: activation function between the layers, a class in `ACTIVATIONS`.
+        a, b: all records `[N, features]` and their classes `[N]`.
+    """
+
+    def __init__(self, widths: list[int], activation: type, a: torch.Tensor, b: torch.Tensor) -> None:
+        self._network = np.array(widths), ACTIVATIONS[activation]
+        self._records = a.contiguous().numpy(force=True), b.numpy(force=True)
+
+    def __call__(self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+        """Return the gradients at `x [rows, dim]` for the record numbers `places` and their `weights`, `[rows, m]`."""
+        g = torch.empty_like(x, memory_format=torch.contiguous_format)
+        given = x.contiguous(), places, weights, g
+        _gradients(*self._network, *self._records, *(part.numpy(force=True) for part in given))
+        return g
+
+
+# With array expressions, numba would also compile the code for all their error messages, so these functions use loops.
+# Only `_gradients` is called from Python, so the others need no wrappers.
+_part: Any = partial(cast(Any, njit), no_cpython_wrapper=True, no_cfunc_wrapper=True)
+
+
+@njit(cache=True)
+def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragma: no cover - compiled
+    """Write the gradients of all rows to `out [rows, dim]`."""
+    for row in range(len(x)):
+        m = places.shape[1]
+        while m and weights[row, m - 1] == 0:  # skip the padding of rows with fewer records
+            m -= 1
+        if m:
+            _gradient(widths, tanh, records, labels, x[row], places[row, :m], weights[row, :m], out[row])
+        else:
+            for c in range(out.shape[1]):
+                out[row, c] = 0
+
+
+@njit(inline="always")
+def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma: no cover - compiled
+    """Write the gradient of one row. Outputs of layers, and the gradients with respect to them, are `[outputs, m]`."""
+    few, m = len(which) <= FEW, len(which)
+    # Plain constants have types of their own, for which numba would compile `_layer` again.
+    begin, first = np.int64(0), np.int64(1)
+    a = _taken(records, which, 0 if few else m)
+    w, bias = _layer(x, begin, widths, first)
+    z = np.empty((len(w), m), x.dtype)
+    if few:
+        _products(w, records, which, z)
+    else:
+        np.dot(w, a.T, z)
+    _add_bias(z, bias)
+    inputs = []
+    for layer in range(1, len(widths) - 1):
+        _activate(z, tanh)
+        inputs.append(z)
+        begin += (widths[layer - 1] + 1) * widths[layer]
+        w, bias = _layer(x, begin, widths, layer + 1)
+        z = np.empty((len(w), m), x.dtype)
+        np.dot(w, inputs[layer - 1], z)
+        _add_bias(z, bias)
+    s = z
+    _softmax_slopes(s, labels, which, weights)
+    for layer in range(len(widths) - 2, 0, -1):
+        dw, db = _layer(out, begin, widths, layer + 1)
+        np.dot(s, inputs[layer - 1].T, dw)
+        _sum_records(s, db)
+        before = np.empty((widths[layer], m), x.dtype)
+        np.dot(_layer(x, begin, widths, layer + 1)[0].T, s, before)
+        s = before
+        _through_activation(s, inputs[layer - 1], tanh)
+        begin -= (widths[layer - 1] + 1) * widths[layer]
+    dw, db = _layer(out, begin, widths, first)
+    if few:
+        _write_sums(s, records, which, dw)
+    else:
+        np.dot(s, a, dw)
+    _sum_records(s, db)
+
+
+@_part
+def _taken(records, which, count):  # pragma: no cover - compiled
+    """Return a copy of the first `count` of the chosen records."""
+    a = np.empty((count, records.shape[1]), records.dtype)
+    for j in range(count):
+        for c in range(records.shape[1]):
+            a[j, c] = records[which[j], c]
+    return a
+
+
+@_part
+def _layer(x, begin, widths, layer):  # pragma: no cover - compiled
+    """Return views of the weights `[outputs, inputs]` and biases `[outputs]` that start at `begin` in a row."""
+    inputs, outputs = widths[layer - 1], widths[layer]
+    end = begin + inputs * outputs
+    return x[begin:end].reshape(outputs, inputs), x[end : end + outputs]
+
+
+@_part
+def _add_bias(z, bias):  # pragma: no cover - compiled
+    for o in range(z.shape[0]):
+        for j in range(z.shape[1]):
+            z[o, j] += bias[o]
+
+
+@_part
+def _sum_records(s, out):  # pragma: no cover - compiled
+    """Write the sum over the records, which is the gradient with respect to the biases."""
+    for o in range(s.shape[0]):
+        total = s.dtype.type(0)
+        for j in range(s.shape[1]):
+            total += s[o, j]
+        out[o] = total
+
+
+@_part
+def _activate(z, tanh):  # pragma: no cover - compiled
+    for o in range(len(z)):
+        for j in range(z.shape[1]):
+            z[o, j] = math.tanh(z[o, j]) if tanh else max(z[o, j], z.dtype.type(0))
+
+
+@_part
+def _through_activation(s, values, tanh):  # pragma: no cover - compiled
+    """Convert gradients with respect to the output of an activation into those with respect to its input."""
+    for o in range(len(s)):
+        for j in range(s.shape[1]):
+            s[o, j] *= 1 - values[o, j] * values[o, j] if tanh else values[o, j] > 0
+
+
+@_part(error_model="numpy")
+def _softmax_slopes(z, labels, which, weights):  # pragma: no cover - compiled
+    """Replace the outputs of the last layer by the gradient of the weighted cross-entropies with respect to them."""
+    for j in range(len(which)):
+        most, total = z[0, j], z.dtype.type(0)
+        for c in range(1, len(z)):
+            # With a nan, all slopes become nan.
+            most = z[c, j] if z[c, j] > most or z[c, j] != z[c, j] else most
+        for c in range(len(z)):
+            z[c, j] = math.exp(z[c, j] - most)
+            total += z[c, j]
+        for c in range(len(z)):
+            z[c, j] *= weights[j] / total
+        z[labels[which[j]], j] -= weights[j]
+
+
+@_part
+def _products(w, records, which, z):  # pragma: no cover - compiled
+    """Write `W a_j` for a few records to z, without copying the records."""
+    outputs, m = len(w), len(which)
+    for o in range(0, outputs, 4):
+        p, q, r = min(o + 1, outputs - 1), min(o + 2, outputs - 1), min(o + 3, outputs - 1)
+        for j in range(0, m, 2):
+            k = min(j + 1, m - 1)
+            first, second = _eight(w[o], w[p], w[q], w[r], records[which[j]], records[which[k]])
+            z[o, j], z[p, j], z[q, j], z[r, j] = first
+            z[o, k], z[p, k], z[q, k], z[r, k] = second
+
+
+@_part(fastmath={"reassoc", "contract"})
+def _eight(p, q, r, s, u, v):  # pragma: no cover - compiled
+    """Return the products of four vectors with two others. Computing them together saves memory accesses."""
+    a = b = c = d = e = f = g = h = p.dtype.type(0)
+    for i in range(len(p)):
+        a += p[i] * u[i]
+        b += q[i] * u[i]
+        c += r[i] * u[i]
+        d += s[i] * u[i]
+        e += p[i] * v[i]
+        f += q[i] * v[i]
+        g += r[i] * v[i]
+        h += s[i] * v[i]
+    return (a, b, c, d), (e, f, g, h)
+
+
+@_part
+def _write_sums(s, records, which, dw):  # pragma: no cover - compiled
+    """Write `sum_j s_j a_j^T` for a few records, five at a time."""
+    m, factors = len(which), np.empty(5, s.dtype)
+    for begin in range(0, m, 5):
+        second, third = which[min(begin + 1, m - 1)], which[min(begin + 2, m - 1)]
+        fourth, fifth = which[min(begin + 3, m - 1)], which[min(begin + 4, m - 1)]
+        p, q, r, t, u = records[which[begin]], records[second], records[third], records[fourth], records[fifth]
+        for o in range(len(s)):
+            for j in range(5):
+                factors[j] = s[o, begin + j] if begin + j < m else 0
+            _add_five(dw[o], factors, p, q, r, t, u, begin == 0)
+
+
+@_part(fastmath={"contract"})
+def _add_five(to, factors, p, q, r, s, t, fresh):  # pragma: no cover - compiled
+    """Add five vectors, multiplied by their factors, to `to`. If `fresh`, overwrite `to` instead."""
+    a, b, c, d, e = factors[0], factors[1], factors[2], factors[3], factors[4]
+    if fresh:
+        for i in range(len(to)):
+            to[i] = (a * p[i] + b * q[i]) + (c * r[i] + d * s[i] + e * t[i])
+    else:
+        for i in range(len(to)):
+            to[i] += (a * p[i] + b * q[i]) + (c * r[i] + d * s[i] + e * t[i])
+
+
+def dense_rows(layout: ModelLayout, per_record: PerRecord, a: object, b: torch.Tensor) -> DenseRows | None:
+    """Return the compiled gradients of a model, or None if they do not support the model, its loss or its records."""
+    model = layout.model
+    if per_record is not cross_entropy or not isinstance(a, torch.Tensor) or a.ndim != 2 or a.device.type != "cpu":
+        return None
+    if layout.names != [name for name, _ in model.named_parameters()]:
+        return None
+    layers = list(model) if type(model) is torch.nn.Sequential else [model]
+    linear, between = layers[::2], {type(layer) for layer in layers[1::2]}
+    if len(between) > 1 or not between <= set(ACTIVATIONS) or len(linear) * 2 - 1 != len(layers):
+        return None
+    sizes = [(m.in_features, m.out_features) for m in linear if type(m) is torch.nn.Linear and m.bias is not None]
+    if len(sizes) != len(linear) or sum((inner + 1) * outer for inner, outer in sizes) != layout.dim:
+        return None
+    widths = [sizes[0][0], *(outer for _, outer in sizes)]
+    return DenseRows(widths, between.pop() if between else torch.nn.ReLU, a, b)

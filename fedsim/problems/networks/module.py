@@ -1,0 +1,446 @@
+"""Problem for any `torch.nn.Module` with a loss: n local objectives over the flattened parameters."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from copy import copy, deepcopy
+from dataclasses import replace
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.per_record import ModuleRecords
+from fedsim.api.problem import Matrix, Minibatch, Nodes, Problem, Training
+from fedsim.data.lazy_inputs import Items
+from fedsim.data.record_lists import Parts
+from fedsim.data.table import IGNORED, Data
+from fedsim.errors import InputError, Unsupported, few
+from fedsim.files import fit_memory_to
+from fedsim.problems.dense_per_record import SLOPES, DenseRecords
+from fedsim.problems.held_out import HeldOut
+from fedsim.problems.models.mlp import stack
+from fedsim.problems.networks.augment import Augment, refuse_misfit
+from fedsim.problems.networks.batch_support import side_effects
+from fedsim.problems.networks.layout import ModelLayout
+from fedsim.problems.networks.losses import (
+    PerRecord,
+    labelled_shares,
+    per_record,
+    predicted,
+    refuse_width,
+    tokens_per_record,
+)
+from fedsim.problems.networks.reader import Reader
+from fedsim.problems.networks.row_gradients import RowGradients
+from fedsim.problems.weights import Weights, intercept_under, scale_of
+
+TOGETHER = 64 << 20  # bytes of one variable in a block, if rows are computed together; large blocks need fewer calls
+DTYPES = {"float64": torch.float64, "float32": torch.float32}
+
+
+class ModuleProblem(HeldOut):
+    """`f_i(x) = (1/m_i) sum_j loss(model_x(a_ij), b_ij) + (l2/2) ||x||^2`.
+
+    A record may have several labels, for example one per token or pixel. Labels of -100 are ignored. As in torch, the
+    mean then runs over all positions with a label, both for a minibatch and for all records. Per-record gradients
+    belong to the mean loss of the single record.
+
+    x contains the trainable parameters. Buffers that the module changes during training, such as running statistics,
+    follow x in the row of a node. All other tensors are constant and shared by the nodes (see
+    `fedsim.problems.networks.layout`). fedsim computes the gradients of all rows at once if the module allows it, and
+    otherwise row by row (see `fedsim.problems.networks.row_gradients`). Records are processed in parts to limit the
+    memory. The size of these parts depends only on the module. If the model uses statistics of the whole batch, the
+    batch is not divided.
+
+    Losses and metrics are computed in evaluation mode, without dropout and with running statistics.
+
+    Args:
+        model: the module. It is copied, and its parameters are the initial model.
+        data: data set. The features `[N, ...]` are the input of the model. int64 stays int64, and other types are
+            converted to `dtype`. For text, the input is all characters except the last one (int64).
+        parts: record numbers of each node.
+        loss: `cross_entropy`, `mean_square`, `next_character`, another loss of `torch.nn.functional`, or a function
+            `(output [m, ...], labels [m, ...]) -> losses [m]`.
+        l2: weight of the penalty.
+        weights: weights of the nodes: `uniform`, `samples` (proportional to the number of records), or one number for
+            each node.
+        dtype: data type of parameters and gradients, float64 or float32. None keeps the type of the trained parameters
+            and that of the frozen ones.
+        local: personal layers, which stay on their node.
+        augment: function that changes the records in every training step.
+        penalise_bias: whether l2 includes parameters called bias.
+        mixed_precision: `bfloat16` for mixed precision, by `torch.autocast`. None: all computations use `dtype`.
+
+    Raises:
+        InputError: the loss of a record depends on other records in evaluation mode, or model, loss and data do not fit
+            together.
+    """
+
+    kind = "module"
+    common_start = True
+    own_start = True
+    samples_loss = True
+    sizes: tuple[int, int] | None = None  # numbers of inputs and outputs for which the model was created
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        data: Data,
+        parts: Parts,
+        loss: str | PerRecord,
+        l2: float = 0.0,
+        weights: Weights = "uniform",
+        dtype: str | None = "float64",
+        local: Sequence[str] = (),
+        augment: Augment | None = None,
+        penalise_bias: bool = True,
+        mixed_precision: Literal["bfloat16"] | None = None,
+    ) -> None:
+        self.mixed_precision = mixed_precision
+        self._local, self._augment, self._penalise_bias = tuple(local), augment, penalise_bias
+        self.n, self.l2, self.data, self.parts = len(parts), l2, data, parts
+        self.notes = data.notes
+        self._loss, self._per_record = loss, per_record(loss, data)
+        fit_memory_to(sum(p.nbytes for p in model.parameters() if p.requires_grad))
+        copy = _sharing_the_fixed(model)
+        self._model = copy if dtype is None else copy.to(DTYPES[dtype])
+        self._dtype = next((p.dtype for p in self._model.parameters() if p.requires_grad), torch.float32)
+        self._device = torch.device("cpu")
+        self.records = np.array([len(part) for part in parts], dtype=np.int64)
+        self.scale = scale_of(weights, self.records)
+        self._places, full = _padded(parts), _full_weights(self.records)
+        self._shares: NDArray[np.float64] | None = None
+        if getattr(self._per_record, "averages_places", False):
+            shares = labelled_shares(torch.as_tensor(data.labels)).numpy()
+            self._shares = shares[self._places.numpy()]
+            self.scale = self._scale_by_labels(weights, np.array([shares[part].sum() for part in parts]))
+            full = self._by_labels(full, self._shares)
+        self._scale, self._scaled = torch.from_numpy(self.scale).to(self._dtype), bool(np.ptp(self.scale))
+        self._full = torch.from_numpy(full).to(self._dtype)
+        self._prepare()
+
+    def _scale_by_labels(self, weights: Weights, labels: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return the scale `[n]` of nodes from their numbers of labels, which are in units of a record.
+
+        Nodes without labels have the weight 0. With `weights: samples`, all positions with a label have the same
+        weight.
+
+        Raises:
+            InputError: no node has a label.
+        """
+        has_labels = labels > 0
+        by_node = labels if isinstance(weights, str) and weights == "samples" else self.scale * has_labels
+        if not by_node.any():
+            raise InputError(
+                "data: all labels are -100, which means that there is no label. Set the labels to predict."
+            )
+        if not has_labels.all():
+            without = few(map(str, np.flatnonzero(~has_labels)))
+            self.notes = (*self.notes, f"nodes without any label have no weight in the objective: {without}")
+        return by_node * (self.n / by_node.sum()) if np.ptp(by_node) else np.ones(self.n)
+
+    @staticmethod
+    def _by_labels(weights: NDArray[np.float64], shares: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return weights `[rows, width]` of records that give all positions with a label the same weight.
+
+        Records without any label keep their weight. Their loss is 0, but models that use batch statistics need them.
+        """
+        by_label = weights * shares
+        factors = weights.sum(axis=1) / np.maximum(by_label.sum(axis=1), np.finfo(np.float64).tiny)
+        return np.where(shares > 0, by_label * factors[:, None], weights)
+
+    def _prepare(self) -> None:
+        self._a, self._b = self._tensors(self.data)
+        four = torch.arange(4, device=self._device) % len(self._a)
+        read = Reader(self._model, self.data.inputs, torch.bfloat16 if self.mixed_precision else None)
+        own, output = side_effects(read, self._per_record, self._a[four], self._b[four])
+        if self._augment is not None:
+            if self.data.inputs:
+                raise InputError("problem.augment: it supports a single tensor. Change named inputs in a Dataset")
+            refuse_misfit(self._augment, self._a[four])
+        if self._augment is not None or getattr(self._a, "draws", False):
+            own = replace(own, draws=True)
+        refuse_width(output, self._b[four], self.data, type(self._model).__name__, self._per_record)
+        self.tells_classes = predicted(output, self._b[four]) is not None
+        self._layout = ModelLayout(self._model, own.changes, self._local)
+        self._penalised = self._penalty_mask()
+        self._rows = RowGradients(self._layout, own, read, self._per_record, self._a, self._b, self._augment)
+        self.initial, self.dim = self._layout.initial.cpu(), self._layout.dim
+        self.rows_alone, self.trains = self._rows.batch_support.alone is not None, own.any
+        self.block_bytes = Problem.block_bytes if self.rows_alone else TOGETHER
+        self.buffers, self.initial_buffers = self._layout.buffers, self._layout.initial_buffers.cpu()
+        self.local_dim, self.local_buffers = self._layout.local_dim, self._layout.local_buffers
+        self._seen = {}
+        lone = np.flatnonzero(self.records == 1)
+        if len(lone) and not self.trains_on_one:
+            who = f"node {lone[0]} has" if len(lone) == 1 else f"{len(lone)} nodes (the first: node {lone[0]}) have"
+            raise InputError(
+                f"problem.partition: {who} 1 record, and batch norm cannot train on a single one; give every node 2"
+                " or more (partition.min_size: 2, where the kind has it), leave such nodes out, or use group or layer"
+                " norm"
+            )
+
+    def use(self, device: str) -> None:
+        """Compute losses and gradients on this device from now on. Arguments and results stay on the CPU."""
+        if torch.device(device) == self._device:
+            return
+        self._layout.load(self.initial, self.initial_buffers)  # restore the model after the test calls
+        self._device = torch.device(device)
+        self._model = self._model.to(self._device)
+        self._places, self._full = self._places.to(self._device), self._full.to(self._device)
+        self._prepare()
+
+    def on_one_node(self) -> ModuleProblem:
+        """Return the same network for a single node that has the records of all nodes, in the order of the nodes."""
+        one = copy(self)
+        one.n, one.parts, one.records = 1, [np.concatenate(self.parts)], np.array([self.records.sum()])
+        one.scale, one._scale, one._scaled = np.ones(1), torch.ones(1, dtype=self._dtype), False
+        one._places = _padded(one.parts).to(self._device)
+        full = _full_weights(one.records)
+        if self._shares is not None:
+            one._shares = np.concatenate([row[:count] for row, count in zip(self._shares, self.records, strict=True)])[
+                None
+            ]
+            full = self._by_labels(full, one._shares)
+        one._full = torch.from_numpy(full).to(self._device, self._dtype)
+        return one
+
+    @property
+    def amounts(self) -> NDArray[np.float64]:
+        """Amount of training data of each node, `[n]`: its number of records, or of labels in units of a record."""
+        if self._shares is None:
+            return self.records.astype(np.float64)
+        pairs = zip(self._shares, self.records, strict=True)
+        return np.array([row[:count].sum() for row, count in pairs])
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self._dtype
+
+    @property
+    def trains_on_one(self) -> bool:
+        return self._rows.trains_on_one(int(self.parts[0][0]))
+
+    @property
+    def tensor_sizes(self) -> list[int]:
+        return self._layout.sizes
+
+    @property
+    def tensor_names(self) -> list[str]:
+        """Names of the model's trainable parameters in torch."""
+        return self._layout.names
+
+    @property
+    def hidden_matrices(self) -> list[Matrix]:
+        return self._layout.hidden_matrices()
+
+    @property
+    def biases(self) -> list[tuple[int, int]]:
+        return self._layout.biases()
+
+    def tensors(self) -> tuple[list[dict[str, Any]], dict[str, torch.Tensor]]:
+        return self._layout.tensors()
+
+    @property
+    def module(self) -> torch.nn.Module:
+        """The torch module. Its parameters may currently be those of any node."""
+        return self._model
+
+    def gradient(
+        self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None, training: Training | None = None
+    ) -> torch.Tensor:
+        """Return `grad f_i(x_i)`, `[rows, dim]`. Without `training`, the model is in evaluation mode."""
+        x, buffers = self._apart(x)
+        given = buffers.to(self._device) if training is None else training
+        g = self._rows.gradient(x.to(self._device), *self._inputs(nodes, batch), given).to(x.device)
+        if self.l2:
+            g += self.regular_gradient(x)
+        if self._scaled:
+            g *= self._scale[nodes][:, None].to(x.device)
+        return g
+
+    def loss(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
+        x, buffers = self._apart(x.expand(len(nodes), -1))
+        value = self._rows.losses(x.to(self._device), *self._inputs(nodes, batch), buffers.to(self._device)).cpu()
+        penalised = x if self._penalised is None else x * self._penalised
+        return self._scale[nodes] * (value + 0.5 * self.l2 * (penalised * x).sum(dim=1) if self.l2 else value)
+
+    def regular_gradient(self, x: torch.Tensor) -> torch.Tensor:
+        return self.l2 * x if self._penalised is None else self.l2 * x * self._penalised.to(x)
+
+    def _penalty_mask(self) -> torch.Tensor | None:
+        """Return 0 for every coordinate of x that belongs to a bias, otherwise 1, `[dim]`. None if l2 includes all.
+
+        Raises:
+            InputError: the model has no parameters with this name.
+        """
+        is_bias = [name.rpartition(".")[2] == "bias" for name in self._layout.names]
+        self.intercept = intercept_under(self.l2, self._penalise_bias, "biases") if any(is_bias) else ""
+        if self._penalise_bias:
+            return None
+        if not any(is_bias):
+            raise InputError("problem.penalise_bias: got false, but the model trains no parameters called bias.")
+        kept = torch.tensor([0.0 if bias else 1.0 for bias in is_bias], dtype=self._dtype)
+        return kept.repeat_interleave(torch.tensor(self._layout.sizes))
+
+    def _apart(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the parameters and buffers of rows. Rows without buffers get the initial ones."""
+        if rows.shape[1] == self.dim:
+            return rows, self._layout.initial_buffers.expand(len(rows), -1)
+        return rows[:, : self.dim], rows[:, self.dim :]
+
+    def start(self, nodes: Nodes) -> torch.Tensor:
+        """Return the initial parameters of the module on every row."""
+        return self.initial.expand(len(nodes), -1).clone()
+
+    def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:
+        """Return the mean model's accuracy on all training records, and accuracy and loss on the held-out ones.
+
+        There is an accuracy if labels are classes or characters. Every character counts.
+        """
+        return {**({"accuracy": self._trained_accuracy} if self.tells_classes else {}), **super().metrics()}
+
+    def per_record(self) -> DenseRecords | ModuleRecords:
+        """Return per-record gradients, in factored form for linear layers, and otherwise by `vmap` if possible.
+
+        Raises:
+            Unsupported: the problem does not use the CPU, or the model uses statistics of the whole batch.
+        """
+        if self.mixed_precision:
+            raise Unsupported(
+                "problem.mixed_precision: gradients of single records need the precision of the parameters. Remove it"
+            )
+        if self._device.type != "cpu":
+            raise Unsupported(
+                f"engine.device: got {self._device.type}, but gradients of single records are "
+                "computed on the CPU. Remove it, or use dp_fedavg, which protects whole workers"
+            )
+        layers = stack(self._model) if isinstance(self._loss, str) and self._loss in SLOPES else None
+        if layers is not None and sum(layer.size for layer in layers[0]) == self.dim:  # no frozen or shared layers
+            return DenseRecords(*layers, SLOPES[str(self._loss)], self._records_of)
+        if self.trains:
+            odd = torch.nn.modules.batchnorm._BatchNorm, torch.nn.modules.dropout._DropoutNd
+            names = [f"{name} ({type(m).__name__})" for name, m in self._model.named_modules() if isinstance(m, odd)]
+            raise Unsupported(
+                "problem.model: clipping needs gradients of single records, but"
+                f" {few(names) or type(self._model).__name__} uses random numbers or statistics of the whole batch."
+                " Call model.eval() before you pass the model, or use other layers"
+            )
+        needs = self._records_of, self._rows.record_loss, self._layout.layer_sizes, self._dtype
+        found = ModuleRecords(*needs)
+        try:
+            with warnings.catch_warnings():  # torch warns that recurrent layers are slow with vmap
+                warnings.simplefilter("ignore", UserWarning)
+                found.at(0, np.zeros(1, np.int64), self.initial)
+        except (RuntimeError, ValueError, TypeError, NotImplementedError):
+            return ModuleRecords(*needs, together=False)
+        return found
+
+    def facts(self) -> dict[str, Any]:
+        """Return the data set, sizes, how rows are computed, whether results are reproducible, and the partition."""
+        alone = self._rows.batch_support.alone
+        return {
+            **super().facts(),
+            "model": type(self._model).__name__,
+            **({"sizes": list(self.sizes)} if self.sizes else {}),
+            **({"tokens": tokens} if (tokens := tokens_per_record(self.data)) else {}),
+            "dtype": str(self._dtype).removeprefix("torch."),
+            **({"mixed_precision": self.mixed_precision} if self.mixed_precision else {}),
+            "rows": f"one after another: {alone}" if alone else "together, by torch.func.vmap",
+            "device": str(self._device),
+            **({"buffers": self.buffers} if self.buffers else {}),
+            **({"local": self.local_dim + self.local_buffers} if self._local else {}),
+            "bits": "the same on any layout"
+            if self._device.type == "cpu"
+            else f"not guaranteed on {self._device.type}",
+        }
+
+    def _records_of(self, node: int, chosen: NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
+        places = self._places[node, torch.from_numpy(chosen)]
+        return self._a[places], self._b[places]
+
+    def _inputs(self, nodes: Nodes, batch: Minibatch | None) -> tuple[torch.Tensor, torch.Tensor]:
+        rows = torch.from_numpy(np.asarray(nodes)).to(self._device)
+        places = self._places[rows]
+        if batch is None:
+            return places, self._full[rows]
+        chosen, weights = torch.from_numpy(batch.indices).to(self._device), batch.weights
+        if self._shares is not None:
+            weights = self._by_labels(weights, np.take_along_axis(self._shares[nodes], batch.indices, axis=1))
+        return places.gather(1, chosen), torch.from_numpy(weights).to(self._device, self._dtype)
+
+    def _trained_accuracy(self, x: torch.Tensor) -> float:
+        return float(self._on(x, [np.concatenate(self.parts)])[0, 1])
+
+    def on_held_out(self, x: torch.Tensor) -> torch.Tensor:
+        common = self.data.held_out
+        if common is None:
+            return self._on(x, [np.concatenate(self.data.own_tests)] * len(x))
+        return self._of_each(x, [(*self._tensors(common), None)] * len(x))
+
+    def on_own_tests(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        return self._on(x, [self.data.own_tests[node] for node in nodes])
+
+    def _on(self, x: torch.Tensor, records: Sequence[NDArray[np.int64]]) -> torch.Tensor:
+        """Return loss and accuracy of each row's model on the given training records, `[rows, 2]`."""
+        return self._of_each(x, [(self._a, self._b, torch.from_numpy(own).to(self._device)) for own in records])
+
+    def _of_each(self, x: torch.Tensor, records: Sequence[Any]) -> torch.Tensor:
+        """Return loss and accuracy of each row's model on the records `(a, b, places)` of this row, `[rows, 2]`."""
+        rows, buffers = (part.to(self._device) for part in self._apart(x))
+        found = zip(rows, buffers, records, strict=True)
+        return torch.stack([self._measured(row, own, *tests) for row, own, tests in found])
+
+    def _measured(
+        self,
+        x: torch.Tensor,
+        buffers: torch.Tensor,
+        a: torch.Tensor | Items,
+        b: torch.Tensor,
+        places: torch.Tensor | None,
+    ) -> torch.Tensor:
+        """Return mean loss and accuracy on the records (or only those at `places`), float64 `[2]`."""
+        loss, right, answers, count = 0.0, 0, 0, 0.0
+        by_places = getattr(self._per_record, "averages_places", False)
+        for part, output in self._rows.outputs(x, a, buffers, places):
+            label = b[part]
+            losses = self._per_record(output, label).double()
+            weights = labelled_shares(label) if by_places else torch.ones_like(losses)
+            count += float(weights.sum())
+            loss += float((losses * weights).sum())
+            if self.tells_classes:
+                answers += int((label != IGNORED).sum())
+                right += int((predicted(output, label) == label).sum())
+        return torch.tensor([loss / count if count else 0.0, right / max(answers, 1)], dtype=torch.float64)
+
+    def _tensors(self, data: Data) -> tuple[torch.Tensor | Items, torch.Tensor]:
+        """Return the inputs and the labels of the model."""
+        features: Any = data.features if isinstance(data.features, Items) else torch.as_tensor(data.features)
+        if data.vocabulary:
+            characters = features.to(self._device, torch.int64)
+            return characters[:, :-1].contiguous(), characters[:, 1:].contiguous()
+        numbers = data.task == "regression" or self._loss == "mean_square"
+        labels = torch.as_tensor(data.labels).to(self._device, self._dtype if numbers else torch.int64)
+        return features.to(self._device, features.dtype if features.dtype == torch.int64 else self._dtype), labels
+
+
+def _sharing_the_fixed(model: torch.nn.Module) -> torch.nn.Module:
+    """Return a copy of a module that shares the memory of its frozen parameters with the original."""
+    fixed = [p for p in model.parameters() if not p.requires_grad and type(p) is torch.nn.Parameter]
+    return deepcopy(model, {id(p): torch.nn.Parameter(p.detach(), requires_grad=False) for p in fixed})
+
+
+def _padded(parts: Parts) -> torch.Tensor:
+    """Return the record numbers of each node, `[n, longest]`. Shorter rows are padded with their first number."""
+    sizes, first = np.array([len(part) for part in parts]), np.array([part[0] for part in parts], np.int64)
+    places = np.repeat(first[:, None], sizes.max(), axis=1)
+    places[np.arange(sizes.max()) < sizes[:, None]] = np.concatenate(parts)
+    return torch.from_numpy(places)
+
+
+def _full_weights(records: NDArray[np.int64]) -> NDArray[np.float64]:
+    place = np.arange(records.max())[None]
+    return np.where(place < records[:, None], 1.0 / records[:, None], 0.0)

@@ -1,0 +1,222 @@
+"""Summarises a study in a sentence: the final values, and the costs of variants with equal final values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.columns import CLOCKS, column_of, recorded_as
+from fedsim.results.comparison.choices import tuned_goal
+from fedsim.results.comparison.curves import EDGE, broke_off, cost_to_reach, default_goal, is_positive, rounding_level
+from fedsim.results.comparison.grouping import Lines, grouped, reported_axis
+from fedsim.results.comparison.tables import short
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result, StudyResult
+
+# Quantiles (0.975) of Student's distribution with 1, 2, ... degrees of freedom; 2 from there on.
+STUDENT = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)
+SAME = 0.005  # relative difference that is not visible in three digits
+# If errors differ by more than this factor on one seed, they are not considered equal, whatever the variance.
+MAGNITUDE = np.log(10)
+NAMED = 4  # variants that a sentence lists
+
+
+@dataclass(frozen=True)
+class _Ending:
+    """The final values of a variant's runs.
+
+    Attributes:
+        value: median over runs, as recorded.
+        scores: final value of each seed, where higher is better. For errors, this is the negative logarithm, and values
+            that differ only by rounding errors are equal.
+        noise: standard deviation of the last scores from their trend.
+        logarithmic: whether scores are logarithms.
+    """
+
+    value: float
+    scores: dict[int, float]
+    noise: float
+    logarithmic: bool
+
+    @property
+    def rank(self) -> tuple[float, float]:
+        """The key for sorting variants: the median, and the mean for equal medians."""
+        scores = [*self.scores.values()]
+        return float(np.median(scores)), float(np.mean(scores))
+
+
+def conclusion(result: Result | StudyResult, metric: str, cost: str, goal: float | None = None) -> str:
+    """Return a sentence about the variant with the best final value.
+
+    If several variants have equal final values, if a goal is given, or if the cost is the time on a cluster, the
+    sentence compares the costs at which they reach a common level.
+
+    Variants that failed or diverged, or whose nodes drifted apart, are only mentioned. The text is empty if there are
+    fewer than two variants, or if some runs have not ended.
+
+    Args:
+        result: the study.
+        metric: the metric whose final values are compared.
+        cost: the cost to compare.
+        goal: the common level of the metric. By default, it is the precision that the study was tuned for, or else one
+            that all variants with equal final values reach.
+
+    Returns:
+        One line, or one line for each value of the reported axis.
+    """
+    if any(run.status not in ("finished", "failed") for run in result.runs) or column_of(metric).kind == "cost":
+        return ""
+    for run in result.runs:
+        run.has(cost)  # This adds a count per node to the metrics.
+    tuned = tuned_goal([result])
+    has_goal = goal is not None
+    goal = tuned[1] if goal is None and tuned and tuned[0] == metric else goal
+    lines = {title: _sentence(runs, metric, cost, goal, has_goal) for title, runs in _groups(result).items()}
+    return "\n".join(f"{title}: {line}" if title else line for title, line in lines.items() if line)
+
+
+def _groups(result: Result | StudyResult) -> dict[str, Lines]:
+    """Return the runs of each variant for each value of the reported axis. Names have no line breaks and daggers."""
+    found = grouped("conclusion", [result], reported_axis([result]))
+    return {
+        title: {" ".join(name.removesuffix(EDGE).splitlines()): runs for name, runs in lines.items()}
+        for title, lines in found.items()
+    }
+
+
+def _sentence(groups: Lines, metric: str, cost: str, goal: float | None, has_goal: bool) -> str:
+    if len(groups) < 2:
+        return ""
+    reasons = {name: reason for name, runs in groups.items() if (reason := _left_out(runs, metric))}
+    compared = {name: runs for name, runs in groups.items() if name not in reasons}
+    if not compared:
+        return ""
+    # Scores are only comparable if all of them are logarithms, or none. A loss may become negative in some runs.
+    logarithmic = is_positive([run for runs in compared.values() for run in runs], metric)
+    endings = {name: _ending(runs, metric, logarithmic) for name, runs in compared.items()}
+    label, without = column_of(metric).label, "".join(f"; {name} {reason}" for name, reason in _shortened(reasons))
+    best = max(endings, key=lambda name: endings[name].rank)
+    found = {name: _compared(endings[best], ending) for name, ending in endings.items() if name != best}
+    alike = [name for name in endings if name == best or found[name] == "alike"]
+    if len(alike) > 1:
+        values = [endings[name].value for name in alike]
+        level = max(rounding_level(run, metric) for name in alike for run in groups[name])
+        between = " to ".join(dict.fromkeys((short(min(values)), short(max(values)))))
+        equal = "are equal up to rounding errors" if 0 <= max(values) < level else f"are about equal ({between})"
+        others = "all variants" if len(alike) == len(groups) > NAMED else _listed(alike)
+        words = f"Final {label}: {others} {equal}"
+        return words + _costs({name: groups[name] for name in alike}, metric, cost, goal) + without
+    words = f"Final {label}: {best} is best ({short(endings[best].value)})"
+    if found:
+        second = max(found, key=lambda name: endings[name].rank)
+        doubt = "; the difference is within the noise" if found[second] == "unclear" else ""
+        words += f", followed by {second} ({short(endings[second].value)}){doubt}"
+    # On a cluster, the question is which variant is the first at a common level, also if another one ends better.
+    return words + (_costs(compared, metric, cost, goal) if has_goal or cost == "cluster_seconds" else "") + without
+
+
+def _left_out(runs: Sequence[Result], metric: str) -> str:
+    """Return the reason why a variant is not compared, or an empty text if it is compared."""
+    outcomes = [run.outcome for run in runs if broke_off(run)]
+    if outcomes:
+        return " and ".join(dict.fromkeys("failed" if o == "refused" else o for o in outcomes))
+    return "" if all(run.metrics[metric].notna().any() for run in runs) else f"has no {column_of(metric).label}"
+
+
+def _shortened(reasons: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return pairs (names, reason), one for each reason."""
+    by_reason: dict[str, list[str]] = {}
+    for name, reason in reasons.items():
+        by_reason.setdefault(reason, []).append(name)
+    return [(_listed(names), reason) for reason, names in by_reason.items()]
+
+
+def _listed(names: Sequence[str]) -> str:
+    names = [f"'{name}'" if ", " in name and len(names) > 1 else name for name in names]
+    if len(names) > NAMED:
+        return f"{', '.join(names[: NAMED - 1])} and {len(names) - NAMED + 1} others"
+    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
+
+
+def _ending(runs: Sequence[Result], metric: str, logarithmic: bool) -> _Ending:
+    stop = runs[0].settings.get("stop") or {}
+    goal = next((float(level) for name, level in stop.items() if recorded_as(name) == metric), None)
+    curves = {run.seed: _scores(run, metric, goal, logarithmic) for run in runs}
+    values = [float(run.metrics[metric].dropna().iloc[-1]) for run in runs]
+    scatter = [_scatter(curve) for curve in curves.values()]
+    scores = {seed: float(curve[-1]) for seed, curve in curves.items()}
+    return _Ending(float(np.median(values)), scores, max(scatter), logarithmic)
+
+
+def _scores(run: Result, metric: str, goal: float | None, logarithmic: bool) -> NDArray[np.float64]:
+    """Transform observations so that higher is better, and so that all values beyond the goal of `stop` are equal."""
+    values = run.metrics[metric].dropna().to_numpy(float)
+    if column_of(metric).higher_is_better:
+        return values if goal is None else np.minimum(values, goal)
+    rounding = rounding_level(run, metric) if logarithmic else -np.inf
+    values = np.maximum(values, max(rounding, -np.inf if goal is None else goal))
+    return -np.log(np.maximum(values, 1e-300)) if logarithmic else -values
+
+
+def _scatter(curve: NDArray[np.float64]) -> float:
+    """Return the standard deviation of the last observations from a straight line through them."""
+    last = curve[len(curve) - len(curve) // 4 :]
+    if len(last) < 5:  # too few to tell noise from progress
+        return 0.0
+    steps = np.arange(len(last))
+    return float(np.std(last - np.polyval(np.polyfit(steps, last, 1), steps), ddof=2))
+
+
+def _compared(best: _Ending, other: _Ending) -> Literal["alike", "worse", "unclear"]:
+    """Compare the final values of a variant with those of the best one, on common seeds if there are several."""
+    common = [seed for seed in best.scores if seed in other.scores]
+    if len(common) < 2:
+        lead = float(np.median([*best.scores.values()]) - np.median([*other.scores.values()]))
+        same = abs(best.value - other.value) <= SAME * max(abs(best.value), abs(other.value))
+        return "alike" if same or lead <= 2 * np.hypot(best.noise, other.noise) else "worse"
+    leads = np.array([best.scores[seed] - other.scores[seed] for seed in common])
+    lead, noise = abs(float(leads.mean())), float(leads.std(ddof=1))
+    if lead <= 1e-9 or abs(best.value - other.value) <= SAME * max(abs(best.value), abs(other.value)):
+        return "alike"
+    degrees = len(common) - 1
+    if lead > (STUDENT[degrees - 1] if degrees <= len(STUDENT) else 2.0) * noise / np.sqrt(len(common)):
+        return "worse"
+    return "alike" if lead <= noise and not (best.logarithmic and np.abs(leads).max() > MAGNITUDE) else "unclear"
+
+
+def _costs(groups: Mapping[str, Sequence[Result]], metric: str, cost: str, goal: float | None) -> str:
+    """Return which variant reaches the goal at the lowest cost, compared with the first or the next cheapest one."""
+    level = goal if goal is not None else default_goal([run for runs in groups.values() for run in runs], metric)
+    if cost in CLOCKS or level is None:
+        return ""
+    paid = {name: [cost_to_reach(run.metrics, cost, metric, level) for run in runs] for name, runs in groups.items()}
+    medians = {
+        name: float(np.median([p for p in own if p is not None])) for name, own in paid.items() if None not in own
+    }
+    if len(medians) < 2 or not any(medians.values()):
+        return ""
+    least = min(medians.values())
+    cheapest = [name for name, own in medians.items() if own - least <= SAME * least]
+    others = {name: own for name, own in medians.items() if name not in cheapest}
+    seconds = cost.endswith("_seconds")
+    amount = {name: short(own) if seconds else f"{own:,.0f}" for name, own in medians.items()}
+    what = f"{amount[cheapest[0]]} {'s' if seconds else cost.replace('_', ' ')}"
+    words = f". To reach {metric} {'>=' if column_of(metric).higher_is_better else '<='} {level:g}, "
+    if not others:
+        return f"{words}each needs {what}"
+    against = next(iter(others)) if next(iter(groups)) in others else min(others, key=lambda name: others[name])
+    less = f"{_saving(least, others[against])} {'less' if seconds else 'fewer'} than {against} ({amount[against]})"
+    missed = [name for name in groups if name not in medians]
+    words += f"{_listed(cheapest)} {'needs' if len(cheapest) == 1 else 'need'} {what}, {less}"
+    return words + (f"; not reached by {_listed(missed)}" if missed else "")
+
+
+def _saving(less: float, more: float) -> str:
+    """Return the saving in percent, or as a factor if the percentage would round to 100."""
+    share = 1 - less / more
+    return f"{share:.0%}" if share < 0.995 or less == 0 else f"{more / less:,.0f} times"

@@ -1,0 +1,210 @@
+"""Runs by panel and line: the panels of a figure, or the columns of a table, and the variants in each."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedsim.errors import InputError, did_you_mean
+from fedsim.results.comparison.curves import EDGE, at_edges, variants
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result, StudyResult
+
+FOLDER = "folder"
+SEPARATOR = re.compile(r"(, |: )")
+
+Lines = dict[str, list["Result"]]
+Leaves = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class _Line:
+    """The runs of a variant that belong to one group."""
+
+    source: Result | StudyResult
+    name: str
+    runs: list[Result]
+    at_edge: bool
+
+
+def grouped(command: str, results: Sequence[Result | StudyResult], by: str | None = None) -> dict[str, Lines]:
+    """Return the runs of each variant, in the scenario's order, for each value of `by`.
+
+    Args:
+        command: what the errors begin with.
+        by: `folder`, or a key or section of the scenario, such as `topology.n` or `topology`, or several with commas
+            between them. None: one group, "".
+
+    Returns:
+        Titles such as `n = 8`, and for each the variants. The same method has the same name in all of them. A variant
+        at the edge of its grid ends in a dagger.
+
+    Raises:
+        InputError: no run has the key.
+    """
+    unique = list({result.folder.resolve(): result for result in results}.values())
+    lines = [_Line(r, name, runs, name in at_edges(r)) for r in unique for name, runs in variants(r).items()]
+    if by is None:
+        return {"": _named(lines)}
+    if by == FOLDER:
+        titles = path_titles([result.folder for result in unique])
+        return _marked({titles[r.folder]: [line for line in lines if line.source is r] for r in unique})
+    if by == reported_axis(unique) and all("reported_as" in line.runs[0].facts for line in lines):
+        return _reported(lines)
+    values = {run.folder: value_of(run, by) for line in lines for run in line.runs}
+    if not any(values.values()):
+        known = _keys(run for line in lines for run in line.runs[:1])
+        raise InputError(
+            f"{command}: no run has the key {by!r}{did_you_mean(by, known)}. Give {FOLDER!r}, or a key of the scenario"
+            " such as topology.n."
+        )
+    titles = _titles(by, values)
+    groups: dict[str, list[_Line]] = {}
+    for line in lines:
+        for title in dict.fromkeys(titles[run.folder] for run in line.runs):
+            runs = [run for run in line.runs if titles[run.folder] == title]
+            groups.setdefault(title, []).append(replace(line, runs=runs))
+    texts = {titles[folder]: [_text(value) for value in leaves.values()] for folder, leaves in values.items()}
+    return _marked(_without_titles(groups, texts))
+
+
+def _reported(lines: Sequence[_Line]) -> dict[str, Lines]:
+    """Return the methods of a study for each value that it reports, as `run.json` names them."""
+    groups: dict[str, list[_Line]] = {}
+    for line in lines:
+        names = line.runs[0].facts["reported_as"]
+        groups.setdefault(names["value"], []).append(replace(line, name=names["method"]))
+    return _marked(groups)
+
+
+def _marked(groups: Mapping[str, Sequence[_Line]]) -> dict[str, Lines]:
+    """Return the lines of each group by their names. A method at the edge of any grid has a dagger in all groups.
+
+    It therefore has one row in a table, and one colour in a figure. The note below says where it is at an edge.
+    """
+    edges = {line.name for own in groups.values() for line in own if line.at_edge}
+    return {
+        title: _named([replace(line, at_edge=line.name in edges) for line in own], [*groups.values()])
+        for title, own in groups.items()
+    }
+
+
+def reported_axis(results: Sequence[Result | StudyResult]) -> str | None:
+    """Return the key that a study reports its variants for, as `reported` in `study.json` has it: panels and columns.
+
+    None if there is none, or if the results differ in it.
+    """
+    keys = {result.facts.get("reported") for result in results}
+    return keys.pop() if len(keys) == 1 else None
+
+
+def value_of(run: Result, key: str) -> Leaves:
+    """Return the value of a key of the run's scenario, or else of `run.json`, by the names of its leaves.
+
+    Several keys have commas between them.
+    """
+    if "," in key:
+        return {name: leaf for part in key.split(",") for name, leaf in value_of(run, part.strip()).items()}
+    for root in (run.settings, run.facts):
+        value: Any = root
+        for part in key.split("."):
+            value = value.get(part) if isinstance(value, Mapping) else None
+        if value is not None:
+            return dict(_leaves(key.rpartition(".")[2], value))
+    return {}
+
+
+def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
+    """Return each folder's name, with as many of the folders above as tell it from the others."""
+    places = {folder: folder.resolve() for folder in folders}
+    titles: dict[Path, str] = {}
+    for depth in range(1, max((len(path.parts) for path in places.values()), default=1) + 1):
+        titles = {folder: "/".join(path.parts[-depth:]) for folder, path in places.items()}
+        if len(set(titles.values())) == len(set(places.values())):
+            break
+    return titles
+
+
+def _named(lines: Sequence[_Line], groups: Sequence[Sequence[_Line]] = ()) -> Lines:
+    """Return lines by their names; if a name occurs in several results, each stands after its result's folder.
+
+    If a name is repeated in one of the `groups`, the names in all of them have folders.
+    """
+    groups = groups or [lines]
+    repeated = any(len({line.name for line in own}) < len(own) for own in groups)
+    titles = path_titles([line.source.folder for own in groups for line in own]) if repeated else {}
+    found: Lines = {}
+    for line in lines:
+        before = f"{titles[line.source.folder]}: " if titles else ""
+        found.setdefault(before + line.name + (EDGE if line.at_edge else ""), []).extend(line.runs)
+    return found
+
+
+def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    if not isinstance(value, Mapping):
+        yield name, value
+        return
+    for key, part in value.items():
+        yield from _leaves(str(key), part)
+
+
+def _titles(by: str, values: Mapping[Path, Leaves]) -> dict[Path, str]:
+    """Return `n = 8`, or `ring`: the leaves that differ between runs, texts without their names."""
+    names = list(dict.fromkeys(name for leaves in values.values() for name in leaves))
+    differing = [name for name in names if len({repr(leaves.get(name)) for leaves in values.values()}) > 1] or names
+
+    def title(leaves: Leaves) -> str:
+        there = [(name, leaves[name]) for name in differing if leaves.get(name) is not None]
+        return ", ".join(v if isinstance(v, str) else f"{name} = {_text(v)}" for name, v in there) or f"no {by}"
+
+    return {folder: title(leaves) for folder, leaves in values.items()}
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def _without_titles(
+    groups: Mapping[str, Sequence[_Line]], texts: Mapping[str, Sequence[str]]
+) -> dict[str, list[_Line]]:
+    """Leave out of variants' names what the title says: `EXTRA, n=8` and `EXTRA, n=16` are one method.
+
+    That is a part between commas or colons that mentions the group's value, and that all names of this group share and
+    none of another.
+    """
+    parts = {title: [set(SEPARATOR.split(line.name)[::2]) for line in lines] for title, lines in groups.items()}
+    shorter = {}
+    for title, lines in groups.items():
+        others = {part for other, sets in parts.items() if other != title for names in sets for part in names}
+        values = "|".join(re.escape(text) for text in texts[title] if text)
+        said = {
+            part
+            for part in set.intersection(*parts[title]) - others
+            if values and re.search(rf"(?<![\w.])({values})(?![\w.])", part)
+        }
+        shorter[title] = [replace(line, name=_without(line.name, said)) for line in lines]
+    return shorter
+
+
+def _without(name: str, said: set[str]) -> str:
+    pieces = SEPARATOR.split(name)  # texts, with a separator between two
+    kept = [place for place in range(0, len(pieces), 2) if pieces[place] not in said]
+    return pieces[kept[0]] + "".join(pieces[k - 1] + pieces[k] for k in kept[1:]) if kept else name
+
+
+def _keys(runs: Iterable[Result]) -> list[str]:
+    """Return every key that one can group by."""
+
+    def below(section: Mapping[str, Any], above: str) -> Iterator[str]:
+        for key, part in section.items():
+            yield f"{above}{key}"
+            if isinstance(part, Mapping):
+                yield from below(part, f"{above}{key}.")
+
+    return [FOLDER, *dict.fromkeys(key for run in runs for key in below(run.settings, ""))]

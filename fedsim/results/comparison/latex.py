@@ -1,0 +1,214 @@
+r"""Tables for papers: `tabular` environments that only need `booktabs` and fit into one of two columns.
+
+Many characters in names cause an error in LaTeX, or are printed differently. For example, `[` and `*` after the end of
+a row are arguments of `\\`, and `<` is printed as an inverted exclamation mark in the default encoding.
+"""
+
+from __future__ import annotations
+
+import re
+import textwrap
+import unicodedata
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from fedsim.results.comparison.section import Section
+
+SPECIAL = {
+    "\\": r"\textbackslash{}",
+    "~": r"\textasciitilde{}",
+    "^": r"\textasciicircum{}",
+    "`": r"\`{}",
+    '"': "''",  # babel gives `"` other meanings
+    "<": "$<$",
+    ">": "$>$",
+    "|": "$|$",
+} | {character: f"\\{character}" for character in "&%$#_{}"}
+SYMBOLS = {
+    "\N{DAGGER}": r"\dag{}",
+    "\N{DOUBLE DAGGER}": r"\ddag{}",
+    "§": r"\S{}",
+    "¶": r"\P{}",
+    "©": r"\copyright{}",
+    "ß": r"\ss{}",
+    "æ": r"\ae{}",
+    "Æ": r"\AE{}",
+    "œ": r"\oe{}",
+    "Œ": r"\OE{}",
+    "ø": r"\o{}",
+    "Ø": r"\O{}",
+    "ł": r"\l{}",
+    "Ł": r"\L{}",
+    "ı": r"\i{}",
+    "\N{EN DASH}": "--",
+    "\N{EM DASH}": "---",
+    "\N{HYPHEN}": "-",
+    "\N{NON-BREAKING HYPHEN}": "-",
+    "\N{LEFT SINGLE QUOTATION MARK}": "`",
+    "\N{RIGHT SINGLE QUOTATION MARK}": "'",
+    "\N{LEFT DOUBLE QUOTATION MARK}": "``",
+    "\N{RIGHT DOUBLE QUOTATION MARK}": "''",
+    "\N{HORIZONTAL ELLIPSIS}": r"\ldots{}",
+    "\N{INFINITY}": r"$\infty$",
+    "\N{MINUS SIGN}": "$-$",
+    "±": r"$\pm$",
+    "×": r"$\times$",
+    "÷": r"$\div$",
+    "·": r"$\cdot$",
+    "°": r"$^\circ$",
+    "\N{LESS-THAN OR EQUAL TO}": r"$\le$",
+    "\N{GREATER-THAN OR EQUAL TO}": r"$\ge$",
+    "\N{NOT EQUAL TO}": r"$\ne$",
+    "\N{ALMOST EQUAL TO}": r"$\approx$",
+    "\N{ELEMENT OF}": r"$\in$",
+    "\N{RIGHTWARDS ARROW}": r"$\to$",
+    "\N{LEFTWARDS ARROW}": r"$\leftarrow$",
+    "\N{SQUARE ROOT}": r"$\surd$",
+    "\N{NABLA}": r"$\nabla$",
+    "\N{PARTIAL DIFFERENTIAL}": r"$\partial$",
+    "\N{BULLET}": r"$\bullet$",
+    "\N{CHECK MARK}": r"$\surd$",
+    "\N{MICRO SIGN}": r"$\mu$",
+}
+ACCENTS = dict(
+    zip("\u0300\u0301\u0302\u0303\u0308\u030a\u0327\u030c\u0306\u0304\u0307\u0323\u030b", "`'^~\"rcvu=.dH", strict=True)
+)
+LATIN_CAPITALS = {"alpha": "A", "beta": "B", "epsilon": "E", "zeta": "Z", "eta": "H", "iota": "I", "kappa": "K"} | {
+    "mu": "M", "nu": "N", "omicron": "O", "rho": "P", "tau": "T", "chi": "X"
+}  # fmt: skip
+OTHER = r"\fedsimother"
+PREAMBLE = (
+    "% pdfLaTeX prints code points for characters that its fonts lack. XeLaTeX and LuaLaTeX print them, with a font"
+    " that has them (\\setmainfont).",
+    r"\def\fedsimold{OT1}\providecommand" + OTHER + r"[2]{\ifdefined\Umathcode#1\else"
+    r"\expandafter\ifx\csname f@encoding\endcsname\fedsimold#2\else"
+    r"\ifcsname u8:\detokenize{#1}\endcsname#1\else#2\fi\fi\fi}%",
+)
+POWER = re.compile(r"(?<![\w.])(-?[\d.]+)e([-+]\d+)(?!\w)")
+SIZE = re.compile(r"(?<!\w)([A-Za-z]) = ([\d.]+)(?!\w)")  # the value of a variable, such as n = 8
+COLUMN = 234.0  # points of the narrowest common column of two
+GAP = 4.0  # points on either side of a cell
+WIDE, NARROW = set("MWmw@%"), set("ijlI.,:;!'()[]| ")
+
+
+def escaped(text: str) -> str:
+    """Return LaTeX code that prints a text literally in text mode. Line breaks become spaces."""
+    text = unicodedata.normalize("NFC", " ".join(text.split()))
+    text = "".join(c if c.isascii() and c not in SPECIAL else _character(c) for c in text)
+    return re.sub(r"(?<=[-,?!'])(?=[-,`'])", "{}", text) if re.search(r"--|,,|[?!]`", text) else text
+
+
+def _character(c: str) -> str:
+    if c in SPECIAL or c in SYMBOLS:
+        return SPECIAL.get(c) or SYMBOLS[c]
+    base, *marks = unicodedata.normalize("NFD", c)
+    if base.isascii() and len(marks) == 1 and marks[0] in ACCENTS:
+        return f"\\{ACCENTS[marks[0]]}{{{base}}}"
+    name = unicodedata.name(c, "")
+    if letter := re.fullmatch(r"GREEK (SMALL|CAPITAL) LETTER (FINAL )?(\w+)", name):
+        return _greek(letter[3].lower().replace("lamda", "lambda"), letter[1] == "CAPITAL", bool(letter[2]))
+    if unicodedata.category(c) in ("Cf", "Mn"):  # invisible, or a second accent
+        return ""
+    plain = unicodedata.normalize("NFKD", c).replace("\N{FRACTION SLASH}", "/").encode("ascii", "ignore").decode()
+    form = unicodedata.decomposition(c).partition(" ")[0]
+    if plain and form in ("<super>", "<sub>"):
+        return f"${'^' if form == '<super>' else '_'}{{{plain}}}$"
+    code = rf"{{\tiny {ord(c):X}}}"
+    return f"{OTHER}{{{c}}}{{{escaped(plain) if plain.strip() else code}}}"
+
+
+def _greek(name: str, capital: bool, final: bool) -> str:
+    if capital:
+        return f"$\\mathrm{{{LATIN_CAPITALS[name]}}}$" if name in LATIN_CAPITALS else f"$\\{name.capitalize()}$"
+    return "$o$" if name == "omicron" else rf"$\{'var' * final}{name}$"
+
+
+def tabular(section: Section) -> list[str]:
+    """Return the lines of a table in small type, as narrow as its cells allow."""
+    spans, head = section.spans, [_lines(lines) for lines in _headings(section)]
+    lines = [rf"\begin{{tabular}}{{@{{}}l{'r' * (len(head) - 1)}@{{}}}}", r"\toprule"]
+    if spans:
+        first, rules = 2, []
+        for _, width in spans:
+            rules.append(rf"\cmidrule(lr){{{first}-{first + width - 1}}}")
+            first += width
+        lines += [_row(["", *(rf"\multicolumn{{{width}}}{{c}}{{{escaped(text)}}}" for text, width in spans)])]
+        lines += ["".join(rules)]
+    lines += [_row(head), r"\midrule", *(_row([_first(name), *_cells(cells)]) for name, *cells in section.rows)]
+    return [*lines, r"\bottomrule", r"\end{tabular}"]
+
+
+def fitted(section: Section) -> Section:
+    """Return a table that is no wider than a column if it can be: without words for a value, then without quartiles."""
+    if width_of(section) > COLUMN:
+        section = without_words(section)
+    if width_of(section) > COLUMN:
+        rows = [[name, *(cell.partition(" [")[0] for cell in cells)] for name, *cells in section.rows]
+        section = replace(section, rows=rows)
+    return section
+
+
+def without_words(section: Section) -> Section:
+    """Return a table with a dash in place of words such as `not reached (3 of 3)`."""
+    rows = [[name, *("-" if cell[:1].isalpha() else cell for cell in cells)] for name, *cells in section.rows]
+    return replace(section, rows=rows)
+
+
+def width_of(section: Section) -> float:
+    """Estimate the width of a table in points, for a font size of 8 points."""
+    heads = [" ".join(lines) if len(lines) < 2 else max(lines, key=_points) for lines in _headings(section)]
+    columns = zip(heads, *section.rows, strict=True)
+    return sum(max(map(_points, column)) for column in columns) + 2 * GAP * (len(section.head) - 1)
+
+
+def _points(text: str) -> float:
+    """Estimate the width of a cell. Text in brackets has a smaller font."""
+    value, bracket, rest = text.partition(" [")
+    size = lambda part: sum(7.0 if c in WIDE else 2.5 if c in NARROW else 5.8 if c.isupper() else 4.0 for c in part)  # noqa: E731
+    return size(value) + 0.75 * size(bracket + rest)
+
+
+def _headings(section: Section) -> list[list[str]]:
+    """Wrap the headings so that they are not wider than the values below them."""
+    columns = zip(*section.rows, strict=True) if section.rows else ([""] for _ in section.head)
+    widths = [max(map(len, column)) for column in columns]
+    return [
+        textwrap.wrap(head, max(width, *map(len, head.split()), 8), break_long_words=False) if head else [""]
+        for head, width in zip(section.head, widths, strict=True)
+    ]
+
+
+def _lines(lines: Sequence[str]) -> str:
+    if len(lines) == 1:
+        return SIZE.sub(r"$\1 = \2$", escaped(lines[0]))
+    return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\".join(map(escaped, lines)), r"\end{tabular}"])
+
+
+def _first(name: str) -> str:
+    r"""Return the first cell of a row. It is protected from `\\`, which reads a star or a bracket as its argument."""
+    text = escaped(name)
+    return f"{{}}{text}" if text[:1] in ("[", "*") else text
+
+
+def _cells(cells: Sequence[str]) -> list[str]:
+    """Return the values of a row. If all are the same text, such as `not reached (3 of 3)`, it appears only once."""
+    if len(cells) > 1 and len(set(cells)) == 1 and cells[0][:1].isalpha():
+        return [rf"\multicolumn{{{len(cells)}}}{{c}}{{{escaped(cells[0])}}}"]
+    return list(map(_value, cells))
+
+
+def _value(text: str) -> str:
+    value, bracket, rest = escaped(text).partition(" [")
+    value = "--" if value == "-" else value
+    return _powers(f"{value} {{\\tiny [{rest}}}" if bracket else value)
+
+
+def _powers(text: str) -> str:
+    """Write 3.2e-08 as 3.2e-8."""
+    return POWER.sub(lambda m: f"{m[1]}e{int(m[2])}", text)
+
+
+def _row(cells: Iterable[str]) -> str:
+    return " & ".join(cells) + r" \\"

@@ -1,0 +1,236 @@
+"""A comparison as Markdown, LaTeX (booktabs) or CSV."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Literal
+
+import numpy as np
+import pandas as pd
+
+from fedsim.columns import column_of
+from fedsim.results.comparison.latex import (
+    COLUMN,
+    GAP,
+    OTHER,
+    PREAMBLE,
+    escaped,
+    fitted,
+    tabular,
+    width_of,
+    without_words,
+)
+from fedsim.results.comparison.section import Section
+
+
+class Comparison(pd.DataFrame):
+    """The data frame of `compare`. When printed, it shows medians with quartiles and the paired comparisons."""
+
+    def __repr__(self) -> str:
+        return markdown(self)
+
+    def _repr_html_(self) -> str:
+        """Return the same for notebooks."""
+        return "".join(pd.DataFrame(table.rows, columns=table.heads).to_html(index=False) for table in tables(self))
+
+
+Format = Literal["markdown", "csv", "latex"]
+
+
+BESIDE = ("reached", "ended", "unseen", "diverged", "failed", "waiting", "pairs")
+SIGNIFICANT = 0.05
+PART = re.compile(r".*(_q1|_q3|_vs|_vs_p)$")
+
+
+def written(frame: pd.DataFrame, format: Format = "markdown") -> str:
+    """Format a table of `compare` with medians, quartiles, paired comparisons and notes. CSV has all columns."""
+    if format == "csv":
+        return frame.rename(index=lambda name: _no_formula(str(name))).to_csv()
+    return markdown(frame) if format == "markdown" else latex(frame)
+
+
+def as_json(frame: pd.DataFrame) -> str:
+    """Return all columns as JSON, by variant, and for a pivot by variant and value."""
+    if frame.index.nlevels == 1:
+        return str(frame.to_json(orient="index", indent=2))
+    parts = {name: json.loads(frame.loc[[name]].droplevel(0).to_json(orient="index")) for name in _variants(frame)}
+    return json.dumps(parts, indent=2)
+
+
+def _no_formula(name: str) -> str:
+    """Escape names that a spreadsheet would read as a formula."""
+    return f"'{name}" if name[:1] in ("=", "+", "-", "@", "\t", "\r") else name
+
+
+def markdown(frame: pd.DataFrame) -> str:
+    """Return the table as Markdown. Variants that missed the goal have the text `not reached (n of m)`."""
+    lines = [f"**{frame.attrs['question']}**", ""]
+    for table in tables(frame):
+        lines += ["", f"*{table.title}*", ""] if table.title else []
+        lines += lines_of(table.heads, table.rows if table.spans else map(_said_once, table.rows))
+    notes = frame.attrs.get("notes", [])
+    return "\n".join([*lines, *([""] if notes else []), *(f"- {_one_line(note)}" for note in notes)])
+
+
+def lines_of(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
+    """Return the lines of a table in Markdown."""
+    texts = [[_one_line(text).replace("|", r"\|") for text in row] for row in (head, *rows)]
+    lines = ["| " + " | ".join(row) + " |" for row in texts]
+    return [lines[0], "|" + "---|" * len(head), *lines[1:]]
+
+
+def _said_once(cells: Sequence[str]) -> list[str]:
+    """Return a row in which a repeated text, such as `not reached (3 of 3)`, is only in its first column."""
+    repeated = [text[:1].isalpha() and text in cells[1:place] for place, text in enumerate(cells)]
+    return ["-" if again else text for text, again in zip(cells, repeated, strict=True)]
+
+
+def _one_line(text: str) -> str:
+    return " ".join(text.splitlines())
+
+
+def latex(frame: pd.DataFrame) -> str:
+    """Return a LaTeX table for a column of a paper, in a small font, with `booktabs` and the notes below.
+
+    It has the requested columns, or else as many as fit, in the order of importance. If a reference was named, a second
+    table contains the ratios to it.
+    """
+    values, *ratios = tables(frame, words=True)
+    if not frame.attrs["chosen"]:
+        values, ratios = _fitting(frame, values), [_fitting(frame, table) for table in ratios]
+    whole, (values, *ratios) = values, map(fitted, (values, *ratios))
+    body = [tabular(values)]
+    for table in ratios if frame.attrs["ratios"] else ():
+        body.append([rf"\par\medskip {escaped(table.title)}\par\smallskip", *tabular(table)])
+    lines = [line for part in body for line in part]
+    notes = [escaped(note) for note in frame.attrs.get("notes", [])]
+    if reasons := _reasons(whole, values):
+        notes.insert(0, f"--: {escaped(' or '.join(reasons))} in at least one run")
+    if notes:
+        lines += [r"\par\smallskip\parbox{\linewidth}{\scriptsize\raggedright", "\\\\\n".join(notes) + "}"]
+    runs = sorted(set(map(int, frame["runs"])))
+    count = f"{runs[0]} runs" if len(runs) == 1 else f"{runs[0]} to {runs[-1]} runs"
+    spread = " [quartiles]" if any(" [" in cell for row in values.rows for cell in row[1:]) else ""
+    said = "" if runs == [1] else f", medians over {count}{spread}"
+    head = [f"% {_one_line(frame.attrs['question'])}{said}; needs \\usepackage{{booktabs}}"]
+    if any(OTHER in line for line in lines):
+        head.append(PREAMBLE[0])
+        lines.insert(0, PREAMBLE[1])
+    return "\n".join([*head, rf"{{\footnotesize\setlength{{\tabcolsep}}{{{GAP:g}pt}}%", *lines, "}"])
+
+
+def _reasons(whole: Section, fitted: Section) -> list[str]:
+    """Return the texts, such as `not reached`, that a narrow table replaces by a dash."""
+    cells = [
+        (text, short)
+        for old, new in zip(whole.rows, fitted.rows, strict=True)
+        for text, short in zip(old, new, strict=True)
+    ]
+    return list(dict.fromkeys(text.partition(" (")[0] for text, short in cells if short == "-" != text))
+
+
+def _fitting(frame: pd.DataFrame, table: Section) -> Section:
+    """Return the first column, and as many others as fit into a column of a page, but at least one."""
+    places = {name: place for place, name in enumerate(_shown(frame), 1)}
+    order = [places[name] for name in (*frame.attrs["first"], *places) if name in places]
+    kept: list[int] = []
+    for place in dict.fromkeys(order):
+        wider = _cut(table, sorted([*kept, place]))
+        if kept and width_of(without_words(wider)) > COLUMN:
+            break
+        kept.append(place)
+    return _cut(table, sorted(kept))
+
+
+def _cut(table: Section, places: Sequence[int]) -> Section:
+    kept = [0, *places]
+    return replace(table, head=[table.head[k] for k in kept], rows=[[row[k] for k in kept] for row in table.rows])
+
+
+def tables(frame: pd.DataFrame, words: bool = False) -> list[Section]:
+    """Return the table of values, and the table of paired comparisons if there are any.
+
+    Args:
+        frame: the result of `compare`.
+        words: for papers: use the labels of figures as column names, and omit the number of runs.
+    """
+    columns = _shown(frame)
+    titles = {column: column_of(column).label if words else column for column in columns}
+    if frame.index.nlevels > 1:
+        return [_pivoted(frame, titles, "" if words else "variant")]
+    counts = [] if words else ["runs"]
+    rows = [[name, *([_count(row)] * len(counts)), *(cell(row, c) for c in columns)] for name, row in _rows(frame)]
+    found = [Section("", ["" if words else "variant", *counts, *titles.values()], rows)]
+    others = [(name, row) for name, row in _rows(frame) if name != frame.attrs["reference"]]
+    if any(row["pairs"] > 1 for _, row in others):
+        kind = "ratio to" if frame.attrs["paired"] == "ratio" else "difference to"
+        pairs = [] if words else ["pairs"]
+        head = ["" if words else "variant", *pairs, *titles.values()]
+        rows = [[n, *(str(row[c]) for c in pairs), *(_spread(row, f"{c}_vs") for c in columns)] for n, row in others]
+        found.append(Section(f"{kind} {frame.attrs['reference']} on common seeds", head, rows))
+    return found
+
+
+def _pivoted(frame: pd.DataFrame, titles: Mapping[str, str], first: str) -> Section:
+    """Return a table with one row for each variant, and one column for each value of the pivot."""
+    groups = list(dict.fromkeys(map(str, frame.index.get_level_values(1))))
+    cells = {(str(name), str(group)): row for (name, group), row in frame.to_dict("index").items()}
+    rows = [
+        [name, *(cell(cells[name, g], c) if (name, g) in cells else "-" for c in titles for g in groups)]
+        for name in _variants(frame)
+    ]
+    return Section("", [first, *(groups * len(titles))], rows, tuple((title, len(groups)) for title in titles.values()))
+
+
+def _variants(frame: pd.DataFrame) -> list[str]:
+    return list(dict.fromkeys(map(str, frame.index.get_level_values(0))))
+
+
+def _shown(frame: pd.DataFrame) -> list[str]:
+    """Return the names of columns with medians, without counts of runs, quartiles and comparisons."""
+    if frame.attrs["chosen"]:
+        return frame.attrs["chosen"]
+    return [str(c) for c in frame.columns if not PART.match(str(c)) and c not in BESIDE and c != "runs"]
+
+
+def _rows(frame: pd.DataFrame) -> list[tuple[str, dict[str, Any]]]:
+    return [(str(name), {str(c): value for c, value in row.items()}) for name, row in frame.to_dict("index").items()]
+
+
+def _count(row: Mapping[str, Any]) -> str:
+    """Return the number of runs as text. If some have not started, it also contains the number of the others."""
+    return f"{row['runs'] - row['waiting']} of {row['runs']}" if row["waiting"] else str(row["runs"])
+
+
+def cell(row: Mapping[str, Any], column: str) -> str:
+    """Return a median with its quartiles, or the reason why there is none, with the number of runs."""
+    runs = int(row["runs"] - row["waiting"])
+    gone = [f"{int(row[how])} {how}" for how in ("diverged", "failed") if row.get(how)]
+    text = _spread(row, column)
+    if text != "-":
+        return text
+    if "reached" in row and row["reached"] < runs:
+        missed = f"{runs - int(row['reached'])} of {runs}"
+        return f"not reached ({', '.join([missed, *gone])})"
+    if gone:
+        return ", ".join(f"{how} ({int(row[how])} of {runs})" for how in ("diverged", "failed") if row.get(how))
+    return f"not observed by then ({int(row['unseen'])} of {runs})" if row.get("unseen") else "-"
+
+
+def _spread(row: Mapping[str, Any], column: str) -> str:
+    value, low, high = (float(row.get(name, np.nan)) for name in (column, f"{column}_q1", f"{column}_q3"))
+    if np.isnan(value):
+        return "-"
+    star = "*" if row.get(f"{column}_p", np.nan) < SIGNIFICANT else ""
+    return short(value) + star + ("" if low == high or np.isnan(low) else f" [{short(low)}, {short(high)}]")
+
+
+def short(value: float) -> str:
+    """Format a number for a table: large numbers without decimals, and others with three digits."""
+    if np.isinf(value):
+        return "infinite"
+    whole = 1000 <= abs(value) < 1e15 or float(value).is_integer()
+    return f"{value:,.0f}" if whole and abs(value) < 1e15 else f"{value:.3g}"

@@ -1,0 +1,111 @@
+"""Draws the topology with its gossip rates, and the partition of the data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.results.figures.figure import (
+    COLOURS,
+    FORMATS,
+    Drawing,
+    Width,
+    as_label,
+    inches_of,
+    legend_shape,
+    panels,
+    save,
+)
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+    from fedsim.results.result import Result, StudyResult
+    from fedsim.topology.topology import Topology
+
+MANY = 1000  # largest number of nodes with one bar each: thinner bars would not be visible
+
+
+def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out: Path) -> list[Path]:
+    """Draw the graph once per scheme, as PNG and SVG. Edge widths show the rates relative to the scheme's mean.
+
+    Args:
+        topology: the graph.
+        schemes: maps names of schemes to rates `[m]` (float64), in the order of `topology.edges`.
+        out: path of the figure without suffix.
+    """
+    places = node_places(topology)
+    with panels(1, len(schemes), (3.4 * len(schemes), 3.5)) as (figure, axes):
+        for axis, (name, rates) in zip(axes[0], schemes.items(), strict=True):
+            _graph(axis, topology, places, rates)
+            axis.set_title(as_label(name))
+        return save(figure, out)
+
+
+def partition_of(result: Result | StudyResult) -> list[Path]:
+    """Draw the partition of the data of a (study's first) run as `plots/partition.png`, if there is one."""
+    drawn = plot_partition(result, result.folder / "plots" / "partition.png")
+    return [] if drawn is None else drawn
+
+
+def plot_partition(result: Result | StudyResult, out: Path, width: Width | None = None) -> Drawing | None:
+    """Draw the partition of a (study's first) run. Return None if there is none, or if there are too many nodes."""
+    facts = result.runs[0].facts.get("problem", {}).get("partition")
+    return draw_partition(facts, out, width) if facts else None
+
+
+def draw_partition(facts: dict[str, Any], out: Path, width: Width | None = None) -> Drawing | None:
+    """Draw the records per node, stacked by class, from the counts in `run.json`. Return None for too many nodes."""
+    table = np.array(
+        facts["counts"], dtype=np.int64
+    )  # node, number of records, and one column per class if there are classes
+    if len(table) > MANY:
+        return None
+    classes, paper = facts["header"][2:], width is not None
+    table, labels = (table[:, 2:], list(map(str, classes))) if classes else (table[:, 1:2], ["records"])
+    shown = [as_label(label) for label in labels] if 1 < len(labels) <= 12 else []
+    inches = 7.0 if width is None else inches_of("plot", width)
+    across, above = legend_shape(shown, inches, paper) if shown else (1, 0.0)
+    from matplotlib.ticker import MaxNLocator
+
+    with panels(1, 1, (inches, min(2.6, 0.6 * inches) + above), paper) as (figure, axes):
+        axis, bottom = axes[0, 0], np.zeros(len(table))
+        for index, counts in enumerate(table.T):
+            axis.bar(np.arange(len(table)), counts, 0.9, bottom, color=_colour(index, len(labels)))
+            bottom += counts
+        axis.set(xlabel="node", ylabel="records", xlim=(-0.7, len(table) - 0.3))
+        axis.xaxis.set_major_locator(MaxNLocator(integer=True))
+        if shown:
+            figure.legend(axis.containers, shown, loc="outside upper center", ncols=across, handlelength=1.0)
+        return save(figure, out, FORMATS)
+
+
+def node_places(topology: Topology) -> NDArray[np.float64]:
+    """Return the coordinates of the nodes `[n, 2]`: those of the topology, or else a deterministic layout."""
+    import networkx as nx
+
+    if topology.layout is not None:
+        return topology.layout
+    start = nx.kamada_kawai_layout(topology.graph) if topology.n <= 200 else nx.spring_layout(topology.graph, seed=0)
+    return np.array([start[i] for i in range(topology.n)])
+
+
+def _graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: NDArray[np.float64]) -> None:
+    from matplotlib.collections import LineCollection
+
+    relative = rates / max(rates.mean(), np.finfo(float).tiny)
+    widths = np.clip(1.3 * relative, 0.08, 7.0)
+    lines = LineCollection(list(places[topology.edges]), linewidths=list(widths), colors=COLOURS[0], alpha=0.75)
+    axis.add_collection(lines)
+    axis.scatter(*places.T, s=max(6.0, 600 / topology.n), color=COLOURS[1], zorder=2)
+    axis.set_aspect("equal")
+    axis.axis("off")
+
+
+def _colour(index: int, count: int):
+    import matplotlib
+
+    return COLOURS[index] if count <= len(COLOURS) else matplotlib.colormaps["viridis"](index / (count - 1))

@@ -1,0 +1,155 @@
+"""Plots experts over time: loads as heat maps, biases as lines, the terms of the Lagrangian, and the regret."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.columns import column_of
+from fedsim.results.comparison.curves import variants
+from fedsim.results.figures.figure import (
+    COLOURS,
+    FORMATS,
+    NARROWEST,
+    Drawing,
+    Width,
+    as_label,
+    inches_of,
+    legend_shape,
+    panels,
+    save,
+)
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from matplotlib.axes import Axes
+
+    from fedsim.results.result import Result, StudyResult
+
+TERMS = {"gap": "D(p) - OPT", "benefit": "rise: switching benefits", "penalty": "fall: sum of eps (A - L)²"}
+
+
+def draws(result: Result | StudyResult, metric: str) -> bool:
+    """Return whether `metric` is a family of columns (`load.0.3`, ...) or the Lagrangian with its terms."""
+    columns = result.runs[0].metrics.columns
+    if metric in ("lagrangian", "regret"):
+        return {"lagrangian": "benefit", "regret": "regret"}[metric] in columns
+    return metric not in columns and any(c.startswith(f"{metric}.") for c in columns)
+
+
+def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Width | None = None) -> Drawing:
+    """Plot the metric for the first run of every variant, with one panel for each."""
+    groups = {name: runs[0] for name, runs in variants(result).items()}
+    groups = {name: run for name, run in groups.items() if draws(run, metric)}
+    from matplotlib.ticker import MaxNLocator
+
+    inches = 3.3 * min(3, len(groups)) + 0.5 if width is None else inches_of("plot", width)
+    columns = max(1, min(3, len(groups), int((inches - 0.4) / NARROWEST)))
+    rows = -(-len(groups) // columns)
+    size = (inches, max(1.3, 0.72 * (inches - 0.4) / columns) * rows + 0.5)
+    with panels(rows, columns, size, width is not None, sharex=True, sharey=metric != "lagrangian") as (
+        figure,
+        axes,
+    ):
+        shown = None
+        for place, (axis, (name, run)) in enumerate(zip(axes.flat, groups.items(), strict=False)):
+            axis.set_title(as_label(name))
+            if metric == "load":
+                shown = _heat(axis, run.metrics)
+            elif metric == "lagrangian":
+                _terms(axis, run.metrics)
+            elif metric == "regret":
+                _regret(axis, [r for r in result.runs if r.variant == name])
+            else:
+                _lines(axis, run.metrics, metric)
+            if place % columns:
+                axis.set_ylabel("")
+            if place + columns >= len(groups):  # There is no panel below this one.
+                axis.set_xlabel("round")
+                if metric != "regret":
+                    axis.xaxis.set_major_locator(MaxNLocator(5, integer=True))
+                axis.tick_params(which="both", labelbottom=True)
+        for axis in list(axes.flat)[len(groups) :]:
+            axis.set_visible(False)
+        if shown is not None:
+            figure.colorbar(shown, ax=axes, label="load / mean load", extend="max")
+        if metric in ("lagrangian", "regret"):
+            handles, labels = axes[0][0].get_legend_handles_labels()
+            across, _ = legend_shape(labels, inches, width is not None)
+            figure.legend(handles, labels, loc="outside upper center", ncols=across)
+        return save(figure, out or result.folder / "plots" / metric, FORMATS)
+
+
+def _family(frame: pd.DataFrame, name: str) -> pd.DataFrame:
+    return frame.loc[:, [str(c).startswith(f"{name}.") for c in frame]]
+
+
+def _heat(axis: Axes, frame: pd.DataFrame) -> Any:
+    """Plot loads relative to their mean, with time on the horizontal axis and one row per expert. White is the mean."""
+    from matplotlib.colors import TwoSlopeNorm
+
+    family = _family(frame, "load")
+    layers = [c.split(".")[1] for c in family]
+    values = family.to_numpy(float).T.copy()
+    for layer in set(layers):
+        own = np.array([name == layer for name in layers])
+        values[own] /= np.maximum(values[own].mean(axis=0), 1e-12)
+    time = frame["round"].to_numpy(float)
+    norm = TwoSlopeNorm(1.0, 0.0, 3.0)
+    shown = axis.pcolormesh(time, np.arange(len(values)), values, cmap="RdBu_r", norm=norm, rasterized=True)
+    for place in np.flatnonzero(np.array(layers[1:]) != np.array(layers[:-1])):
+        axis.axhline(place + 0.5, color="black", linewidth=0.8)
+    axis.set_ylabel("expert" if len(set(layers)) == 1 else "experts of each layer")
+    return shown
+
+
+def _lines(axis: Axes, frame: pd.DataFrame, name: str) -> None:
+    family = _family(frame, name)
+    shades = np.linspace(0.15, 0.9, max(2, family.shape[1]))
+    import matplotlib
+
+    colours = matplotlib.colormaps["viridis"](shades)
+    for place, column in enumerate(family):
+        axis.plot(frame["round"], family[column], color=colours[place], linewidth=0.9)
+    axis.set_ylabel(column_of(name).label)
+    axis.grid(True, alpha=0.25, linewidth=0.6)
+
+
+def _regret(axis: Axes, runs: list[Result]) -> None:
+    """Plot median and range of the regret over seeds, and its predicted growth after a tenth of the horizon."""
+    steps = runs[0].metrics["round"].to_numpy(float) + 1
+    values = np.array([run.metrics["regret"].to_numpy(float) for run in runs])
+    middle = np.median(values, axis=0)
+    axis.plot(steps, middle, color=COLOURS[0], label="measured (median, range over seeds)")
+    if len(runs) > 1:
+        axis.fill_between(steps, values.min(axis=0), values.max(axis=0), color=COLOURS[0], alpha=0.18, linewidth=0)
+    law = next((c for c in runs[0].constants if c["name"] == "regret"), None)
+    if law:
+        first = len(steps) // 10
+        axis.plot(
+            steps[first:], predicted(law, steps[first:], middle[first]), "--", color=COLOURS[1], label="predicted"
+        )
+    axis.set_ylabel("regret")
+    axis.set_xscale("log")
+    axis.grid(True, alpha=0.25, linewidth=0.6)
+
+
+def predicted(law: dict[str, Any], steps: np.ndarray, start: float) -> np.ndarray:
+    """Return the growth that `check` prints (`predicted growth per ln N`, ...), from `start` at the first step."""
+    shape = law["formula"].removeprefix("predicted growth per ")
+    if shape == "N^power":
+        return start * (steps / steps[0]) ** law["value"]
+    grown = {"ln N": np.log, "sqrt N": np.sqrt, "N": np.asarray}[shape](steps)
+    return start + law["value"] * (grown - grown[0])
+
+
+def _terms(axis: Axes, frame: pd.DataFrame) -> None:
+    later = frame.iloc[1:]
+    for place, (column, title) in enumerate(TERMS.items()):
+        if column in later:
+            seen = later[column].where(later[column] > 1e-9)  # Smaller values are rounding errors.
+            axis.plot(later["round"], seen, color=COLOURS[place], label=as_label(title), linewidth=1.1)
+    axis.set_yscale("log")
+    axis.grid(True, alpha=0.25, linewidth=0.6)

@@ -1,0 +1,213 @@
+"""One panel of a figure: a line and a band for each variant, the theoretical bound, and the limits of the axes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.columns import CLOCKS, COUNTS, column_of
+from fedsim.results.comparison.curves import broke_off, carried_forward, is_positive, rounding_level
+from fedsim.results.figures.figure import Look, as_label
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from matplotlib.axes import Axes
+
+    from fedsim.results.comparison.grouping import Lines
+    from fedsim.results.result import Result
+
+APART = 10  # If costs differ by more than this factor, their axis is logarithmic.
+FEW = 12  # largest number of observations with one marker each
+MARKS = 7  # number of markers on lines with more observations
+BLOWN = 1e4  # largest growth of a metric, relative to its start, that is shown
+HUGE = 1e100
+
+
+@dataclass(frozen=True)
+class Reference:
+    """A reference line: the theoretical guarantee, or the error floor caused by sampling."""
+
+    label: str
+    style: Literal["--", ":"]
+    colour: str
+    costs: NDArray[np.float64]
+    values: NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class Panel:
+    """The content of a panel.
+
+    Attributes:
+        lines: the runs of each variant.
+        looks: colour, marker and dashes of every variant in the figure.
+        metric: name of the metric.
+        cost: name of the cost.
+        log_metric: whether the axis of the metric is logarithmic.
+        log_cost: whether the axis of the cost is logarithmic.
+        largest: the largest cost in the figure.
+        narrow: whether the panel is too narrow for long numbers on its axis.
+        theory: whether to draw theoretical bounds.
+    """
+
+    lines: Lines
+    looks: dict[str, Look]
+    metric: str
+    cost: str
+    log_metric: bool = False
+    log_cost: bool = False
+    largest: float = 0.0
+    narrow: bool = False
+    theory: bool = False
+
+    def draw(self, axis: Axes) -> None:
+        """Draw all lines, and choose the scales of the axes."""
+        from matplotlib.ticker import EngFormatter, MaxNLocator
+
+        from fedsim.results.figures.log_ticks import set_ticks
+
+        for name, runs in self.lines.items():
+            draw_line(axis, observed(runs), self.metric, self.cost, label_of(name, runs), self.looks[name])
+        for line in self.references():
+            axis.plot(line.costs, line.values, line.style, color=line.colour, linewidth=1.0, label=line.label)
+        if self.log_metric:
+            axis.set_yscale("log")
+            set_ticks(axis.yaxis)
+        if self.log_cost:
+            # Clipped, the point at cost 0 would look like a long constant line.
+            axis.set_xscale("log", nonpositive="mask")
+            set_ticks(axis.xaxis)
+            if starts := [own for runs in self.lines.values() for run in observed(runs) if (own := self._start(run))]:
+                axis.set_xlim(left=min(starts) / 1.2)
+        else:
+            whole = column_of(self.cost).name in (*COUNTS, "round")
+            axis.xaxis.set_major_locator(MaxNLocator(4 if self.narrow else 6, steps=[1, 2, 2.5, 5, 10], integer=whole))
+        if self.largest >= (1e3 if self.narrow else 1e4):
+            axis.xaxis.set_major_formatter(EngFormatter(sep=""))  # 1k, 1M
+        axis.grid(True, which="major", alpha=0.25, linewidth=0.6)
+
+    def _start(self, run: Result) -> float:
+        """Return the cost of the first observation after the start, or 0 if there is none.
+
+        Some methods exchange a message before the start. Its tiny cost would take most of a logarithmic axis.
+        """
+        costs = run.metrics[self.cost]
+        return float(costs.iloc[1]) if len(costs) > 1 else 0.0
+
+    def references(self) -> list[Reference]:
+        """Return the bounds of all variants that have one, and the floor if it was recorded next to the metric."""
+        groups = {name: seen for name, runs in self.lines.items() if (seen := observed(runs))}
+        found = []
+        if self.theory:
+            bounds = (guarantee(runs, self.metric, self.cost, self.looks[name].colour) for name, runs in groups.items())
+            found = [bound for bound in bounds if bound is not None]
+        frame = next(iter(groups.values()))[0].metrics if groups else {}
+        if (floor := f"{self.metric}_floor") in frame:
+            found.append(Reference("floor", ":", "grey", *(frame[c].to_numpy(float) for c in (self.cost, floor))))
+        return found
+
+
+def observed(runs: Sequence[Result]) -> list[Result]:
+    """Return the runs that have observations."""
+    return [run for run in runs if not run.metrics.empty]
+
+
+def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | None]:
+    """Return limits of the axis that exclude rounding errors and the huge values of diverging runs."""
+    values = np.concatenate([run.metrics[metric].to_numpy(float) for run in runs])
+    first = max(abs(float(run.metrics[metric].iloc[0])) for run in runs)
+    top = 10.0 * first if first > 0 and np.nanmax(np.abs(values)) > BLOWN * first else None
+    level = max(rounding_level(run, metric) for run in runs)
+    lost = is_positive(runs, metric) and level > 0 and np.nanmin(values) < level
+    return float(10.0 ** np.floor(np.log10(level))) if lost else None, top
+
+
+def is_spread_out(runs: Sequence[Result], cost: str) -> bool:
+    """Return whether costs differ by orders of magnitude: a linear axis would hide the cheaper methods."""
+    ends = [float(run.metrics[cost].iloc[-1]) for run in runs]
+    return bool(ends) and min(ends) > 0 and max(ends) > APART * min(ends)
+
+
+def label_of(name: str, runs: Sequence[Result]) -> str:
+    """Return a variant's name. If none of its runs can be drawn as a line, their outcomes are added."""
+    gone = all(broke_off(run) or run.metrics.empty for run in runs)
+    return as_label(f"{name} ({' and '.join(dict.fromkeys(run.outcome for run in runs))})" if gone else name)
+
+
+def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label: str, look: Look) -> None:
+    """Draw the median over runs and a band between their quartiles. For two runs, the band is between both.
+
+    Straight lines join the observations. Counts and the privacy loss are drawn as steps.
+    """
+    for run in filter(broke_off, runs):
+        _draw_broken_off(axis, run, metric, cost, look)
+    frames = [run.metrics.dropna(subset=[metric]) for run in runs if not broke_off(run)]
+    frames = [frame for frame in frames if not frame.empty]
+    if not frames:
+        axis.plot([], [], label=label, **look.line)
+        return
+    stairs, logarithmic = column_of(metric).kind != "metric", is_positive(runs, metric)
+    grid, values = _common(frames, metric, cost, stairs, logarithmic)
+    if logarithmic:  # Medians and quartiles between two runs are interpolated on the logarithmic axis.
+        values = np.log(np.maximum(values, 1 / HUGE))
+    low, middle, high = np.quantile(values, [0.25, 0.5, 0.75] if len(frames) > 2 else [0.0, 0.5, 1.0], axis=0)
+    if logarithmic:
+        low, middle, high = np.exp([low, middle, high])
+    seen = int((middle >= max(rounding_level(run, metric) for run in runs)).sum()) if logarithmic else len(grid)
+    every = 1 if seen <= FEW else seen // MARKS
+    marks = (look.index * 3 % every, every)  # Markers alternate if lines coincide.
+    style = "steps-post" if stairs else "default"
+    axis.plot(grid, middle, markevery=marks, label=label, drawstyle=style, **look.line)
+    if len(frames) > 1:
+        step: Any = "post" if stairs else None
+        axis.fill_between(grid, low, high, color=look.colour, alpha=0.18, linewidth=0, step=step)
+
+
+def _common(
+    frames: Sequence[pd.DataFrame], metric: str, cost: str, stairs: bool, logarithmic: bool
+) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return costs up to the end of the shortest run, and the metric of every run at these costs `[runs, costs]`."""
+    costs = [frame[cost].to_numpy(float) for frame in frames]
+    values = [np.clip(frame[metric].to_numpy(float), -HUGE, HUGE) for frame in frames]
+    if all(np.array_equal(costs[0], other) for other in costs[1:]):
+        return costs[0], np.array(values)
+    grid = np.unique(np.concatenate(costs))
+    grid = grid[(grid >= max(own[0] for own in costs)) & (grid <= min(own[-1] for own in costs))]
+    if stairs:
+        return grid, np.array([carried_forward(frame, cost, metric, grid) for frame in frames])
+    if logarithmic:  # A straight line in the figure joins logarithms.
+        logs = [np.log(np.maximum(own, 1 / HUGE)) for own in values]
+        return grid, np.exp([np.interp(grid, own, log) for own, log in zip(costs, logs, strict=True)])
+    return grid, np.array([np.interp(grid, own, value) for own, value in zip(costs, values, strict=True)])
+
+
+def _draw_broken_off(axis: Axes, run: Result, metric: str, cost: str, look: Look) -> None:
+    """Draw a run that diverged or failed, with a cross at its last visible value."""
+    costs, values = run.metrics[cost].to_numpy(float), run.metrics[metric].to_numpy(float)
+    finite = np.isfinite(values)
+    begin = np.abs(values[finite & (values != 0)][:1]).max(initial=1e-300)  # the first value that is not 0
+    seen = finite & (np.abs(values) <= BLOWN * begin)
+    axis.plot(costs[seen], values[seen], color=look.colour, linestyle=look.line["linestyle"], linewidth=0.8, alpha=0.6)
+    if seen.any():
+        axis.plot(costs[seen][-1:], values[seen][-1:], marker="x", markersize=6, color=look.colour)
+
+
+def guarantee(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Reference | None:
+    """Return the theoretical bound as a dashed line. If its assumptions are violated, return only its slope, dotted.
+
+    If the runs have different data and therefore different bounds, the weakest one is used, which holds for all.
+    """
+    bounds = [bound for run in runs if (bound := run.facts.get("guarantee")) and bound["metric"] == metric]
+    if len(bounds) < len(runs):
+        return None
+    frame = runs[0].metrics
+    time = frame[next(c for c in CLOCKS if c in frame)].to_numpy(float)
+    first = max(float(run.metrics[metric].iloc[0]) for run in runs)
+    holds = not any(bound["broken"] for bound in bounds)
+    prefactor, rate = max(bound["prefactor"] for bound in bounds), min(bound["rate"] for bound in bounds)
+    costs, values = frame[cost].to_numpy(float), (prefactor if holds else 1.0) * first * np.exp(-rate * time)
+    return Reference(*(("guarantee", "--") if holds else ("theoretical rate", ":")), colour, costs, values)

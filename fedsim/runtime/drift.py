@@ -1,0 +1,72 @@
+"""Detects at the end of a run that the nodes' models have drifted apart. Metrics of the mean model do not show it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import torch
+
+from fedsim.api.algorithm import SyncAlgorithm
+from fedsim.compression import Compressor
+from fedsim.errors import Diverged
+from fedsim.runtime.start import start_rows
+
+if TYPE_CHECKING:
+    from fedsim.engine.runner import Runner
+    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.metrics import Observer
+
+WORSE = 2.0  # If the nodes' own loss exceeds this multiple of the initial one, training has failed.
+
+
+def drift_note(p: Prepared, player: Runner, observer: Observer) -> list[str]:
+    """Return a note if the nodes' models are far apart and worse than at the start. All ranks call this.
+
+    The losses are only computed if the models are far apart, so that the check is cheap for other runs.
+    """
+    # A method with its own metrics may belong to a problem that has no loss.
+    own_metrics = p.algorithm.metrics(p.setting) if isinstance(p.algorithm, SyncAlgorithm) else None
+    # Without communication, models are expected to differ.
+    if not p.problem.has_gradient or own_metrics is not None or not p.algorithm.communicates:
+        return []
+    x = player.outputs()
+    mean = observer.mean_of(x)
+    apart, size = observer.mean_square(x, mean), float((mean[:, : p.problem.dim] ** 2).sum())
+    if apart <= size:
+        return []
+    first = start_rows(p.scenario, p.problem, p.layout)
+    before = observer.mean_square(first, observer.mean_of(first))
+    if apart <= before:
+        return []
+    start = torch.cat([first, x[:, p.problem.dim :]], dim=1)
+    own, at_start = observer.own_loss(x), observer.own_loss(start)
+    if math.isfinite(own) and own <= at_start + (WORSE - 1) * abs(at_start):
+        return []
+    return [
+        f"the nodes' models have drifted apart: their mean squared distance from the mean model grew from {before:.3g}"
+        f" to {apart:.3g}, and on average they are worse than at the start. Metrics of the mean model may not show it."
+        + _with_compressor(p, " The likely cause is a compressor that is too coarse for gamma and alpha: {}")
+    ]
+
+
+def _with_compressor(p: Prepared, sentence: str) -> str:
+    """Return a sentence with the method's compressor in place of `{}`; empty if it has none."""
+    compress = getattr(p.algorithm, "compress", None)
+    if not isinstance(compress, Compressor):
+        return ""
+    quality = compress.quality(p.setting.tensor_sizes)._asdict()
+    kept = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)
+    return sentence.format(f"{compress.kind} with {kept}")
+
+
+@contextmanager
+def naming_the_compressor(p: Prepared) -> Iterator[None]:
+    """Add the compressor to the likely causes if a run diverges."""
+    try:
+        yield
+    except Diverged as error:
+        error.args = (f"{error}{_with_compressor(p, '. Or the compressor is too coarse: {}')}",)
+        raise

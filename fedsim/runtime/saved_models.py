@@ -1,0 +1,92 @@
+"""Saves the models of a run: the mean model, the best mean model, and the models of all nodes if they are small."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.columns import column_of
+from fedsim.parallel.collectives import gather_rows
+from fedsim.results.client_metrics import write_clients
+from fedsim.results.models import BEST, NODES, remember, write_mean, write_points, write_rows
+from fedsim.results.recorder import read_metrics
+
+if TYPE_CHECKING:
+    from fedsim.engine.runner import Runner
+    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.metrics import Observer
+
+LARGE = 1 << 30  # largest total size in bytes for which the models of all nodes are saved
+
+
+class Keeper:
+    """Writes models into the folder of a run. All ranks call it, and rank 0 writes.
+
+    Args:
+        prepared: the objects of the run.
+        observer: computes the metrics and the mean model.
+        folder: the folder of the run.
+        observed: for a resumed run, the number of earlier observations.
+    """
+
+    def __init__(self, prepared: Prepared, observer: Observer, folder: Path, observed: int) -> None:
+        self._prepared, self._observer, self._folder = prepared, observer, folder
+        self._metric = (prepared.scenario.keep or {}).get("best")
+        self._sign = 1.0 if column_of(str(self._metric)).higher_is_better else -1.0
+        again = self._metric and observed and prepared.layout.rank == 0
+        known = read_metrics(folder)[self._metric].to_pylist()[:observed] if again else []
+        self._best = max((self._sign * value for value in known if value is not None), default=-math.inf)
+
+    def observed(self, row: dict[str, Any]) -> None:
+        """Save the mean model of the last observation if its metric is the best so far."""
+        mean = self._observer.mean
+        # A large model should not take memory until the next observation.
+        self._observer.mean = None
+        value = None if self._metric is None else row.get(self._metric)
+        if value is None or self._sign * value <= self._best:
+            return
+        self._best = self._sign * value
+        if self._prepared.layout.rank == 0:
+            assert mean is not None
+            write_rows(self._folder / BEST, mean[0].numpy())
+
+    def ended(self, player: Runner) -> None:
+        """Write the final models, unless only an app knows them."""
+        if self._prepared.is_app:
+            return
+        p, models = self._prepared, player.outputs()
+        mean = self._observer.mean_of(models)[0].numpy()
+        tensors, fixed = p.problem.tensors()
+        # Under a launcher, every process runs the user's script, which may use the model at its end.
+        remember(self._folder, p.problem.module)
+        if p.layout.rank == 0:
+            write_mean(self._folder, mean, tensors, fixed)
+        apart = not p.topology.is_server or p.problem.local_dim > 0 or not p.algorithm.communicates
+        if apart and not p.scenario.cell and p.layout.n * mean.nbytes <= LARGE:
+            rows = gather_rows(models.numpy(), p.layout)
+            if rows is not None:
+                write_rows(self._folder / NODES, rows, p.topology.position)
+        del models
+        self._keep_clients(player)
+        if p.layout.rank == 0 and p.problem.box is not None:
+            write_points(self._folder, p.problem.in_user_units)
+
+    def _keep_clients(self, player: Runner) -> None:
+        """Write the final metrics of each client's model on its own held-out records."""
+        p = self._prepared
+        if p.setting.privacy is not None and not any(name.startswith("own_test") for name in self._observer.names):
+            return  # The user keeps these metrics out of the results, because the guarantee does not cover them.
+        if not self._observer.client_metrics:
+            return
+        values = self._observer.of_clients(player.outputs())
+        columns = np.stack([column.double().numpy() for column in values.values()], axis=1)
+        rows = gather_rows(columns, p.layout)
+        if rows is None:
+            return
+        by_client = dict(zip(values, rows[p.topology.position].T, strict=True))
+        own_tests = getattr(getattr(p.problem, "data", None), "own_tests", None)
+        tests = np.array([len(part) for part in own_tests or ()] or [0] * p.layout.n)
+        write_clients(self._folder, {"records": p.problem.records, "tests": tests, **by_client})

@@ -1,0 +1,533 @@
+"""Reader for graphs in text tables: lists of edges (SNAP, KONECT, Gephi and others), matrices, lists of neighbours."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, pairwise, takewhile
+from math import isnan
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.components.text import ERRORS, Row, decoded, refuse_surplus, rows, whole_names
+from fedsim.errors import InputError
+from fedsim.topology.readers import matrices
+from fedsim.topology.readers.listed import ListedGraph, of_names, refuse_count
+from fedsim.topology.readers.whole_numbers import NumberTable, distinct, places, read, with_others
+from fedsim.topology.topology import as_number, largest_part
+
+BIPARTITE = re.compile(r"^%\s*bip\b")  # bipartite graphs of KONECT, in which both sides are numbered from 1
+PIPES = re.compile(
+    r"(?:#.*\n|\s*\n)*[^\s|,;]+\|[^\s|,;]+(\||\n|$)"
+)  # files of CAIDA, with | as separator; in other files, names may contain this character
+
+PAIRS = (
+    "source target", "src dst", "src dest", "from to", "tail head", "start end", "begin end", "origin destination",
+    "sender receiver", "parent child", "follower followee", "citing cited", "left right", "subject object",
+    "init term", "von nach", "de a", "u v",
+)  # fmt: skip
+"""Names of the two columns with the nodes of an edge. Names that differ only in 1 and 2, or a and b, also count."""
+
+SOURCES, TARGETS = ({pair.split()[side] for pair in PAIRS} for side in (0, 1))
+TWINS = ("12", "01", "ab", "ij", "uv", "xy")  # characters in which the names of the two columns may differ
+NODE_WORDS = re.compile(r"nodes?|vert(ex|ices)|ids?|names?|labels?|stations?|[^a-z0-9]+")  # ignored, as in `source_id`
+NODE_TABLE = ("label", "name", "title", "x", "lat", "latitude", "lon", "longitude")  # second column of a node table
+
+NO_NODE = re.compile(
+    rf"\W*|NaN|nan|n/a|N/A|[\[(][^\])]*|{'|'.join(map(re.escape, ERRORS))}"
+)  # cells that cannot be node names: empty cells, arrows, or parts of tuples
+INDEX = ("", "unnamed: 0", "id", "index", "no", "no.", "nr", "nr.", "#", "edge", "edge_id", "edgeid", "fid", "key")
+
+
+@dataclass(frozen=True)
+class _Header:
+    """The header of an edge list: the column names, or the number of nodes."""
+
+    rows: int = 0
+    columns: Sequence[str] = ()
+    nodes: int | None = None
+
+
+def of_bytes(file: str, data: bytes, header: bool | None = None, matrix: bool | None = None) -> ListedGraph:
+    """Read a text table, as `edge_list` does. Large lists of whole numbers are read with a faster method."""
+    table = None if matrix or BIPARTITE.match(data[:20].decode("latin-1")) else read(data)
+    found = table and _of_numbers(file, table, header, data.startswith(b"%"))
+    return found or edge_list(file, decoded(data, file), header, matrix)
+
+
+def edge_list(file: str, text: str, header: bool | None = None, matrix: bool | None = None) -> ListedGraph:
+    """Read a text table with one edge per line, an adjacency matrix, or one node and its neighbours per line.
+
+    In a list of edges, each line contains two nodes and optionally attributes of the edge. A third column without a
+    name is the attribute `weight`. The first line may contain the column names (`source,target`) or the numbers of
+    nodes and edges (`10 15`).
+
+    Args:
+        file: name of the file in messages.
+        text: content of the file.
+        header: whether the first line is a header (None: detect it).
+        matrix: whether the table is an adjacency matrix (None: detect it).
+
+    Raises:
+        InputError: the table has another form, or is ambiguous.
+    """
+    piped = bool(PIPES.match(text))
+    table = rows(file, text, "|" if piped else "", keep_empty=True)
+    return of_table(file, table, header, matrix, text.startswith("%"), bool(BIPARTITE.match(text)))
+
+
+def of_table(
+    file: str,
+    full: Sequence[Row],
+    header: bool | None = None,
+    matrix: bool | None = None,
+    konect: bool = False,
+    bipartite: bool = False,
+) -> ListedGraph:
+    """Return the graph in the rows of a table, which may end in empty cells. For the forms, see `edge_list`."""
+    table = without_empty_ends(full)
+    if not table:
+        raise InputError(f"topology {file!r}: at least 2 nodes are needed, and the file is empty")
+    if matrix is not False and (found := _matrix(file, [cells for _, cells in full], table, header, matrix)):
+        return matrices.of_text(file, found)
+    table = _with_corner(table)
+    head = _header(file, table, header)
+    notes = _header_note(file, [fields for _, fields in table[: head.rows]])
+    table = table[head.rows :]
+    if not head.columns and (neighbours := _neighbours(file, table)):
+        return replace(neighbours, notes=notes)
+    _refuse_other_tables(file, table, head, konect)
+    columns = [name.lower() for name in head.columns]
+    source, target = _ends(file, columns, table, header)
+    for number, fields in table if head.columns else ():
+        refuse_surplus(f"{file}:{number}", fields, head.columns)
+        if len(fields) <= max(source, target):
+            raise InputError(f"{file}:{number}: two nodes are needed, got {', '.join(fields)}. Complete the edge")
+    names = whole_names(name for _, fields in table for name in (fields[source], fields[target]))
+    if lost := {name for name in names if NO_NODE.fullmatch(name)}:
+        number, name = next((n, end) for n, fields in table for end in (fields[source], fields[target]) if end in lost)
+        raise InputError(f"{file}:{number}: two nodes are needed, and one is {name!r}; complete the edge")
+    far = "right " if bipartite else ""
+    ends = [(names[fields[source]], far + names[fields[target]]) for _, fields in table]
+    plain = not head.columns and not konect and all(len(fields) <= 3 for _, fields in table)
+    attributes = _attributes(file, table, head.columns, (source, target))
+    return of_names(
+        file,
+        ends,
+        head.nodes,
+        attributes=attributes,
+        usual_cost="weight" if plain and "cost" not in attributes else "cost",
+        lines=[number for number, _ in table],
+        notes=notes,
+        form=_form(head.columns, source, target),
+    )
+
+
+def without_empty_ends(table: Iterable[Row]) -> list[Row]:
+    """Return the table without empty rows and without empty last columns, which spreadsheets add."""
+    filled = [row for row in table if any(row[1])]
+    used = max((place + 1 for _, cells in filled for place, cell in enumerate(cells) if cell), default=0)
+    return [(number, cells[:used]) for number, cells in filled]
+
+
+def _with_corner(table: list[Row]) -> list[Row]:
+    """Return the table with an empty name for the column of row labels. Files from R do not contain this cell."""
+    first, *rest = (cells for _, cells in table)
+    labels = [cells[0] for cells in rest]
+    numbered = labels == [str(place + 1) for place in range(len(rest))]
+    if numbered and {*map(len, rest)} == {len(first) + 1} and not _numbers(first) and len(first) > 1:
+        return [(table[0][0], ["", *first]), *table[1:]]
+    return table
+
+
+def _matrix(
+    file: str, cells: matrices.Cells, table: list[Row], header: bool | None, wanted: bool | None
+) -> matrices.TextMatrix | None:
+    """Return the adjacency matrix in a table, or None if the table is a list of edges.
+
+    Raises:
+        InputError: the table could be either, or the user sets `matrix: true` and the table is not a matrix.
+    """
+    found = matrices.find(file, cells, header, always=bool(wanted))
+    if found and not wanted and not found.certain:
+        # The columns of a matrix can have such names, too: V1, V2, V3 (as in R), or the letters from a to z.
+        clear, columns = matrices.is_adjacency(found.values), [name.lower() for name in table[0][1]]
+        if not (clear and len(found.values) > matrices.SMALL) and _known_ends(columns, twins=not clear) is not None:
+            return None
+    if wanted and found is None:
+        widths = " or ".join(map(str, sorted({len(fields) for _, fields in table})))
+        raise InputError(
+            f"topology {file!r}: matrix: true given, but {len(table)} rows of {widths} cells are no square matrix of"
+            " numbers. Remove the key, or save one row and one column for each node"
+        )
+    if wanted or found is None or found.certain:
+        return found
+    rest = table[1:] if found.names and len(table) > len(found.values) else table
+    n = len(found.values)
+    first = 1 if len(table) > n and len(table[0][1]) > n else 0
+    listed = _may_be_list([fields for _, fields in rest], (first, first + 1))
+    if not listed:
+        return found if n > 3 or matrices.is_typical(found.values) else None
+    # If the first two columns have no fractions, those in other columns are attributes of edges.
+    attributes = not (found.values[:, :2] % 1).any() and (found.values % 1 > 0).any()
+    if header is False or ((n < 4 or attributes) and not matrices.is_typical(found.values)):
+        return None
+    if n > matrices.SMALL:
+        return found
+    raise InputError(
+        f"topology {file!r}: {n} rows of {n} numbers may be an adjacency matrix or a list of edges. Add matrix: true if"
+        " it is a matrix, or header: false if it is a list"
+    )
+
+
+def _may_be_list(table: Sequence[Sequence[str]], ends: tuple[int, int] = (0, 1)) -> bool:
+    """Return whether two columns can contain the nodes of edges, because these form a simple, connected graph."""
+    if any(len(fields) <= max(ends) for fields in table):
+        return False
+    pairs = [(fields[ends[0]], fields[ends[1]]) for fields in table]
+    names = dict.fromkeys(chain.from_iterable(pairs))
+    if any(u == v for u, v in pairs) or len({frozenset(pair) for pair in pairs}) < len(pairs) or _fractions(names):
+        return False
+    place = {name: number for number, name in enumerate(names)}
+    return bool(largest_part(len(names), np.array([(place[u], place[v]) for u, v in pairs]), directed=False).all())
+
+
+def _fractions(names: Iterable[str]) -> bool:
+    """Return whether all names are numbers and some are not whole numbers, so that they cannot be node names."""
+    numbers = [as_number(name) for name in names]
+    return not any(map(isnan, numbers)) and not all(number.is_integer() for number in numbers)
+
+
+def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
+    """Return the graph of rows that contain a node and its neighbours, or None if the rows have another meaning.
+
+    Every node must have a separate row. If all rows have the same length, the neighbours must list each other.
+    """
+    lists = [fields for _, fields in table]
+    marked = all(fields[0].endswith(":") for fields in lists)
+    if marked:
+        lists = [[fields[0].removesuffix(":"), *fields[1:]] for fields in lists]
+    lists = [[*filter(None, fields)] for fields in lists]
+    nodes = {fields[0]: {*fields[1:]} for fields in lists if fields}
+    lengths = {*map(len, lists)}
+    if len(nodes) < len(lists) or len(nodes) < 3 or not nodes.keys() >= {*chain.from_iterable(nodes.values())}:
+        return None
+    mutual = all(node in nodes[other] and node != other for node, others in nodes.items() for other in others)
+    uneven = len(lengths) > 1 and (min(lengths) == 1 or max(lengths) > 3)
+    if not marked and not uneven and not (mutual and max(lengths) > 2):
+        return None
+    if any(len({*fields}) < len(fields) for fields in lists):
+        return None
+    ends = [(fields[0], other) for fields in lists for other in fields[1:]]
+    if mutual:
+        ends = [*{frozenset(pair): pair for pair in reversed(ends)}.values()][::-1]
+    ends += [(node, node) for node, others in nodes.items() if not others]
+    return of_names(file, ends, directed=False if mutual else None, form="lists of neighbours")
+
+
+def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect: bool) -> None:
+    """Raise an error if the rows are not a list of edges.
+
+    Raises:
+        InputError: the message explains what the table may contain, and how to correct it.
+    """
+    if not table:
+        raise InputError(f"topology {file!r}: the file has a header and no edges")
+    for number, fields in table:
+        if len(fields) < 2:
+            raise InputError(
+                f"{file}:{number}: two nodes are needed, got {fields[0]!r} (lists of neighbours end in .adjlist)"
+            )
+    if head.columns or any(fields[-1].startswith("{") for _, fields in table):
+        return
+    widths = Counter(len(fields) for _, fields in table)
+    nodes, cells = {fields[0] for _, fields in table}, {cell for _, fields in table for cell in fields}
+    if widths.keys() == {2, 3} and not cells <= nodes and _numbers(fields[2] for _, fields in table if fields[2:]):
+        # Some edges have a weight. If all numbers were nodes, it could be a list of neighbours.
+        return
+    if len(widths) > 1:
+        usual = widths.most_common(1)[0][0]
+        number, fields = next((number, fields) for number, fields in table if len(fields) != usual)
+        way = "Write two nodes on each line, and put double quotes around names with blanks"
+        if _may_be_list([(fields[0], other) for _, fields in table for other in {*fields[1:]} if other]):
+            way = "If each line lists a node and its neighbours, rename the file to end in .adjlist"
+        raise InputError(
+            f"{file}:{number}: this line has {len(fields)} cells, and most lines have {usual}, so this is no list of"
+            f" edges. {way}"
+        )
+    if not konect and len(table[0][1]) > 3 and not _may_be_ends([fields[:2] for _, fields in table]):
+        raise InputError(
+            f"topology {file!r}: a table of {len(table[0][1])} columns without names is no known graph format. Add a"
+            " first line that names the columns, with source and target for the two ends of an edge"
+        )
+
+
+def _may_be_ends(pairs: Sequence[Sequence[str]]) -> bool:
+    """Return whether two columns can contain nodes: no fractions, and either numbers or words in both columns."""
+    first, second = ({pair[side] for pair in pairs} for side in (0, 1))
+    return not _fractions(first) and not _fractions(second) and _numbers(first) == _numbers(second)
+
+
+def _known_ends(columns: Sequence[str], twins: bool = True) -> tuple[int, int] | None:
+    """Return the indices of the two columns with the nodes of edges, according to the column names.
+
+    With `twins`, adjacent columns such as `city1` and `city2` count, too.
+    """
+    bare = [NODE_WORDS.sub("", name) for name in columns]
+    for names in (columns, bare):
+        # Earlier pairs have priority: if a table also has `source` and `target`, its `from` and `to` can be dates.
+        pair = next((pair.split() for pair in PAIRS if {*pair.split()} <= {*names}), None)
+        if pair:
+            return names.index(pair[0]), names.index(pair[1])
+        source = next((place for place, name in enumerate(names) if name in SOURCES), None)
+        target = next((place for place, name in enumerate(names) if name in TARGETS), None)
+        if source is not None and target is not None and source != target:
+            return source, target
+    if "id" in columns and "parent" in bare:
+        return columns.index("id"), bare.index("parent")
+    # Do not accept coordinates `x` and `y`, or later columns.
+    for place, (name, twin) in enumerate(pairwise(columns[:3]) if twins and not any(map(_is_number, columns)) else ()):
+        differing = [a + b for a, b in zip(name, twin, strict=False) if a != b]
+        if len(name) == len(twin) and len(differing) == 1 and differing[0] in TWINS and (name, twin) != ("x", "y"):
+            return place, place + 1
+    return None
+
+
+def _of_nodes(columns: Sequence[str]) -> bool:
+    """Return whether column names belong to a table of nodes, with their labels or coordinates."""
+    first = columns[0] if columns else ""
+    return len(columns) > 1 and columns[1] in NODE_TABLE and (first in INDEX or not NODE_WORDS.sub("", first))
+
+
+def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool | None) -> tuple[int, int]:
+    """Return the indices of the columns with the nodes of edges: those with known names, or the first two.
+
+    Raises:
+        InputError: the first two columns cannot contain nodes, or the choice is ambiguous.
+    """
+    known = _known_ends(columns)
+    if known is not None:
+        return known
+    lists = [fields for _, fields in table]
+    width = min(map(len, lists))
+    if _of_nodes(columns):
+        raise InputError(
+            f"topology {file!r}: this is a table of nodes ({', '.join(columns)}). Give the file that lists edges"
+        )
+    # The first column may contain the numbers of the edges.
+    labels = [fields[0] for fields in lists]
+    numbered = len({*labels}) == len(labels) and all(map(str.isdecimal, labels))
+    first = 1 if len(columns) > 2 and columns[0] in INDEX and numbered else 0
+    pairs = [fields[first : first + 2] for fields in lists]
+    if width > first + 1 and header is None and not _may_be_ends(pairs) and (columns or _fractions(chain(*pairs))):
+        shown = f"{pairs[0][0]!r} and {pairs[0][1]!r}"
+        raise InputError(
+            f"topology {file!r}: {shown} are no two nodes of one edge, so this is no list of edges. Name the columns"
+            " of an edge's ends source and target, or add matrix: true if this is an adjacency matrix"
+        )
+    if not columns and width == 3 and _relation_between(lists):
+        raise InputError(
+            f"topology {file!r}: the second column seems to name relations ({lists[0][1]!r}), not nodes. Add a first"
+            " line that names the columns: source relation target"
+        )
+    return first, first + 1
+
+
+def _relation_between(lists: Sequence[Sequence[str]]) -> bool:
+    """Return whether the first and third columns contain the nodes, and the second one the type of relation."""
+    first, second, third = ({fields[place] for fields in lists} for place in range(3))
+    if all(fields[2].startswith("{") for fields in lists) or not any(isnan(as_number(name)) for name in third):
+        return False
+    if second & first:
+        return False
+    return bool(third & first) or len(second) < min(len(third), len(lists))
+
+
+def _attributes(file: str, table: list[Row], columns: Sequence[str], ends: tuple[int, int]) -> dict[str, list[Any]]:
+    """Return the attributes of the edges: the other columns, or the dictionaries that networkx writes.
+
+    Missing values are None.
+    """
+    if any(fields[-1].startswith("{") for _, fields in table):
+        given = [_dictionary(f"{file}:{number}", fields[2:]) for number, fields in table]
+        return {name: [one.get(name) for one in given] for name in dict.fromkeys(key for one in given for key in one)}
+    found = {}
+    for place in range(max((len(fields) for _, fields in table), default=0)):
+        if place not in ends:
+            name = columns[place] if place < len(columns) else "weight" if place == 2 else f"column {place + 1}"
+            found[name] = [fields[place] or None if place < len(fields) else None for _, fields in table]
+    return found
+
+
+def _dictionary(where: str, fields: list[str]) -> dict[str, Any]:
+    try:
+        found = ast.literal_eval(fields[0]) if fields else {}
+    except (ValueError, SyntaxError, RecursionError, MemoryError):
+        found = None
+    if not isinstance(found, dict):
+        raise InputError(f"{where}: cannot read the attributes {fields[0]!r}")
+    return {str(name): value for name, value in found.items()}
+
+
+def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
+    """Return the header, if the first rows are not edges."""
+    if wanted is False or not table:
+        return _Header()
+    alone = list(takewhile(lambda row: len(row[1]) == 1 and row[1][0].isdecimal(), table[:2]))
+    # The first line is the number of nodes. The next line may be the number of edges.
+    if alone:
+        return _Header(len(alone), nodes=int(alone[0][1][0]))
+    title = len(list(takewhile(lambda row: sum(map(bool, row[1])) == 1, table)))
+    if title:
+        below = _header(file, table[title:], wanted)
+        return replace(below, rows=title + below.rows) if below.columns else _Header()
+    first, rest = table[0][1], [fields for _, fields in table[1:]]
+    if len(first) > 1 and all(field.isdecimal() for field in first):
+        counts = wanted or (len(first) == 2 and _counts(file, first, rest))
+        return _Header(1, nodes=int(first[0])) if counts else _Header()
+    return _Header(1, columns=first) if wanted or _names_columns(first, rest) else _Header()
+
+
+def _names_columns(first: list[str], rest: list[list[str]]) -> bool:
+    """Return whether a row contains column names.
+
+    Its cells are known column names that are not nodes, or one of them is a word above a column of numbers.
+    """
+    ends = {end for fields in rest for end in fields[:2]}
+    names = [name.lower() for name in first]
+    if (_of_nodes(names) or _known_ends(names) is not None) and not ends & {*first[:2]}:
+        return True
+    beside = zip(*(fields[2:] for fields in rest), strict=False)
+    for name, values in zip(first[2:], beside, strict=False):
+        if not NO_NODE.fullmatch(name) and not _numbers([name]) and _numbers(values):
+            return True
+    return bool(ends) and not any(_numbers([name]) for name in first[:2]) and _numbers(ends)
+
+
+def _numbers(cells: Iterable[str]) -> bool:
+    return not any(isnan(as_number(cell)) for cell in cells)
+
+
+def _counts(file: str, first: list[str], rest: list[list[str]]) -> bool:
+    """Return whether a row of two numbers contains the numbers of nodes and edges, and is not an edge.
+
+    Raises:
+        InputError: both are possible.
+    """
+    names = {end for fields in rest for end in fields[:2]}
+    numbers = {int(name) for name in (*names, *first) if name.isdecimal()}
+    return _counts_others(
+        file,
+        (int(first[0]), int(first[1])),
+        names=len(names),
+        edges=len(rest),
+        repeats=frozenset(first) in {frozenset(fields[:2]) for fields in rest},
+        # If the row were an edge, the node numbers would have a gap.
+        gap=max(numbers) - min(numbers) >= len(numbers),
+        known=names.issuperset(first),
+    )
+
+
+def _counts_others(
+    file: str, first: tuple[int, int], names: int, edges: int, repeats: bool, gap: bool, known: bool
+) -> bool:
+    """Return whether the first row of numbers contains the numbers of nodes and edges in the other rows.
+
+    Args:
+        file: name of the file in messages.
+        first: the two numbers in the first row.
+        names: number of nodes in the other rows.
+        edges: number of other rows.
+        repeats: whether another row contains the same pair.
+        gap: whether the node numbers would have a gap if the first row were an edge.
+        known: whether both numbers also occur as nodes in the other rows.
+
+    Raises:
+        InputError: the first row could also be an edge.
+    """
+    # Some files list every edge in both directions.
+    fits = first[0] >= names and edges in (first[1], 2 * first[1])
+    if repeats:
+        return fits
+    if fits and (gap or (first[0] == names and not known)):
+        return True
+    if fits or (first[0] == names and gap):
+        raise InputError(
+            f"{file}: its first line, {first[0]} {first[1]}, may be an edge, or count nodes and edges ({names} and"
+            f" {edges} follow): say header: false or header: true"
+        )
+    return False
+
+
+def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool) -> ListedGraph | None:
+    """Return the graph of a large list of whole numbers, with the same result as `of_table`.
+
+    The result is None in unclear cases, which `of_table` must decide.
+    """
+    columns, counts = table.columns, [cells for cells in table.above if len(cells) == 1 and cells[0].isdecimal()]
+    names = table.above[0] if len(table.above) == 1 and not counts else ()
+    lower = [name.lower() for name in names]
+    known = _known_ends(lower)
+    strange = len(counts) + bool(names) < len(table.above) or len(counts) > 2 or (header is False and table.above)
+    if strange or (names and (len(names) != len(columns) or lower[0] in INDEX or any(map(_is_number, names)))):
+        return None
+    if len(columns) > 2 and ((names and known is None) or len(np.unique(columns[0])) == len(columns[0])):
+        return None
+    nodes, said, first_line = int(counts[0][0]) if counts else None, [*table.above], table.line
+    if not table.above and header is not False:
+        first, rest = (int(columns[0][0]), int(columns[1][0])), [column[1:] for column in columns]
+        if header or (len(columns) == 2 and _first_counts(file, first, rest)):
+            said, nodes, columns, first_line = [[str(column[0]) for column in columns]], first[0], rest, first_line + 1
+    source, target = known or (0, 1)
+    ends = columns[source], columns[target]
+    ids = distinct(ends)
+    refuse_count(file, nodes, len(ids))
+    ids = ids if nodes is None else with_others(ids, nodes)
+    numbered = ids[0] == 0 and ids[-1] == len(ids) - 1
+    others = [place for place in range(len(columns)) if place not in (source, target)]
+    return ListedGraph(
+        file,
+        range(len(ids)) if numbered else list(map(str, ids.tolist())),
+        places(ids, ends),
+        attributes={names[place] if names else "weight": columns[place] for place in others},
+        usual_cost="cost" if names or konect else "weight",
+        lines=range(first_line, first_line + len(ends[0])),
+        notes=_header_note(file, said),
+        form=_form(names, source, target),
+    )
+
+
+def _is_number(cell: str) -> bool:
+    return not isnan(as_number(cell))
+
+
+def _first_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.int64]]) -> bool:
+    names = distinct(rest)
+    new = len({*first}) - int(np.isin(names, first).sum())
+    same = ((rest[0] == first[0]) & (rest[1] == first[1])) | ((rest[0] == first[1]) & (rest[1] == first[0]))
+    return _counts_others(
+        file,
+        first,
+        names=len(names),
+        edges=len(rest[0]),
+        repeats=bool(same.any()),
+        gap=max(*first, int(names[-1])) - min(*first, int(names[0])) >= len(names) + new,
+        known=new == 0,
+    )
+
+
+def _header_note(file: str, rows: Sequence[Sequence[str]]) -> tuple[str, ...]:
+    said = " ".join(" ".join(cells) for cells in rows)
+    return (
+        (f"{file}: its first line ({said}) is read as a header. If it is an edge, set header: false",) if rows else ()
+    )
+
+
+def _form(columns: Sequence[str], source: int, target: int) -> str:
+    between = f" between the columns {columns[source]!r} and {columns[target]!r}" if columns else ""
+    return f"a list of edges{between}"

@@ -1,0 +1,283 @@
+"""Reader for graph files. It finds the file, detects its format, and reads the YAML format of fedsim itself."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Hashable
+from pathlib import Path, PurePath
+from typing import Any
+
+import numpy as np
+
+from fedsim.components.compressed import ENDINGS, decompressed
+from fedsim.components.parse import read_yaml
+from fedsim.components.text import UTF16, Row, decoded, utf8
+from fedsim.errors import InputError, did_you_mean
+from fedsim.topology.readers import edge_lists, formats, markup, text_formats
+from fedsim.topology.readers.listed import ListedGraph, as_topology
+from fedsim.topology.search_path import find, folders
+from fedsim.topology.sections import GraphFile
+from fedsim.topology.topology import Order, Topology
+
+YAML_KEYS = (
+    "name",
+    "description",
+    "source",
+    "kind",
+    "n",
+    "nodes",
+    "edges",
+    "positions",
+    "costs",
+    "rates",
+    "order",
+)
+
+
+Reader = Callable[[str, bytes, GraphFile], ListedGraph]
+
+
+def read(options: GraphFile, base: Path) -> Topology:
+    """Read a graph file. The content determines its format, or else the file extension.
+
+    - `.txt .edges .edgelist .csv .tsv`: one edge per line, a matrix, or lists of neighbours (`edge_lists.edge_list`).
+    - `.graph` (METIS), `.net` (Pajek), `.graphml .gml .gexf`, `.sif .gdf .tgf .vna .dl .lgl`.
+    - `.json` files of D3, Cytoscape, Gephi and networkx.
+    - `.npy .npz .mtx .mat`: adjacency matrices.
+    - Spreadsheets, and further formats that networkx reads (see `READERS`).
+    - `.yaml`: either `kind` with its parameters (random graphs without `seed` use seed 0), or `nodes` or `n` with
+      `edges` and optionally `positions` and `costs`.
+
+    All formats except YAML can be compressed (`.gz .bz2 .xz .zip`).
+
+    Duplicate edges are merged, and self-loops are removed. The `notes` of the topology report this and other decisions.
+
+    Raises:
+        InputError: the file does not exist, or the graph is unsuitable. The message explains the reason, and names the
+            key that solves the problem.
+    """
+    place = find(options.file, base)
+    if place is None:
+        raise InputError(
+            f"topology: no file {options.file!r} (looked in {', '.join(map(str, folders(base)))})"
+            f"{_near(options.file, base)}"
+        )
+    if place.suffix.lower() in (".yaml", ".yml"):
+        if options != GraphFile(options.file, options.name, options.order):
+            raise InputError(f"topology {place.name!r}: graph files in YAML only support the keys file, name and order")
+        return _yaml(place, options.name or place.stem, options.order)
+    if place.suffix.lower() in UNREAD:
+        raise InputError(f"topology {place.name!r}: fedsim cannot read this format. {_convert(place.suffix.lower())}")
+    file, data = decompressed(place.name, place.read_bytes(), f"topology {place.name!r}")
+    listed = _read(file, data, options)
+    return as_topology(listed, options.name or PurePath(file).stem, options)
+
+
+def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
+    ending = PurePath(file).suffix.lower()
+    start = (
+        utf8(data[:10_000]).lstrip()
+        if not data.startswith(UTF16)
+        else data[:10_000].decode("utf-16", "ignore").encode()
+    )
+    signed = next((reader for sign, reader in SIGNS if sign.match(start)), None)
+    reader = signed or READERS.get(ending, _table)
+    if reader in TABLES and b"\0" in start:
+        raise InputError(f"topology {file!r}: the file contains bytes that are no text. {_convert(ending)}")
+    try:
+        return reader(file, data, options)
+    except InputError as error:
+        raise InputError(f"{error}{'' if signed or ending in READERS else _unknown(ending)}") from None
+    except ImportError as error:
+        missing = re.search(r"'(\w+)'|`?(openpyxl|pyarrow)", str(error))
+        name = error.name or (missing[0].strip("'`") if missing else "another package")
+        way = f"pip install {name}. {_convert(ending)}"
+        raise InputError(f"topology {file!r}: its reader needs {name}: {way}") from None
+    except Exception as error:  # readers raise many types of exceptions for damaged files
+        raise InputError(f"topology {file!r}: cannot be read as {ending}: {error or repr(error)}") from None
+
+
+def _unknown(ending: str) -> str:
+    return f" (unknown ending {ending!r}, read as a table; known are {', '.join(sorted(READERS))})"
+
+
+def _convert(ending: str) -> str:
+    """Return advice on how to convert a file that fedsim cannot read."""
+    return UNREAD.get(ending) or INSTEAD.get(ending, "Save the graph as GraphML or as a list of edges")
+
+
+def load_yaml(place: Path) -> dict[str, Any]:
+    """Read a YAML file that contains one mapping."""
+    content, lines = read_yaml(place)
+    for path, line in lines.again:
+        raise InputError(f"{place}:{line}: {'.'.join(path)}: is given twice; keep one")
+    return content
+
+
+def quoted(name: Hashable) -> str:
+    """Return a node's name as written in a text table, with quotes if necessary."""
+    text = str(name)
+    return text if re.fullmatch(r'[^\s,;#%"{][^\s,;#"]*', text) else '"' + text.replace('"', '""') + '"'
+
+
+def _near(file: str, base: Path) -> str:
+    known = (*READERS, *ENDINGS, ".yaml", ".yml")
+    names = {p.name for folder in folders(base) if folder.is_dir() for p in folder.iterdir() if p.suffix in known}
+    return did_you_mean(file, names)
+
+
+def _yaml(place: Path, name: str, order: Order) -> Topology:
+    content = load_yaml(place)
+    title = str(content.get("name", name))
+    if "kind" in content:
+        from fedsim.topology.generators import generate
+
+        section = {k: v for k, v in content.items() if k not in ("description", "source", "kind")}
+        return generate(str(content["kind"]), {"order": order, **section, "name": title})
+    for key in content:
+        if key not in YAML_KEYS:
+            raise InputError(f"{place}: unknown key {key!r}{did_you_mean(str(key), YAML_KEYS)}")
+    return _listed(place, content, title, order)
+
+
+def _listed(place: Path, content: dict[str, Any], name: str, order: Order) -> Topology:
+    labels, pairs = listed_edges(place, content)
+    return Topology.from_edges(
+        name,
+        len(labels),
+        np.asarray(pairs, dtype=np.int64),
+        order=content.get("order", order),
+        labels=tuple(labels) if "nodes" in content else None,
+        costs=content.get("costs"),
+        layout=_layout(place, content, len(labels)),
+    )
+
+
+def listed_edges(place: Path, content: dict[str, Any]) -> tuple[list[Hashable], list[tuple[int, int]]]:
+    """Return the nodes of a YAML file, and its edges as pairs of indices in the list of nodes."""
+    nodes, edges = content.get("nodes"), content.get("edges")
+    if nodes is None and isinstance(content.get("n"), int):
+        nodes = list(range(content["n"]))
+    if not isinstance(nodes, list) or not isinstance(edges, list):
+        raise InputError(f"{place}: give 'kind', or a list 'edges' with 'nodes' (a list of names) or 'n' (a number)")
+    labels = [formats.hashable(node) for node in nodes]
+    number = {label: i for i, label in enumerate(labels)}
+    pairs = []
+    for edge in edges:
+        ends = [number.get(formats.hashable(end)) for end in edge] if isinstance(edge, list) else []
+        if len(ends) != 2 or None in ends:
+            raise InputError(f"{place}: edge {edge!r} must be a pair of known nodes")
+        pairs.append((ends[0], ends[1]))
+    return labels, pairs
+
+
+def _layout(place: Path, content: dict[str, Any], n: int) -> np.ndarray | None:
+    if "positions" not in content:
+        return None
+    try:
+        layout = np.asarray(content["positions"], dtype=float)
+    except (TypeError, ValueError):
+        layout = np.empty(0)
+    if layout.shape != (n, 2):
+        raise InputError(f"{place}: positions must be {n} pairs of numbers")
+    return layout
+
+
+def _table(file: str, data: bytes, options: GraphFile) -> ListedGraph:
+    return edge_lists.of_bytes(file, data, options.header, options.matrix)
+
+
+def _text_or_table(reader: Callable[[str, str], ListedGraph | None]) -> Reader:
+    """Return a reader for a text format. If the text does not have this format, it is read as a plain table."""
+
+    def read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
+        plain = options.header is not None or options.matrix is not None
+        graph = None if plain else reader(file, decoded(data, file))
+        return _table(file, data, options) if graph is None else graph
+
+    return read
+
+
+def _text(reader: Callable[[str, str], ListedGraph]) -> Reader:
+    return _bytes(lambda file, data: reader(file, decoded(data, file)))
+
+
+def _bytes(reader: Callable[[str, bytes], ListedGraph], as_utf8: bool = True) -> Reader:
+    def read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
+        if options.header is not None or options.matrix is False:
+            key = "header" if options.header is not None else "matrix"
+            raise InputError(f"topology {file!r}: {key} is for lists of edges and matrices as text")
+        return reader(file, utf8(data) if as_utf8 else data)
+
+    return read
+
+
+def _cells(reader: Callable[[str, bytes], list[Row]]) -> Reader:
+    def read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
+        return edge_lists.of_table(file, reader(file, data), options.header, options.matrix)
+
+    return read
+
+
+_xml = _bytes(markup.xml, as_utf8=False)  # XML files specify their encoding
+_matrix = _bytes(formats.matrix, as_utf8=False)
+_pajek, _gml, _json = _text(text_formats.pajek), _bytes(formats.gml), _bytes(formats.json_graph)
+_dimacs, _gdf, _vna, _dl = (_text(getattr(text_formats, name)) for name in ("dimacs", "gdf", "vna", "dl"))
+TABLES = (_table, _metis := _text_or_table(text_formats.metis), _sif := _text_or_table(text_formats.sif))
+READERS: dict[str, Reader] = {
+    **dict.fromkeys((".txt", ".edges", ".edgelist", ".csv", ".tsv", ".col", ".gr"), _table),
+    **dict.fromkeys((".graph", ".metis"), _metis),
+    **dict.fromkeys((".net", ".paj"), _pajek),
+    **dict.fromkeys((".graphml", ".xml", ".gexf", ".xgmml"), _xml),
+    **dict.fromkeys((".npy", ".npz", ".mtx", ".mat"), _matrix),
+    ".gml": _gml,
+    ".adjlist": _bytes(formats.adjlist),
+    ".json": _json,
+    ".sif": _sif,
+    ".gdf": _gdf,
+    ".vna": _vna,
+    ".dl": _dl,
+    ".tgf": _text(text_formats.tgf),
+    ".lgl": _text(text_formats.lgl),
+    ".xlsx": _cells(formats.spreadsheet),
+    ".parquet": _cells(formats.parquet),
+    **{ending: _bytes(formats.by_networkx(reader)) for ending, reader in formats.NETWORKX.items()},
+}
+
+SIGNS: list[tuple[re.Pattern[bytes], Reader]] = [
+    (re.compile(sign, re.IGNORECASE), reader)
+    for sign, reader in (
+        (rb"%%MatrixMarket|\x93NUMPY|MATLAB 5", _matrix),
+        (rb"<\?xml|<graphml|<gexf|<!--", _xml),
+        (rb"(?:[%#][^\n]*\n|\s*\n)*\s*\*(vertices|network)\b", _pajek),
+        (rb"(?:#[^\n]*\n|\s*\n)*\s*(?:(?:creator|version|comment)\b[^\n]*\n\s*)*graph\s*\[", _gml),
+        (rb"\{\s*(\"|\})|\[\s*\{\s*\"", _json),
+        (rb"nodedef>", _gdf),
+        (rb"\*(node data|node properties|tie data)", _vna),
+        (rb"dl\s+n\s*=|dl\s*\n", _dl),
+        (rb"(?:c\b[^\n]*\n|\s*\n)*p\s+\S+\s+\d+\s+\d+", _dimacs),
+        (rb"\?SNDlib native format", _text(text_formats.sndlib)),
+        (rb"<NUMBER OF (ZONES|NODES|LINKS)>", _text(text_formats.tntp)),
+    )
+]
+"""Patterns for the beginning of files in some formats. They have priority over the file extension."""
+
+UNREAD = {
+    ".xls": "Save the sheet as CSV UTF-8 in Excel",
+    ".ods": "Save the sheet as CSV in LibreOffice",
+    **dict.fromkeys(
+        (".pickle", ".pkl", ".gpickle"), "Load it in Python and save it: networkx.write_graphml(graph, FILE)"
+    ),
+    **dict.fromkeys((".rds", ".rda", ".rdata"), "Save it in R: igraph::write_graph(graph, FILE, 'graphml')"),
+    **dict.fromkeys((".cys", ".nnf"), "Export the network from Cytoscape as GraphML"),
+    ".gephi": "Export the graph from Gephi as GEXF",
+    **dict.fromkeys((".h5", ".hdf5"), "Save the adjacency matrix in Python: numpy.save(FILE, matrix)"),
+}
+"""Formats that fedsim cannot read, and how to convert them."""
+
+INSTEAD = {
+    ".xlsx": "Or save the sheet as CSV UTF-8",
+    ".parquet": "Or save the table as CSV",
+    **dict.fromkeys((".dot", ".gv"), "Or convert it with Graphviz: gv2gml graph.dot > graph.gml"),
+}
+"""Alternatives if the Python package for a format is missing."""

@@ -1,0 +1,340 @@
+"""Readers for graph formats of other programs: GML, JSON, arrays, spreadsheets, and those that networkx reads."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from collections.abc import Callable, Hashable, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.components.text import Row, decoded, separator
+from fedsim.errors import InputError
+from fedsim.topology.readers.listed import ListedGraph
+from fedsim.topology.readers.matrices import of_matrix
+
+if TYPE_CHECKING:
+    import networkx as nx
+
+NETWORKX = {
+    ".multiline_adjlist": "read_multiline_adjlist",
+    **dict.fromkeys((".leda", ".gw"), "read_leda"),
+    ".g6": "read_graph6",
+    ".s6": "read_sparse6",
+    **dict.fromkeys((".dot", ".gv"), "nx_pydot.read_dot"),
+}
+JSON_HELP = "Give 'nodes' and 'links', as D3 and networkx do"
+
+
+def of_networkx(file: str, graph: nx.Graph, form: str) -> ListedGraph:
+    """Return the nodes and edges of a networkx graph."""
+    edges = list(graph.edges(data=True))
+    return listed_graph(file, dict(graph.nodes(data=True)), edges, [not graph.is_directed()] * len(edges), form=form)
+
+
+def listed_graph(
+    file: str,
+    nodes: dict[Any, dict[str, Any]],
+    edges: Sequence[tuple[Any, Any, dict[str, Any]]],
+    two_way: Sequence[bool],
+    **more: Any,
+) -> ListedGraph:
+    """Return a graph from its nodes and edges with attributes. The attribute `label` or `name` is a node's name."""
+    place = {node: number for number, node in enumerate(nodes)}
+    for end in (end for edge in edges for end in edge[:2]):
+        if end not in place:
+            raise InputError(f"topology {file!r}: an edge names {end!r}, which is no node")
+    names = dict.fromkeys(name for *_, data in edges for name in data if name not in ("source", "target", "data"))
+    return ListedGraph(
+        file,
+        list(nodes),
+        np.array([(place[u], place[v]) for u, v, _ in edges], dtype=np.int64).reshape(-1, 2),
+        titles=_titles(list(nodes.values())),
+        directed=not all(two_way),
+        two_way=np.array(two_way, dtype=bool),
+        attributes={str(name): [data.get(name) for *_, data in edges] for name in names},
+        layout=_layout(list(nodes.values())),
+        **more,
+    )
+
+
+def _titles(nodes: list[dict[str, Any]]) -> list[Any] | None:
+    key = next((key for key in ("label", "name") if any(data.get(key) not in (None, "") for data in nodes)), None)
+    return None if key is None else [data.get(key) for data in nodes]
+
+
+def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
+    """Return the coordinates of the nodes in a figure or on a map, if all nodes have them."""
+    for x, y in (("Longitude", "Latitude"), ("x", "y")):
+        placed = [data.get("pos") or (data.get(x), data.get(y)) for data in nodes]
+        try:
+            found = np.array(placed, dtype=np.float64)
+        except (TypeError, ValueError):
+            continue
+        if found.shape == (len(nodes), 2) and np.isfinite(found).all():
+            return found
+    return None
+
+
+def by_networkx(reader: str) -> Callable[[str, bytes], ListedGraph]:
+    """Return a reader that uses the networkx function with this name."""
+
+    def read(file: str, data: bytes) -> ListedGraph:
+        import networkx as nx
+
+        text = reader.startswith("nx_pydot")
+        graph: Any = attrgetter(reader)(nx)(io.StringIO(data.decode()) if text else io.BytesIO(data))
+        if isinstance(graph, list):
+            raise InputError(f"topology {file!r}: it holds {len(graph)} graphs; give a file of one")
+        return of_networkx(file, graph, reader.rpartition("read_")[2])
+
+    return read
+
+
+def adjlist(file: str, data: bytes) -> ListedGraph:
+    """Read lines with a node and its neighbours, separated by blanks, semicolons, tabs or commas."""
+    import networkx as nx
+
+    lines = [line for line in decoded(data, file).split("\n") if line.strip() and not line.startswith("#")]
+    between = separator(lines[:1000])
+    cells = [[cell.strip().removesuffix(":") for cell in line.split(between)] for line in lines]
+    rows = ["\t".join(filter(None, row)) for row in cells]
+    return of_networkx(file, nx.parse_adjlist(rows, delimiter="\t"), "lists of neighbours")
+
+
+def gml(file: str, data: bytes) -> ListedGraph:
+    """Read GML in UTF-8 or ISO 8859-1.
+
+    Labels may repeat, and parallel edges are accepted even if the file does not declare a multigraph.
+    """
+    import networkx as nx
+
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        text = data.decode("latin-1")
+    text = re.sub(r'"[^"]*"|\bkey\s+\d+', lambda found: found[0] if found[0][0] == '"' else "", text)
+    text = re.sub(r"\bgraph\s*\[", "graph [ multigraph 1 ", text, count=1)
+    return of_networkx(file, nx.parse_gml(text, label="id"), "GML")
+
+
+def json_graph(file: str, data: bytes) -> ListedGraph:
+    """Read JSON files of D3, Cytoscape, Gephi and networkx, and lists of edges, lists of neighbours, or a matrix.
+
+    Links refer to nodes by `id`, or by their index in the list of nodes.
+
+    Raises:
+        InputError: the file has another structure. The message names the missing part.
+    """
+    import networkx as nx
+
+    try:
+        content = json.loads(data)
+    except ValueError as error:
+        raise InputError(f"topology {file!r}: not a JSON node-link graph: {error}") from None
+    if isinstance(content, dict) and isinstance(content.get("graph"), dict) and "nodes" in content["graph"]:
+        # The file has the JSON Graph Format.
+        content = content["graph"]
+    if isinstance(content, dict) and "adjacency" in content and "nodes" in content:
+        return of_networkx(file, nx.adjacency_graph(content), "JSON")
+    if isinstance(content, dict) and "children" in content:
+        return of_networkx(file, nx.tree_graph(content), "JSON")
+    if isinstance(content, list) and content and all(isinstance(row, list) for row in content):
+        return _of_rows(file, content)
+    if isinstance(content, dict) and content and not {"nodes", "edges", "links", "elements"} & content.keys():
+        return _of_neighbours(file, content)
+    nodes, links, named = _nodes_and_links(file, content)
+    key = next((key for key in ("id", "key") if nodes and all(key in node for node in nodes)), None)
+    by_id = {hashable(node[key]) if key else place: node for place, node in enumerate(nodes)}
+    edges = [
+        (_end(file, link, "source", "from"), _end(file, link, "target", "to"), link if isinstance(link, dict) else {})
+        for link in links
+    ]
+    if len(by_id) < len(nodes):
+        raise InputError(f"topology {file!r}: {len(nodes) - len(by_id)} nodes have the id of another")
+    if not named:
+        by_id = {end: {} for edge in edges for end in edge[:2]}
+    elif not any(end in by_id for *ends, _ in edges for end in ends):
+        # In old versions of D3, links use list indices although nodes have an id. Other programs use `name`.
+        names = {hashable(node.get("name", node.get("label"))): node for node in nodes}
+        if edges and len(names) == len(nodes) and all(end in names for *ends, _ in edges for end in ends):
+            by_id = names
+        else:
+            ids: dict[Hashable, Hashable] = dict(enumerate(by_id))
+            edges = [(ids.get(u, u), ids.get(v, v), link) for u, v, link in edges]
+    directed = isinstance(content, dict) and bool(content.get("directed", False))
+    return listed_graph(file, by_id, edges, [not directed] * len(edges), form="JSON with nodes and links")
+
+
+def _of_rows(file: str, content: list[list[Any]]) -> ListedGraph:
+    """Return the graph of a list of lists, which is read like a text table."""
+    from fedsim.topology.readers.edge_lists import of_table
+
+    return of_table(file, [(place + 1, [_cell(cell) for cell in row]) for place, row in enumerate(content)])
+
+
+def _cell(value: Any) -> str:
+    return "" if value is None else str(value)
+
+
+def _of_neighbours(file: str, content: dict[str, Any]) -> ListedGraph:
+    """Return the graph of `{node: [neighbour, ...]}` or `{node: {neighbour: weight or attributes}}`."""
+    if not all(isinstance(others, list | dict) for others in content.values()):
+        raise InputError(f"topology {file!r}: not a JSON node-link graph. {JSON_HELP}")
+    nodes, edges = dict.fromkeys(content), list[tuple[Any, Any, dict[str, Any]]]()
+    for node, others in content.items():
+        for other in others:
+            if isinstance(other, list | dict):
+                raise InputError(f"topology {file!r}: {other!r} is no name of a neighbour of {node!r}. {JSON_HELP}")
+            data = others[other] if isinstance(others, dict) else {}
+            data = data if isinstance(data, dict) else {"weight": data}
+            nodes.setdefault(_cell(other))
+            edges.append((node, _cell(other), data))
+    pairs = {(u, v) for u, v, _ in edges}
+    mutual = pairs == {(v, u) for u, v in pairs}
+    return listed_graph(file, {node: {} for node in nodes}, edges, [mutual] * len(edges), form="JSON with neighbours")
+
+
+def _nodes_and_links(file: str, content: Any) -> tuple[list[dict[str, Any]], list[Any], bool]:
+    """Return the attributes of nodes and links, and whether the file lists the nodes.
+
+    Cytoscape stores the attributes under `data`, with nodes and links in two lists or in one.
+    """
+    if isinstance(content, dict):
+        content = content.get("elements", content)
+    if isinstance(content, dict):
+        links = next((content[name] for name in ("links", "edges") if name in content), None)
+        nodes = content.get("nodes", [])
+        if isinstance(nodes, dict):
+            nodes = [{"id": name, **(data if isinstance(data, dict) else {})} for name, data in nodes.items()]
+        if not isinstance(links, list) or not isinstance(nodes, list):
+            raise InputError(f"topology {file!r}: not a JSON node-link graph: no list 'links' or 'edges'. {JSON_HELP}")
+    elif isinstance(content, list) and all(isinstance(item, dict) for item in content):
+        inner = [item["data"] if isinstance(item.get("data"), dict) else item for item in content]
+        links = [item for item, data in zip(content, inner, strict=True) if "source" in data or "from" in data]
+        nodes = [item for item, data in zip(content, inner, strict=True) if not ("source" in data or "from" in data)]
+    else:
+        raise InputError(f"topology {file!r}: not a JSON node-link graph. {JSON_HELP}")
+    nodes = [node if isinstance(node, dict) else {"id": node} for node in nodes]
+    return (
+        [_flat(node) for node in nodes],
+        [_flat(link) if isinstance(link, dict) else link for link in links],
+        bool(nodes),
+    )
+
+
+def _flat(item: dict[str, Any]) -> dict[str, Any]:
+    parts = [
+        part for name in ("data", "position", "attributes", "metadata") if isinstance(part := item.get(name), dict)
+    ]
+    return {**item, **{name: value for part in parts for name, value in part.items()}}
+
+
+def _end(file: str, link: Any, *names: str) -> Any:
+    """Return the node at one end of a link. After drawing, D3 replaces the identifier by the node itself."""
+    if isinstance(link, list) and len(link) > 1:
+        return hashable(link[0 if names[0] == "source" else 1])
+    end = next((link[name] for name in names if name in link), None) if isinstance(link, dict) else None
+    if end is None:
+        raise InputError(f"topology {file!r}: the link {json.dumps(link)[:80]} has no {names[0]!r}. Complete it")
+    return hashable(end.get("id", end.get("index")) if isinstance(end, dict) else end)
+
+
+def hashable(name: Any) -> Hashable:
+    """Return a node's name from a file. Lists become tuples, because networkx saves tuples as lists."""
+    return tuple(map(hashable, name)) if isinstance(name, list) else name
+
+
+def matrix(file: str, data: bytes) -> ListedGraph:
+    """Read an adjacency matrix from `.npy` or `.npz` of NumPy, sparse `.npz` of scipy, Matrix Market, or MATLAB `.mat`.
+
+    The entries are weights. An array of whole numbers with two columns or two rows is read as a list of edges.
+    """
+    given = array(file, data)
+    shape = getattr(given, "shape", ())
+    if (
+        len(shape) == 2
+        and shape[0] != shape[1]
+        and 2 in shape
+        and isinstance(given, np.ndarray)
+        and given.dtype.kind in "iu"
+    ):
+        ends = given if shape[1] == 2 else given.T
+        names, edges = np.unique(ends, return_inverse=True)
+        count = int(names[-1]) + 1
+        plain = names[0] >= 0 and count <= 2 * len(names)
+        ids = range(count) if plain else names.tolist()
+        return ListedGraph(file, ids, ends.astype(np.int64) if plain else edges.reshape(-1, 2))
+    return of_matrix(file, given)
+
+
+def array(file: str, data: bytes) -> Any:
+    """Return the array or sparse matrix in a file that contains only one.
+
+    Raises:
+        InputError: the file cannot be read. The message names the missing part, or explains how to save the file.
+    """
+    from scipy import io as scipy_io
+    from scipy.sparse import load_npz
+
+    if file.lower().endswith(".mtx") and not data.startswith(b"%%MatrixMarket"):
+        raise InputError(
+            f"topology {file!r}: the line %%MatrixMarket is missing. Write it above the others, as in"
+            " '%%MatrixMarket matrix coordinate real symmetric'"
+        )
+    try:
+        if data.startswith(b"%%MatrixMarket"):
+            return scipy_io.mmread(io.BytesIO(data))
+        if data.startswith(b"MATLAB") or file.lower().endswith(".mat"):
+            return _of_matlab(file, scipy_io.loadmat(io.BytesIO(data)))
+        if data.startswith(b"PK"):
+            content = np.load(io.BytesIO(data), allow_pickle=False)
+            if "format" in content.files or "data" in content.files:
+                return load_npz(io.BytesIO(data))
+            if len(content.files) != 1 or file.lower().endswith(".npy"):
+                raise ValueError(f"it holds the arrays {', '.join(content.files)}; save one")
+            return content[content.files[0]]
+        return np.load(io.BytesIO(data), allow_pickle=False)
+    except (ValueError, OSError, KeyError, EOFError, NotImplementedError) as error:
+        reason = "it holds Python objects; save numbers" if "allow_pickle" in str(error) else error
+        raise InputError(f"topology {file!r}: not an adjacency matrix (an array of numbers): {reason}") from None
+
+
+def _of_matlab(file: str, content: dict[str, Any]) -> Any:
+    """Return the square matrix among the variables of a MATLAB file. Files of SuiteSparse have it in `Problem.A`."""
+    found = dict[str, Any]()
+    for name, value in content.items():
+        if getattr(value, "dtype", None) is not None and value.dtype.names and "A" in value.dtype.names:
+            found[f"{name}.A"] = value["A"].item()
+        elif len(shape := getattr(value, "shape", ())) == 2 and shape[0] == shape[1] > 1:
+            found[name] = value
+    if len(found) != 1:
+        names = ", ".join(found or [name for name in content if not name.startswith("__")])
+        raise InputError(f"topology {file!r}: one square matrix is needed, and it holds {names}. Save one variable")
+    return next(iter(found.values()))
+
+
+def spreadsheet(file: str, data: bytes) -> list[Row]:
+    """Return the rows of the first sheet of an Excel file as text.
+
+    Raises:
+        ImportError: pandas needs another package to read the file.
+    """
+    import pandas as pd
+
+    frame = pd.read_excel(io.BytesIO(data), header=None, dtype=str, keep_default_na=False)
+    return [(place + 1, [_cell(cell).strip() for cell in row]) for place, row in enumerate(frame.to_numpy().tolist())]
+
+
+def parquet(file: str, data: bytes) -> list[Row]:
+    """Return the column names and the rows of a Parquet file as text."""
+    import pandas as pd
+
+    frame = pd.read_parquet(io.BytesIO(data))
+    body = [
+        [_cell(None if value != value else value) for value in row] for row in frame.to_numpy(dtype=object).tolist()
+    ]
+    return [(place + 1, row) for place, row in enumerate([[str(name) for name in frame.columns], *body])]

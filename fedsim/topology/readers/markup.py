@@ -1,0 +1,187 @@
+"""Readers for GraphML, GEXF, XGMML and the XML format of SNDlib. They also read nodes and edges in nested groups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import PurePath
+from typing import Any
+from xml.etree import ElementTree
+from xml.etree.ElementTree import Element
+
+from fedsim.errors import InputError
+from fedsim.topology.readers.formats import listed_graph
+from fedsim.topology.readers.listed import ListedGraph
+
+Node = dict[str, Any]
+Edge = tuple[str, str, dict[str, Any]]
+
+MISSING = ("", "null", "None")
+
+
+def xml(file: str, data: bytes) -> ListedGraph:
+    """Read a graph in GraphML, GEXF, XGMML or the XML format of SNDlib.
+
+    Raises:
+        InputError: the XML file has another format, or is incomplete.
+    """
+    try:
+        root = ElementTree.fromstring(data)
+    except ElementTree.ParseError as error:
+        raise InputError(f"topology {file!r}: cannot be read as {PurePath(file).suffix or 'XML'}: {error}") from None
+    for element in root.iter():
+        element.tag = _bare(element.tag)
+    readers = {"graphml": _graphml, "gexf": _gexf, "network": _sndlib, "graph": _xgmml}
+    if root.tag not in readers:
+        raise InputError(f"topology {file!r}: <{root.tag}> is no graph format that fedsim reads. Save it as GraphML")
+    return readers[root.tag](file, root)
+
+
+def _bare(tag: Any) -> str:
+    return str(tag).rpartition("}")[2]
+
+
+def _graphml(file: str, root: Element) -> ListedGraph:
+    graphs = root.findall("graph")
+    if len(graphs) != 1:
+        raise InputError(f"topology {file!r}: it holds {len(graphs)} graphs. Give a file of one")
+    if root.find(".//hyperedge") is not None:
+        raise InputError(f"topology {file!r}: hyperedges join more than two nodes. Replace them by edges")
+    names = {key.get("id"): key.get("attr.name") or key.get("id") or "" for key in root.iter("key")}
+    defaults: dict[str, dict[str, Any]] = {"node": {}, "edge": {}}
+    for key in root.iter("key"):
+        default = key.find("default")
+        for kind in defaults if key.get("for") in (None, "all") else (key.get("for"),):
+            if default is not None and kind in defaults and _text(default):
+                defaults[kind][names[key.get("id")]] = _text(default)
+    nodes = dict[str, Node]()
+    for node in root.iter("node"):
+        nodes[_named(file, node, "id")] = {**defaults["node"], **_data(node, names)}
+    edges, two_way = list[Edge](), list[bool]()
+    for graph in root.iter("graph"):
+        for edge in graph.findall("edge"):
+            ends = (_named(file, edge, "source"), _named(file, edge, "target"))
+            edges.append((*ends, {**defaults["edge"], **_data(edge, names)}))
+            directed = edge.get("directed", str(graph.get("edgedefault") == "directed"))
+            two_way.append(directed.lower() == "false")
+    groups = {node.get("id") for node in root.iter("node") if node.find("graph") is not None}
+    return _without_groups(file, nodes, edges, two_way, groups, "GraphML")
+
+
+def _data(element: Element, names: dict[str | None, str]) -> dict[str, Any]:
+    """Return the attributes of a node or an edge by name. From drawings of yEd, they include label and coordinates."""
+    found = dict[str, Any]()
+    for data in element.findall("data"):
+        name = names.get(data.get("key"), data.get("key") or "")
+        if len(data):
+            label = next(
+                (text for tag in ("NodeLabel", "EdgeLabel") for one in data.iter(tag) if (text := _text(one))), ""
+            )
+            place = next(data.iter("Geometry"), None)
+            found |= {"label": label} if label else {}
+            found |= {side: place.get(side) for side in "xy"} if place is not None else {}
+        elif _text(data) not in MISSING:
+            found[name] = _text(data)
+    return found
+
+
+def _text(element: Element) -> str:
+    return (element.text or "").strip()
+
+
+def _gexf(file: str, root: Element) -> ListedGraph:
+    graph = root.find("graph")
+    if graph is None:
+        raise InputError(f"topology {file!r}: no <graph> in this GEXF file")
+    names, defaults = dict[str | None, str](), dict[str, dict[str, Any]]()
+    for attributes in graph.iter("attributes"):
+        kind = attributes.get("class", "node")
+        for one in attributes.findall("attribute"):
+            names[kind + (one.get("id") or "")] = one.get("title") or one.get("id") or ""
+            default = one.find("default")
+            if default is not None and _text(default) not in MISSING:
+                defaults.setdefault(kind, {})[names[kind + (one.get("id") or "")]] = _text(default)
+    nodes, groups = dict[str, Node](), set[str | None]()
+    for node in graph.iter("node"):
+        place = node.find("position")
+        drawn = {side: place.get(side) for side in "xy"} if place is not None else {}
+        label = {"label": node.get("label")} if node.get("label") else {}
+        nodes[_named(file, node, "id")] = {**defaults.get("node", {}), **drawn, **_values(node, "node", names), **label}
+        if node.find("nodes") is not None:
+            groups.add(node.get("id"))
+    edges, two_way = list[Edge](), list[bool]()
+    for edge in graph.iter("edge"):
+        ends = (_named(file, edge, "source"), _named(file, edge, "target"))
+        weight = {"weight": edge.get("weight")} if edge.get("weight") else {}
+        edges.append((*ends, {**defaults.get("edge", {}), **_values(edge, "edge", names), **weight}))
+        two_way.append(edge.get("type", graph.get("defaultedgetype", "undirected")) in ("undirected", "mutual"))
+    return _without_groups(file, nodes, edges, two_way, groups, "GEXF")
+
+
+def _values(element: Element, kind: str, names: dict[str | None, str]) -> dict[str, Any]:
+    values = [value for part in element.findall("attvalues") for value in part.findall("attvalue")]
+    # GEXF versions before 1.2 use `id` instead of `for`.
+    keys = [value.get("for") or value.get("id") or "" for value in values]
+    return {
+        names.get(kind + key, key): value.get("value")
+        for key, value in zip(keys, values, strict=True)
+        if value.get("value") not in (None, *MISSING)
+    }
+
+
+def _without_groups(
+    file: str, nodes: dict[str, Node], edges: list[Edge], two_way: list[bool], groups: Iterable[str | None], form: str
+) -> ListedGraph:
+    """Return the graph without nodes that are only groups of other nodes, and have no edges themselves."""
+    used = {end for edge in edges for end in edge[:2]}
+    empty = [group for group in groups if group in nodes and group not in used]
+    for group in empty:
+        del nodes[str(group)]
+    notes = (f"{file}: {len(empty)} groups of nodes are no nodes themselves; the nodes in them are",) if empty else ()
+    return listed_graph(file, nodes, edges, two_way, form=form, notes=notes)
+
+
+def _xgmml(file: str, root: Element) -> ListedGraph:
+    """Read a graph of Cytoscape: `<node id label>` and `<edge source target>` with attributes `<att name value>`."""
+    nodes, groups = dict[str, Node](), set[str | None]()
+    for node in root.iter("node"):
+        # Groups contain references to their nodes, which have no id.
+        if node.get("id") is not None:
+            nodes[str(node.get("id"))] = {**_attributes(node), "label": node.get("label") or node.get("name")}
+            if node.find("att/graph") is not None:
+                groups.add(node.get("id"))
+    edges: list[Edge] = [
+        (_named(file, edge, "source"), _named(file, edge, "target"), _attributes(edge))
+        for edge in root.iter("edge")
+        if edge.get("source") is not None
+    ]
+    directed = root.get("directed") == "1"
+    return _without_groups(file, nodes, edges, [not directed] * len(edges), groups, "XGMML")
+
+
+def _attributes(element: Element) -> dict[str, Any]:
+    values = {one.get("name") or "": one.get("value") for one in element.findall("att") if one.get("value")}
+    return {name: value for name, value in values.items() if name not in ("", "source", "target")}
+
+
+def _sndlib(file: str, root: Element) -> ListedGraph:
+    """Read a graph of SNDlib: `<node id>` with coordinates, and `<link>` with `<source>` and `<target>`."""
+    nodes: dict[str, Node] = {
+        _named(file, node, "id"): {side: _text(place) for side in "xy" for place in node.iter(side)}
+        for node in root.iter("node")
+    }
+    edges: list[Edge] = [(_link(file, link, "source"), _link(file, link, "target"), {}) for link in root.iter("link")]
+    return listed_graph(file, nodes, edges, [False] * len(edges), form="SNDlib")
+
+
+def _link(file: str, link: Element, end: str) -> str:
+    element = link.find(end)
+    if element is None:
+        raise InputError(f"topology {file!r}: a <link> has no <{end}>")
+    return _text(element)
+
+
+def _named(file: str, element: Element, name: str) -> str:
+    value = element.get(name)
+    if value is None:
+        raise InputError(f"topology {file!r}: a <{element.tag}> has no {name}")
+    return value

@@ -1,0 +1,263 @@
+"""Reader for adjacency and mixing matrices, from arrays and from text tables with or without node names."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.errors import InputError
+from fedsim.topology.readers.listed import ListedGraph
+
+Cells = Sequence[Sequence[str]]
+
+NO_LINK = ("", "-", "--", ".", "?", "nan", "na", "n/a", "#n/a", "<na>", "null", "none", "inf", "+inf", "infinity", "∞")
+WORDS = {
+    **dict.fromkeys(NO_LINK, np.nan),
+    **dict.fromkeys(("true", "yes", "x", "✓"), 1.0),
+    **dict.fromkeys(("false", "no"), 0.0),
+}
+"""Meaning of cells that are not numbers, in lower case. Infinity means "no edge", as in csgraph of scipy."""
+
+TOTALS = ("total", "totals", "sum", "all", "summe", "gesamt", "somme")
+SMALL = 6  # a square table with more rows than this cannot be a list of edges
+
+
+@dataclass(frozen=True)
+class TextMatrix:
+    """A square matrix in a text table.
+
+    Attributes:
+        values: float64 `[n, n]`, NaN for cells without a number.
+        names: names of the nodes, if the table contains them.
+        certain: whether the table is certainly a matrix, because its rows and columns have the same names.
+    """
+
+    values: NDArray[np.float64]
+    names: tuple[str, ...] | None = None
+    certain: bool = False
+
+
+def find(file: str, cells: Cells, header: bool | None = None, always: bool = False) -> TextMatrix | None:
+    """Return the square matrix in a table, or None if the table cannot be a matrix.
+
+    Args:
+        file: name of the file in messages.
+        cells: the rows of the table.
+        header: whether the first row contains names (None: detect it).
+        always: whether to accept a 2 x 2 table of whole numbers, which could also be a list of edges.
+
+    Raises:
+        InputError: the names of the rows and columns differ.
+    """
+    titles = len([*takewhile(lambda row: sum(map(bool, row)) < 2, cells)])
+    for below in dict.fromkeys((0, titles)):
+        table = _trimmed(cells[below:])
+        if len(table) > 1 and (matrix := _of_shape(file, table, header, always)) is not None:
+            return matrix
+    return None
+
+
+def _trimmed(cells: Cells) -> Cells:
+    """Return the table without the empty rows and columns that spreadsheets add at the end."""
+    rows = [*cells]
+    while rows and not any(rows[-1]):
+        rows.pop()
+    width = max(map(len, rows), default=0)
+    used = max((place + 1 for row in rows for place, cell in enumerate(row) if cell), default=0)
+    # If only half of the matrix is filled, its last column can also be empty. Keep it if it makes the table square.
+    return rows if width <= len(rows) else [row[: max(used, len(rows))] for row in rows]
+
+
+def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> TextMatrix | None:
+    first, width = cells[0], len(cells[-1])
+    if len(first) == width - 1 > 1:
+        # In files from R, the first row has no cell above the row names.
+        cells = [["", *first], *cells[1:]]
+    if any(len(row) != width for row in cells):
+        return None
+    n = len(cells)
+    if header is not False and width > 2 and (named := _named(file, cells, header)) is not None:
+        return named
+    if n == width and header is not True and (values := _values(cells)) is not None:
+        # Two lines with two whole numbers each are read as edges.
+        return TextMatrix(values) if always or n > 2 or (values % 1 > 0).any() else None
+    if n == width + 1 and n > 3 and header is not False and _are_names(cells[0]):
+        values = _values(cells[1:])
+        return None if values is None else TextMatrix(values, tuple(cells[0]))
+    row_names = [row[0] for row in cells]
+    if n + 1 == width and n > 2 and header is not True and _are_names(row_names):
+        values = _values([row[1:] for row in cells])
+        return None if values is None else TextMatrix(values, tuple(row_names))
+    if (
+        n == width > 3
+        and header is not False
+        and row_names[1:] in ([str(k + first) for k in range(n - 1)] for first in (0, 1))
+    ):
+        # If only the columns have names, R and pandas write row numbers into the first column.
+        values = _values([row[1:] for row in cells[1:]]) if _are_names(cells[0][1:]) else None
+        return None if values is None or not is_adjacency(values) else TextMatrix(values, tuple(row_names[1:]))
+    return None
+
+
+def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
+    """Return a matrix whose rows and columns have the same names, in any order."""
+    corner, columns, rows = cells[0][0], [*cells[0][1:]], [row[0] for row in cells[1:]]
+    if columns == rows and columns.count("") == 1 and len(columns) > 2 and not _are_numbers([*filter(None, columns)]):
+        # One node may have no name.
+        columns = rows = [name or "(no name)" for name in columns]
+    if not (_are_names(columns) and _are_names(rows)):
+        return None
+    if _number(corner) is not None and not np.isnan(WORDS.get(corner.lower(), 0.0)):
+        return None
+    if {*columns} != {*rows} and {name.lower() for name in columns} == {name.lower() for name in rows}:
+        same = {name.lower(): name for name in rows}
+        columns = [same[name.lower()] for name in columns]
+    common = {*columns} & {*rows}
+    if len(common) < 2 or 2 * len(common) < len(rows):
+        return None
+    body = [row[1:] for row in cells[1:]]
+    values = _values(body)
+    strange = [] if values is not None else [cell for row in body for cell in row if _values([[cell, "0"]]) is None]
+    if 2 * len(strange) > len(columns) * len(rows):
+        # The table is a list of edges between names that occur in the first row and column.
+        return None
+    if {*columns} != {*rows}:
+        if len(columns) < 3:
+            return None
+        extra = next(((name, "row", "column") for name in columns if name not in rows), None) or next(
+            (name, "column", "row") for name in rows if name not in columns
+        )
+        raise InputError(
+            f"{file}: an adjacency matrix without a {extra[1]} for the {extra[2]} {extra[0]!r}. Use the same"
+            " names in the first row and in the first column"
+        )
+    if values is None:
+        problem = f"with the cell {strange[0]!r}" if strange else "without a number"
+        raise InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
+    if header is None and corner.lower() in NO_LINK and columns == rows and _may_be_weights(columns, values):
+        raise InputError(
+            f"{file}: the first row and column may be names or weights. Add header: true if they are names, or header:"
+            " false if they are weights"
+        )
+    matrix = TextMatrix(values[:, [columns.index(name) for name in rows]], tuple(rows), certain=True)
+    _refuse_totals(file, matrix)
+    return matrix
+
+
+def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
+    """Return whether the numeric names of a small matrix could be weights, because its diagonal is empty."""
+    ordinary = names in ([str(place + first) for place in range(len(names))] for first in (0, 1))
+    return not ordinary and len(names) < SMALL and _are_numbers(names) and bool(np.isnan(values.diagonal()).all())
+
+
+def _refuse_totals(file: str, matrix: TextMatrix) -> None:
+    names, values = matrix.names or (), np.nan_to_num(matrix.values)
+    if len(names) > 2 and names[-1].lower() in TOTALS and np.allclose(values[-1, :-1], values[:-1, :-1].sum(axis=0)):
+        raise InputError(f"{file}: the row {names[-1]!r} holds sums, and is no node. Delete this row and its column")
+
+
+def _are_names(cells: Sequence[str]) -> bool:
+    """Return whether cells can be node names: all are different, and they are words or ascending whole numbers."""
+    if len({*cells}) < len(cells) or not all(cells):
+        return False
+    numbers = [_number(cell) for cell in cells]
+    if any(number is None for number in numbers):
+        return True
+    return all(float(number or 0).is_integer() for number in numbers) and numbers == sorted(map(float, cells))
+
+
+def _are_numbers(cells: Sequence[str]) -> bool:
+    return all(_number(cell) is not None for cell in cells)
+
+
+def _number(cell: str) -> float | None:
+    try:
+        return float(cell)
+    except ValueError:
+        return None
+
+
+def _values(cells: Cells) -> NDArray[np.float64] | None:
+    """Return the cells as numbers, with NaN for missing numbers, or None if a cell contains other text."""
+    try:
+        return np.array(cells, dtype=np.float64)
+    except ValueError:
+        pass
+    values = np.empty((len(cells), len(cells[0])))
+    for row, line in enumerate(cells):
+        for column, cell in enumerate(line):
+            value = WORDS.get(cell.lower())
+            value = _number(cell) if value is None else value
+            if value is None:
+                return None
+            values[row, column] = value
+    return None if np.isnan(values).all() else values
+
+
+def is_typical(values: NDArray[np.float64]) -> bool:
+    """Return whether numbers look like an adjacency or mixing matrix, by their diagonal, symmetry, sums or values."""
+    entries = np.where(np.isfinite(values), values, 0.0)
+    sums = (entries.sum(axis=0), entries.sum(axis=1))
+    return (
+        np.ptp(entries.diagonal()) == 0
+        or np.allclose(entries, entries.T)
+        or not (np.triu(entries, 1).any() and np.tril(entries, -1).any())
+        or any(np.allclose(total, 1.0) for total in sums)
+        or bool(np.isin(entries, (0.0, 1.0)).all())
+    )
+
+
+def is_adjacency(values: NDArray[np.float64]) -> bool:
+    """Return whether numbers below column names are no edges: without a diagonal, or symmetric with five rows."""
+    entries = np.where(np.isfinite(values), values, 0.0)
+    return not entries.diagonal().any() or (len(entries) > 4 and np.allclose(entries, entries.T))
+
+
+def of_text(file: str, matrix: TextMatrix) -> ListedGraph:
+    """Return the graph of a matrix in a text table."""
+    listed = of_matrix(file, matrix.values)
+    ordinary = matrix.names == tuple(str(place) for place in range(len(matrix.values)))
+    return listed if ordinary or matrix.names is None else replace(listed, titles=matrix.names)
+
+
+def of_matrix(file: str, matrix: Any) -> ListedGraph:
+    """Return the graph of an adjacency matrix, dense or sparse.
+
+    NaN and infinity mean "no edge", as in csgraph of scipy. If one triangle of the matrix is empty, the graph is
+    undirected.
+
+    Raises:
+        InputError: the matrix is not square, or does not contain numbers.
+    """
+    from scipy.sparse import coo_array
+
+    if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or matrix.dtype.kind not in "biuf":
+        raise InputError(f"topology {file!r}: a square matrix of numbers is needed, got {matrix.dtype} {matrix.shape}")
+    entries: Any = coo_array(matrix)
+    linked = np.isfinite(entries.data) & (entries.data != 0)
+    row, column, weights = entries.row[linked], entries.col[linked], entries.data[linked]
+    upper, lower = row < column, row > column
+    mirrored = upper.any() and lower.any() and _is_symmetric(entries.shape, row, column, weights)
+    once = ~lower if mirrored else np.ones(len(row), bool)
+    undirected = bool(mirrored or not (upper.any() and lower.any()))
+    weighted = {} if (weights == 1).all() else {"weight": weights[once].tolist()}
+    edges = np.column_stack([row[once], column[once]]).astype(np.int64)
+    return ListedGraph(
+        file, range(matrix.shape[0]), edges, directed=not undirected, attributes=weighted, form="an adjacency matrix"
+    )
+
+
+def _is_symmetric(shape: tuple[int, int], row: Any, column: Any, weights: Any) -> bool:
+    """Return whether a matrix is symmetric up to rounding errors."""
+    from scipy.sparse import coo_array
+
+    there = coo_array((np.ones(len(row), np.int8), (row, column)), shape=shape).tocsr()
+    if (there != there.T.tocsr()).nnz:
+        return False
+    numbers = coo_array((weights.astype(np.float64), (row, column)), shape=shape).tocsr()
+    return abs(numbers - numbers.T).max() <= 1e-9 * abs(weights.astype(np.float64)).max()

@@ -1,0 +1,66 @@
+"""Runs that start with simple code, because their fast player is not compiled yet."""
+
+from __future__ import annotations
+
+import os
+
+import numpy as np
+import pytest
+from event_cases import events, random_squares, ring, three_variables
+
+from fedsim.api.algorithm import Sampling
+from fedsim.engine.events import kernel, plain_first
+from fedsim.engine.events.plain_first import EVENTS, PlainFirst
+
+
+@pytest.mark.parametrize("sampling", [None, Sampling(2, "epoch")])
+def test_a_run_that_switches_players_gives_identical_results(monkeypatch, tmp_path, sampling):
+    """State, counts and time do not depend on the event at which the compiled player takes over."""
+    sizes: dict[str, list[int]] = {"plain": [], "compiled": []}
+
+    def noted(name, play):
+        return lambda batch: sizes[name].append(len(batch.time)) or play(batch)
+
+    def start(_kernel, plain, compiled):
+        return PlainFirst(noted("plain", plain()), lambda: noted("compiled", compiled()), tmp_path / "note")
+
+    problem, table = random_squares(5, 3), three_variables()
+    whole = events(table, problem, ring(5), player="kernel", sampling=sampling)
+    monkeypatch.setattr("fedsim.engine.events.run.plain_first", start)
+    switching = events(table, problem, ring(5), sampling=sampling)
+    for until, patience in ((20.0, 9e9), (60.0, 0.0), (70.0, 0.0)):
+        monkeypatch.setattr(plain_first, "PATIENCE", patience)
+        monkeypatch.setattr(plain_first, "SHORT", 0.0)
+        for run in (whole, switching):
+            run.advance(until)
+    # The second call switches after `EVENTS` events, in the middle of its batch.
+    assert len(sizes["compiled"]) == 2
+    assert sizes["plain"][-1] == EVENTS
+    assert whole.counts == switching.counts
+    assert all(np.array_equal(a, b) for a, b in zip(whole.state, switching.state, strict=True))
+    assert (tmp_path / "note").exists()
+
+
+def test_simple_code_is_for_kernels_that_are_not_in_the_cache(monkeypatch, tmp_path):
+    """A run starts with simple code only if there is neither a current kernel nor a note of an earlier run."""
+
+    class Kernel:
+        """A function that numba has not compiled in this process."""
+
+        signatures: tuple[()] = ()
+        py_func = staticmethod(kernel._play)
+        stats = type("Stats", (), {"cache_path": str(tmp_path)})
+
+    def is_simple() -> bool:
+        return isinstance(plain_first.plain_first(Kernel, lambda: None, lambda: None), PlainFirst)
+
+    monkeypatch.setattr(plain_first, "is_saved", lambda _kernel: True)
+    assert not is_simple()
+    monkeypatch.setattr(plain_first, "is_saved", lambda _kernel: False)
+    assert is_simple()
+    note = tmp_path / f"_play-{kernel._play.__code__.co_firstlineno}.wanted"
+    note.touch()
+    assert not is_simple()
+    # The source has changed since then.
+    os.utime(note, (0, 0))
+    assert is_simple()
