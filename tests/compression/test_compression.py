@@ -15,7 +15,7 @@ import fedsim
 from fedsim.api.requests import Mix
 from fedsim.columns import Counts
 from fedsim.components import factory
-from fedsim.engine.feature_calls import Hooks
+from fedsim.engine.feature_calls import FeatureCalls
 from fedsim.engine.features.packet_costs import CompressionStats
 from fedsim.engine.network.answers import LocalNetwork
 from fedsim.engine.streams import RoundDraws, Streams
@@ -241,7 +241,7 @@ def test_mixing_charges_the_encoded_bodies():
     W = csr_array(np.full((4, 4), 0.25))
     network = LocalNetwork(Layout(topology), [slice(0, 4)], {"W": W}, counts)
     stats = CompressionStats()
-    network.hooks = Hooks()
+    network.hooks = FeatureCalls()
     network.hooks.compressed = (stats.add,)
     v = torch.from_numpy(np.random.default_rng(0).standard_normal((4, 8)))
     answer = network.answer([Mix(packed({"kind": "top_k", "k": 2}, v))])[0]

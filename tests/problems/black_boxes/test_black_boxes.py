@@ -14,7 +14,7 @@ import fedsim
 from fedsim import testing
 from fedsim.columns import Counts
 from fedsim.engine.bounds import Spent
-from fedsim.engine.feature_calls import Hooks
+from fedsim.engine.feature_calls import FeatureCalls
 from fedsim.engine.features.queries import FunctionValues
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.streams import Streams
@@ -36,7 +36,7 @@ def oracle(p, budget=None, nodes=None):
     """Return an oracle of all nodes, and what it counts."""
     counts = Counts()
     f = BlockOracle(p, np.arange(p.n) if nodes is None else nodes, Streams(0), counts)
-    f.hooks = Hooks()
+    f.hooks = FeatureCalls()
     f.hooks.query = (FunctionValues(budget).query,)
     return f, counts
 
