@@ -165,6 +165,10 @@ class FedAvg(OnGradients):
         return super().resolve(setting).derived(_attacked=setting.adversary is not None)
 
     @property
+    def aggregates_robustly(self) -> bool:
+        return self.robust is not None
+
+    @property
     def min_clients(self) -> int:
         return getattr(self.robust, "needed", 1)
 
@@ -335,6 +339,18 @@ class DiLoCo(OnGradients):
     def tolerates_faults(self) -> bool:
         """Whether workers may miss rounds, which is impossible with a delay."""
         return not self.delay and super().tolerates_faults
+
+    def refuse_failures(self, with_absences: bool) -> None:
+        if self.delay:
+            raise InputError(
+                f"algorithm.delay: {self.called} needs every worker in every round if there is a delay. Set delay: 0, "
+                "or remove offline, churn and deadline from the cluster"
+            )
+        if self.compress_down is not None and with_absences:
+            raise InputError(
+                f"algorithm.compress_down: a worker that misses a round of {self.called} would need the whole model "
+                "afterwards. Remove compress_down, or remove offline and churn from the cluster"
+            )
 
     @property
     def vectors(self) -> float:

@@ -365,6 +365,24 @@ class Algorithm(ABC):
         """
         return True
 
+    def refuse_failures(self, with_absences: bool) -> None:  # noqa: B027
+        """Raise an InputError if an option of the algorithm excludes the failures of the cluster.
+
+        Args:
+            with_absences: whether nodes may miss whole rounds, and not only deadlines or single exchanges.
+        """
+
+    @property
+    def declared_batch(self) -> Sampling | None:
+        """Sampling of the gradients: the parameter `batch` if it is a `Sampling`. None stands for all records."""
+        batch = getattr(self, "batch", None)
+        return batch if isinstance(batch, Sampling) else None
+
+    @property
+    def aggregates_robustly(self) -> bool:
+        """Whether the algorithm limits the influence of Byzantine nodes, which only protects the parameters."""
+        return False
+
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the derived constants that `check` prints with their formulas. Call it on a resolved instance."""
         return ()

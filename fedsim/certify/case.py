@@ -231,7 +231,7 @@ class EventCase(Case):
             Unsupported: the method has no certificate.
         """
         assert isinstance(p.algorithm, DynamicsAlgorithm)
-        if getattr(p.algorithm, "batch", None) is not None:
+        if p.algorithm.declared_batch is not None:
             raise Unsupported(f"certify: {p.algorithm.kind}: certificates need full gradients. Remove batch")
         L, mu = _curvature(p)
         try:

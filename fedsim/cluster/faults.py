@@ -84,16 +84,7 @@ def refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, ha
             "cluster.deadline: black boxes do not support deadlines, because late evaluations cannot be left out. "
             "Remove the deadline"
         )
-    if getattr(algorithm, "delay", 0) and not algorithm.tolerates_faults:
-        raise InputError(
-            f"algorithm.delay: {kind} needs every worker in every round if there is a delay. Set delay: 0, or "
-            "remove offline, churn and deadline from the cluster"
-        )
-    if getattr(algorithm, "compress_down", None) and (cluster.offline or cluster.churn):
-        raise InputError(
-            f"algorithm.compress_down: a worker that misses a round of {kind} would need the whole model afterwards. "
-            "Remove compress_down, or remove offline and churn from the cluster"
-        )
+    algorithm.refuse_failures(bool(cluster.offline or cluster.churn))
     if isinstance(algorithm, PrivateAlgorithm):
         raise InputError(
             f"cluster: the privacy guarantee of {kind} needs all nodes. Remove loss, offline, churn and deadline"

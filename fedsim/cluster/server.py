@@ -74,7 +74,7 @@ class ServerEvents(Runner):
             )
         self._algorithm, self._problem, self._layout, self._x0, self._common = algorithm, problem, layout, x0, common
         self._platform, self._streams, self._stop = platform, Streams(seed), dict(stop or {})
-        sampling = getattr(algorithm, "batch", None)
+        sampling = algorithm.declared_batch
         compiled = problem.compiled(layout.nodes) if problem.dtype == torch.float64 else None
         self._gradients = RowGradients(problem, layout.nodes, sampling, seed, Counts(), compiled)
         records = problem.records if sampling is None else np.minimum(problem.records, sampling.size)

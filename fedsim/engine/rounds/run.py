@@ -79,8 +79,8 @@ class Rounds(Runner):
         self._layout = layout
         self._x0 = x0
         self._streams = Streams(seed)
-        if getattr(algorithm, "batch", None) is not None:
-            check(algorithm.batch, problem)  # type: ignore[attr-defined]
+        if algorithm.declared_batch is not None:
+            check(algorithm.declared_batch, problem)
         by_cohort = algorithm.plays_in_cohorts
         self._blocks = (
             [slice(0, layout.rows)] if by_cohort else states.blocks_of(layout.rows, x0, block, problem.block_bytes)
