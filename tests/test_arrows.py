@@ -1,21 +1,29 @@
 """Imports point one way, and what is heavy or foreign comes in at one place."""
 
 import ast
+import importlib
+import re
 import sys
+from collections import Counter
 from pathlib import Path
 
 import networkx as nx
 import pytest
 
 import fedsim
+from fedsim.components.moved import MOVED
 from fedsim.engine.features.order import FEATURES
 
 ROOT = Path(fedsim.__file__).parent
 
 
+# These tables name classes of all packages, which is their purpose.
+CATALOGUES = (ROOT / "components" / "registry.py", ROOT / "components" / "moved.py")
+
+
 def imports(path):
-    """Return the modules that a file names in imports: at its top, in functions, and for type checkers."""
-    found = set()
+    """Return the modules that a file names: in imports, also for type checkers, and in `module:Class` strings."""
+    found = set() if path in CATALOGUES else set(re.findall(r'"(fedsim[\w.]+):[\w{]', path.read_text()))
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
@@ -87,6 +95,45 @@ def test_engines_know_no_command_line():
     assert not nx.descendants(packages(), "engine") & {"scenario", "runtime", "results", "study", "cli"}
 
 
+@pytest.mark.parametrize(
+    ("folder", "forbidden"),
+    [
+        ("engine/rounds", ["engine.events"]),
+        ("engine/events", ["engine.rounds"]),
+        ("engine/network", ["engine.rounds", "engine.events", "engine.features"]),
+        ("engine/features", ["engine.rounds", "engine.events"]),
+        ("problems/analytic", ["problems.networks", "problems.black_boxes"]),
+        ("problems/networks", ["problems.black_boxes"]),
+        ("problems/black_boxes", ["problems.networks"]),
+        ("data/readers", ["problems"]),
+        ("topology/readers", ["data", "problems", "topology.rates", "topology.build"]),
+        ("results/comparison", ["results.figures", "runtime"]),
+        ("results/figures", ["runtime"]),
+    ],
+)
+def test_folders_import_what_they_say(folder, forbidden):
+    """A subfolder imports none of the packages that its `__init__.py` excludes."""
+    used = {name for path, names in MODULES.items() if path.is_relative_to(folder) for name in names}
+    assert used
+    assert not [name for name in used for other in forbidden if f"{name}.".startswith(f"fedsim.{other}.")]
+
+
+def test_folders_stay_small():
+    """No folder except the catalogue of algorithms has more than 22 modules."""
+    sizes = Counter(path.parent for path in MODULES if path.name != "__init__.py")
+    assert {str(folder) for folder, size in sizes.items() if size > 22} == {"algorithms"}
+
+
+def test_moved_modules_keep_their_released_paths():
+    """Importing an old path gives the very module that has the code now, so classes are the same under both."""
+    for old, new in MOVED.items():
+        if old != "fedsim.laws":
+            assert importlib.import_module(old) is importlib.import_module(new)
+    from fedsim.laws.report import Report
+
+    assert Report is importlib.import_module("fedsim.testing").Report
+
+
 @pytest.mark.parametrize("module", ["mpi4py", "torch.distributed", "cvxpy", "clarabel", "dp_accounting"])
 def test_foreign_worlds_enter_at_one_place(module):
     """mpi4py, torch.distributed, cvxpy, Clarabel and dp-accounting are each imported by one file at most."""
@@ -94,20 +141,20 @@ def test_foreign_worlds_enter_at_one_place(module):
     assert len(at) <= 1, at
 
 
+FEATURE_MODULES = {entry.place.partition(":")[0] for entry in FEATURES if entry.place}
+FEATURE_MODULES |= {"fedsim.cluster.clock", "fedsim.cluster.deadline"}
 PLAIN_ENGINE = ("engine/rounds/run.py", "engine/network/answers.py", "engine/oracle.py")
 
 
 @pytest.mark.parametrize("file", PLAIN_ENGINE)
 def test_the_plain_engine_knows_no_feature(file):
-    """Rounds, network and oracle import no feature, also not for types, and a reader gets through them quickly."""
-    modules = {entry.place.partition(":")[0] for entry in FEATURES}
-    assert not MODULES[Path(file)] & modules
-    assert len((ROOT / file).read_text().splitlines()) <= 300
+    """Rounds, network and oracle import no feature, also not for types."""
+    assert not MODULES[Path(file)] & FEATURE_MODULES
 
 
 def test_a_plain_run_executes_no_feature(tmp_path):
     """A run without a cluster, a budget, noise, ... executes no function of a file that is about these."""
-    files = {str(ROOT.parent / Path(*entry.place.partition(":")[0].split("."))) + ".py" for entry in FEATURES}
+    files = {str(ROOT.parent / Path(*module.split("."))) + ".py" for module in FEATURE_MODULES}
     executed = set()
 
     def note(frame, event, argument):

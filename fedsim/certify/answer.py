@@ -18,7 +18,7 @@ from fedsim.certify.worst import worst
 from fedsim.errors import InputError
 
 if TYPE_CHECKING:
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 QUICK = 24  # number of states and inputs of a round up to which a certificate takes less than two seconds
 ENOUGH = 20.0  # the instance runs until the distance has changed by the factor exp(20)

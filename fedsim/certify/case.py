@@ -20,7 +20,7 @@ from fedsim.certify.recursion import extract
 from fedsim.certify.rounds import Claim, RoundInequalities
 from fedsim.components.factory import build
 from fedsim.errors import InputError, Unsupported
-from fedsim.runtime.build import Prepared
+from fedsim.runtime.prepared import Prepared
 from fedsim.scenario.overrides import override
 from fedsim.topology.spectral import laplacian
 

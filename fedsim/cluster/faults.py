@@ -11,16 +11,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.algorithms.private import PrivateAlgorithm
-from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.cluster.sections import Bursts
 from fedsim.engine.streams import Streams
-from fedsim.errors import InputError
 from fedsim.topology.topology import Topology, edge_numbers
 from fedsim.topology.weights import WeightSequence
 
 if TYPE_CHECKING:
-    from fedsim.api.algorithm import Algorithm
     from fedsim.cluster.sections import Cluster
 
 Mask = NDArray[np.bool_]
@@ -57,44 +53,6 @@ class Outages:
 
     def _drawn(self, k: int) -> NDArray[np.float64]:
         return self._streams.uniform(self._what, self._things, k, 2)
-
-
-def refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, has_gradient: bool) -> None:
-    """Reject failures that do not apply to this run, or that its algorithm does not tolerate.
-
-    Raises:
-        InputError: the message names the failures and an alternative.
-    """
-    if not cluster.may_fail:
-        return
-    sync, kind = isinstance(algorithm, SyncAlgorithm), algorithm.called
-    if topology.is_server and cluster.loss:
-        raise InputError(
-            "cluster.loss: a server's clients have no exchanges with neighbours. Use cluster.offline or cluster.churn"
-        )
-    if not sync and cluster.offline:
-        raise InputError(
-            "cluster.offline: asynchronous methods have no rounds that a node could miss. Use cluster.churn, with "
-            "durations in seconds"
-        )
-    if cluster.deadline and not (isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts):
-        raise InputError(f"cluster.deadline: {kind} has no server that waits for its clients. Remove the deadline")
-    if cluster.deadline and not has_gradient:
-        raise InputError(
-            "cluster.deadline: black boxes do not support deadlines, because late evaluations cannot be left out. "
-            "Remove the deadline"
-        )
-    algorithm.refuse_failures(bool(cluster.offline or cluster.churn))
-    if isinstance(algorithm, PrivateAlgorithm):
-        raise InputError(
-            f"cluster: the privacy guarantee of {kind} needs all nodes. Remove loss, offline, churn and deadline"
-        )
-    if not algorithm.tolerates_faults:
-        raise InputError(
-            f"cluster: {kind} does not support failures. Remove loss, offline and churn, or choose a method for "
-            "time-varying graphs (`fedsim list algorithm`). Custom methods declare this by `traits: ClassVar = "
-            "Traits(..., changing=True)`"
-        )
 
 
 def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, seed: int) -> WeightSequence:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from fedsim.errors import InputError
 from fedsim.files import unwritable
+from fedsim.flower import REPLIES
 from fedsim.flower.client_calls import Reply
-from fedsim.results.folder import REPLIES
 
 LENGTH = 8  # bytes of the length before each entry's head
 

@@ -35,7 +35,7 @@ from fedsim.flower.reply_log import ReplyLog
 from fedsim.flower.workers import Setup, Workers
 from fedsim.parallel.collectives import compute_on_root
 from fedsim.parallel.layout import Layout
-from fedsim.runtime.shutdown import interruptible
+from fedsim.parallel.signals import interruptible
 
 ENDED = "the app has ended"
 SECONDS = 10.0  # to wait for the end of a server whose run has ended

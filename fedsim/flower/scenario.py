@@ -2,34 +2,24 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
 import numpy as np
 import torch
 from pydantic import Field
 
-from fedsim.api.algorithm import Draws, Oracle, SyncAlgorithm
+from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Minibatch, Nodes, Problem
 from fedsim.api.ranges import Count
 from fedsim.components.factory import make
-from fedsim.errors import InputError, Unsupported
+from fedsim.errors import Unsupported
 from fedsim.flower.app_folder import AppFolder, read
-from fedsim.scenario.apps import KIND
-from fedsim.scenario.overrides import parsed
 
-if TYPE_CHECKING:
-    from fedsim.engine.runner import Runner
-    from fedsim.runtime.build import Prepared
-
-CLIENTS = 10  # if neither the user nor the app gives a number
 # Threads cannot wait for much longer.
 Timeout = Annotated[float, Field(gt=0, le=1e6)]
-# Sections of a scenario that describe parts of a method. An app has its own.
-NOT_FOR_APPS = ("adversary", "keep", "mixing", "privacy")
 
 
 @dataclass(frozen=True)
@@ -63,11 +53,6 @@ class FlowerProblem(Problem):
         self.processes, self.client_timeout = processes, client_timeout
         self.records = np.zeros(n, np.int64)
 
-    @property
-    def evaluations(self) -> int:  # pyright: ignore[reportIncompatibleVariableOverride]
-        """A number that always grows. Clients may train for longer than a rank may be without progress."""
-        return int(time.monotonic())
-
     @classmethod
     def from_scenario(cls, parameters: Mapping[str, Any], n: int, seed: int, base: Path) -> FlowerProblem:
         """Return the problem for a section with the keys of `AppKeys`."""
@@ -88,71 +73,12 @@ class FlowerProblem(Problem):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FlowerMethod(SyncAlgorithm):
-    """The method of a Flower app."""
+class FlowerMethod(Algorithm):
+    """The method of a Flower app. It has no rounds that fedsim could call, because the app runs them itself."""
 
     kind: ClassVar[str] = "flower"
 
-    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> Any:
-        raise NotImplementedError
-
-    async def round(self, s: Any, k: int, f: Oracle, rng: Draws) -> Any:
-        raise NotImplementedError
-
-    def metrics(self, setting: Any) -> Mapping[str, Any]:
-        """Return no metrics. Those of the app are recorded instead."""
-        return {}
-
-    def app_player(self, run: Prepared) -> Runner:
-        """Return the player of a run. It takes the place of fedsim's own rounds."""
-        problem = run.problem
-        if not isinstance(problem, FlowerProblem):
-            raise InputError("algorithm.kind: flower only runs Flower apps. Use `fedsim flower`")
-        if not run.topology.is_server:
-            raise InputError("topology.kind: a Flower app has a server. Use {kind: server, n: ...}")
-        for section in NOT_FOR_APPS:
-            if section in run.scenario.sections or getattr(run.scenario, section, None):
-                raise InputError(f"{section}: a Flower app does not support this section. Remove it")
-        # These import flwr.
-        from fedsim.flower.clock import AppClock
-        from fedsim.flower.runner import AppRunner
-
-        seed = run.scenario.seed
-        clock = None if run.platform is None else AppClock(run.platform, run.topology, seed)
-        limits = problem.processes, problem.client_timeout
-        return AppRunner(problem.app, run.layout, seed, problem.seed, *limits, clock)
-
-
-def scenario_of(
-    app: Path,
-    config: Sequence[str],
-    clients: int | None,
-    seed: int,
-    processes: int = 1,
-    client_timeout: float | None = None,
-) -> dict[str, Any]:
-    """Return the scenario that runs an app.
-
-    Args:
-        app: the folder of the app.
-        config: changes of its configuration, as KEY=VALUE.
-        clients: number of clients. None: the number in the app's project file, or 10.
-        seed: seed of the run.
-        processes: number of processes that call clients.
-        client_timeout: seconds after which a client without a reply has failed, or None.
-    """
-    changes = parsed(config)
-    options = {"processes": processes} if processes > 1 else {}
-    options |= {} if client_timeout is None else {"client_timeout": client_timeout}
-    app_folder = read(app, changes)
-    return {
-        "name": app_folder.name,
-        "seed": seed,
-        "topology": {"kind": "server", "n": clients or app_folder.clients or CLIENTS},
-        "problem": {
-            "kind": KIND,
-            "app": str(app.resolve()),
-            "config": changes,
-            **options,
-        },
-    }
+    @property
+    def tolerates_faults(self) -> bool:
+        """The strategy of an app selects its clients, and knows nothing of the failures of a cluster."""
+        return False

@@ -22,7 +22,7 @@ from fedsim.errors import MissingModel
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
     from fedsim.api.problem import Problem
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 ROWS, POINTS, SEEDS, ROUNDS = 7, 4, 32, 4  # enough to find a last bit that differs in one of a hundred numbers
 CALLS, SECONDS = 4, 2.0  # number of gradients per row and point, and time limit for checking a problem

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError
 from fedsim.files import patiently, sha256_of, temporary, whole
+from fedsim.flower import REPLIES
 from fedsim.results import growing_arrays
 from fedsim.results.recorder import read_metrics, seal_of
 
@@ -27,7 +28,6 @@ RUN = "run.json"
 SCENARIO = "scenario.yaml"
 CHECKPOINT = "checkpoint"
 MANIFEST = "manifest.json"
-REPLIES = "replies.log"  # of the clients of a Flower app
 # Version 0.1.0 numbered checkpoints by the rows of metrics before them, later ones number them consecutively.
 STATE = re.compile(r"state-(\d{8,})\.npz")
 WORDS = ("inf", "-inf", "nan")

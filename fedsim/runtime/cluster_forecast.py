@@ -12,7 +12,6 @@ import torch
 
 from fedsim.algorithms.federated import Averaging
 from fedsim.algorithms.optimisers import SGD
-from fedsim.api.algorithm import ServerAlgorithm
 from fedsim.cluster.forecast import by_round, forecast
 from fedsim.cluster.server import ServerEvents
 from fedsim.engine.rounds.pooled import PooledRounds
@@ -21,7 +20,7 @@ from fedsim.engine.rounds.run import Rounds
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
     from fedsim.api.problem import Problem
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 ROUNDS, TIMED = 10, 30  # number of rounds that are simulated, and of rounds that are timed
 LARGE = 10_000  # number of nodes from which on fewer rounds are used
@@ -32,7 +31,7 @@ def on_cluster(p: Prepared) -> dict[str, Any]:
 
     For an asynchronous algorithm, return the unit of time, and the desired and possible exchanges per unit.
     """
-    if isinstance(p.algorithm, ServerAlgorithm):
+    if not p.kind.in_rounds and not p.kind.gossips:
         horizon, player = float(p.scenario.schedule["horizon"]), p.player()
         assert isinstance(player, ServerEvents)
         return {"unit_seconds": player.unit, "horizon": horizon, "horizon_seconds": horizon * player.unit}

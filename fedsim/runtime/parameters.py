@@ -15,7 +15,7 @@ from fedsim.results.folder import RUN, RunFolder, from_json, to_json
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 CLASS = "class"
 # Step sizes of more rounds are not recorded one by one. They follow from the scenario.

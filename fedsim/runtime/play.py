@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.columns import CLOCKS, COUNTS, ENORMOUS, column_of, recorded_as
 from fedsim.errors import Diverged, FedsimError, InputError, RunError, Stopped
 from fedsim.files import memory, whole
@@ -48,7 +47,7 @@ if TYPE_CHECKING:
 
     from fedsim.engine.runner import Runner
     from fedsim.parallel.layout import Layout
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 # What the nodes of a run with a cluster did. `fedsim` computes from it how long the run takes on another cluster.
 ACTIVITY = "activity.npz"
@@ -104,8 +103,10 @@ def play(
         checkpoints = Checkpoints(prepared.scenario.checkpoint, player.now)
         running = _Running(prepared, player, observer, keeper, journal, folder, watchers, wall, checkpoints)
         timeout, problem = float(prepared.scenario.engine["timeout"]), prepared.problem
+        # The clients of an app may train for longer than a rank may be without progress, so time counts as progress.
+        work_done = (lambda: problem.evaluations) if prepared.kind.has_models else time.monotonic_ns
         with (
-            watched(timeout, lost, lambda: problem.evaluations),
+            watched(timeout, lost, work_done),
             handle_signals() as stopping,
             naming_the_compressor(prepared),
         ):
@@ -205,7 +206,7 @@ class _Running:
         player, layout = self.player, self.prepared.layout
         clock, compiled = time.perf_counter(), COMPILATION.seconds
         stopping.seconds_left = seconds - self.wall
-        pause = stopping.advance(player, leg, layout, whole=isinstance(self.prepared.algorithm, SyncAlgorithm))
+        pause = stopping.advance(player, leg, layout, whole=self.prepared.kind.in_rounds)
         # All processes wait for the slowest one, so the longest compilation time is subtracted.
         each = layout.transport.all_gather(as_bytes(np.array([COMPILATION.seconds - compiled])))
         compiled = max(float(part.view(np.float64)[0]) for part in each)
@@ -220,7 +221,7 @@ class _Running:
             Diverged: a number in it is not finite.
         """
         p, player = self.prepared, self.player
-        row: dict[str, Any] = {"round": round(now)} if isinstance(p.algorithm, SyncAlgorithm) else {"time": float(now)}
+        row: dict[str, Any] = {p.kind.clock: round(now) if p.kind.in_rounds else float(now)}
         row |= self.observer(player.outputs())
         row |= {**player.state_metrics(), **reduce_counts(player.counts.as_dict(), p.layout), "wall_seconds": self.wall}
         if self.journal:
@@ -261,11 +262,10 @@ class _Running:
 def observer_of(p: Prepared) -> Observer:
     """Return the observer of the run. It must record all metrics in `stop` and `keep`."""
     record = p.scenario.record
-    own = p.algorithm.metrics(p.setting) if isinstance(p.algorithm, SyncAlgorithm) else None
+    own = p.algorithm_metrics()
     with p.scenario.origin.with_source_location("record"):
         observer = Observer(p.problem, p.layout, record.get("metrics"), record.get("step"), own, p.setting.adversary)
-    clock = "round" if isinstance(p.algorithm, SyncAlgorithm) else "time"
-    recorded = (*observer.names, *COUNTS, "seconds", clock, *(("epsilon",) if p.setting.privacy else ()))
+    recorded = (*observer.names, *COUNTS, "seconds", p.kind.clock, *(("epsilon",) if p.setting.privacy else ()))
     recorded += ("cluster_seconds",) if p.platform else ()
     for name in p.scenario.stop or {}:
         if name not in recorded:

@@ -9,7 +9,7 @@ import numpy as np
 from fedsim.parallel.layout import Layout
 
 if TYPE_CHECKING:
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 # Thresholds for the share of rows (or events) that are sent to other processes. Below the first one, several processes
 # are faster; above the second one, they are not. Measured with 2 processes on 2 cores, n = 2000 and dim = 1000

@@ -19,8 +19,8 @@ from fedsim.runtime.parameters import parameters_of
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm, Guarantee
     from fedsim.engine.runner import Runner
-    from fedsim.runtime.build import Prepared
     from fedsim.runtime.metrics import Observer
+    from fedsim.runtime.prepared import Prepared
 
 
 def initial_facts(p: Prepared, notes: Sequence[str], started_with: str | None) -> dict[str, Any]:

@@ -16,8 +16,8 @@ from fedsim.results.recorder import read_metrics
 
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
-    from fedsim.runtime.build import Prepared
     from fedsim.runtime.metrics import Observer
+    from fedsim.runtime.prepared import Prepared
 
 LARGE = 1 << 30  # largest total size in bytes for which the models of all nodes are saved
 
@@ -55,7 +55,7 @@ class Keeper:
 
     def ended(self, player: Runner) -> None:
         """Write the final models, unless only an app knows them."""
-        if self._prepared.is_app:
+        if not self._prepared.kind.has_models:
             return
         p, models = self._prepared, player.outputs()
         mean = self._observer.mean_of(models)[0].numpy()

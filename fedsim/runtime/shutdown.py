@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -12,13 +11,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.errors import Stopped
 from fedsim.parallel.machine import COMPILATION
+from fedsim.parallel.signals import ending_signals, handled_by
 from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
-    from types import FrameType
-
     from fedsim.engine.runner import Runner
     from fedsim.parallel.layout import Layout
 
@@ -68,7 +65,7 @@ class GracefulShutdown:
             player.advance(min(until, before + (max(1.0, math.floor(room)) if whole else room)))
             self._since += player.now - before
             if self._since >= self._piece * (1 - 1e-9) or (live and player.now >= until):
-                asked, over, due = self._look(
+                asked, over, due = self._start_piece(
                     layout, whole, time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
                 )
                 if asked or over or due:
@@ -77,7 +74,7 @@ class GracefulShutdown:
                 break
         return None
 
-    def _look(self, layout: Layout, whole: bool, over: bool) -> tuple[bool, bool, bool]:
+    def _start_piece(self, layout: Layout, whole: bool, over: bool) -> tuple[bool, bool, bool]:
         """Start a new piece of about `PIECE` seconds.
 
         Returns:
@@ -95,49 +92,9 @@ class GracefulShutdown:
         return any(part[0] for part in parts), bool(parts[0][2]), bool(parts[0][3])
 
 
-def _ending_signals() -> list[int]:
-    """Return the signals that end a run after a checkpoint: SIGTERM, and SIGUSR1 unless the program uses it.
-
-    `launch/mpirun.sh` sends SIGUSR1, because Open MPI leaves too little time after SIGTERM.
-    """
-    is_free = hasattr(signal, "SIGUSR1") and signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL
-    return [signal.SIGTERM, signal.SIGUSR1] if is_free else [signal.SIGTERM]
-
-
 @contextmanager
 def handle_signals() -> Iterator[GracefulShutdown]:
     """Handle SIGTERM and Ctrl-C during a run."""
     stopping = GracefulShutdown()
-    with _handled_by(stopping.ask, *_ending_signals(), signal.SIGINT):
+    with handled_by(stopping.ask, *ending_signals(), signal.SIGINT):
         yield stopping
-
-
-@contextmanager
-def interruptible() -> Iterator[None]:
-    """Raise `KeyboardInterrupt` on the first Ctrl-C, in code that takes long and whose results are saved anyway."""
-    with _handled_by(signal.default_int_handler, signal.SIGINT):
-        yield
-
-
-@contextmanager
-def stopped_on_sigterm(message: str) -> Iterator[None]:
-    """Raise `Stopped` on the first SIGTERM of a scheduler."""
-
-    def stop(number: int, frame: object) -> None:
-        signal.signal(number, signal.SIG_IGN)  # A second one could leave child processes running.
-        raise Stopped(message)
-
-    with _handled_by(stop, *_ending_signals()):
-        yield
-
-
-@contextmanager
-def _handled_by(handler: Callable[[int, FrameType | None], None], *numbers: int) -> Iterator[None]:
-    """Install a signal handler temporarily. Python allows this only in the main thread; others change nothing."""
-    main = threading.current_thread() is threading.main_thread()
-    before = {number: signal.signal(number, handler) for number in numbers if main}
-    try:
-        yield
-    finally:
-        for number, own in before.items():
-            signal.signal(number, own)

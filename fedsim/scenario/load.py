@@ -34,7 +34,6 @@ from fedsim.scenario.validate import (
     Origin,
     ValidationErrors,
     check_named,
-    check_schedule,
     check_start,
     check_stop,
     complete,
@@ -300,6 +299,8 @@ class _Reader:
         if "schedule" in sections:
             # `check_schedule` adds the kind that the algorithm needs.
             sections["schedule"] = dict(sections["schedule"])
+        from fedsim.scenario.combinations import check_schedule  # It imports torch, which is not needed before.
+
         check_schedule(sections, self.base, provided, errors)
         return Scenario(
             name=self.name,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 from fedsim.cluster.files import cluster_of
 from fedsim.cluster.sections import Cluster
 from fedsim.columns import CONDITIONS
-from fedsim.components import registry
 from fedsim.components.factory import MISSING, build, make
 from fedsim.components.parse import Lines
 from fedsim.errors import InputError, did_you_mean, printable, quoted
@@ -20,8 +19,7 @@ from fedsim.topology.build import check as check_topology
 from fedsim.topology.sections import Mixing, Rates
 
 if TYPE_CHECKING:
-    from fedsim.api.algorithm import SyncAlgorithm
-    from fedsim.scenario.provided_objects import ProvidedObjects
+    pass
 
 
 Path_ = tuple[str, ...]
@@ -215,75 +213,3 @@ def check_stop(values: Mapping[str, Any] | None, errors: ValidationErrors) -> No
             errors.add(("stop", str(name)), f"unknown condition{hint}; known: {', '.join(CONDITIONS)}")
         elif isinstance(bound, bool) or not isinstance(bound, int | float) or not bound > 0:
             errors.add(("stop", str(name)), f"got {bound!r}. Use a number above 0")
-
-
-def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjects, errors: ValidationErrors) -> None:
-    """Set the schedule's kind from the algorithm, and report combinations that make no sense."""
-    from fedsim.api.algorithm import ServerAlgorithm, SyncAlgorithm
-
-    schedule, cls = sections.get("schedule"), _algorithm_class(sections, base, provided)
-    if schedule is None or cls is None:
-        return
-    sync, meets_server = issubclass(cls, SyncAlgorithm), issubclass(cls, ServerAlgorithm)
-    name = getattr(cls, "kind", cls.__name__)
-    if meets_server and not sections.get("cluster"):
-        errors.add(("cluster",), f"this section is missing. {name} needs the speeds of its clients")
-        return
-    needed = schedule.get("kind") == "cluster" or "cluster_seconds" in (sections.get("stop") or {})
-    if needed and not sections.get("cluster"):
-        errors.add(("cluster",), "this section is missing. It describes the speeds of nodes and links")
-        return
-    possible = ("rounds",) if sync else ("cluster",) if sections.get("cluster") else ("poisson", "live")
-    kind = schedule.setdefault("kind", possible[0])
-    if kind not in possible:
-        what = "synchronous" if sync else "asynchronous" + (" on a cluster" if sections.get("cluster") else "")
-        errors.add(("schedule", "kind"), f"got {kind!r}, but {name} is {what}. Use {possible[0]}")
-    if schedule.get("node_rates") is not None and kind != "poisson":
-        errors.add(
-            ("schedule", "node_rates"),
-            "only schedule.kind: poisson uses this key. For a cluster, set cluster.compute.speed",
-        )
-    if schedule.get("unit") is not None and kind not in ("live", "cluster"):
-        errors.add(("schedule", "unit"), "only the kinds live and cluster have a unit in seconds. Remove this key")
-    if sync:
-        _refuse_parts_of_rounds(sections, errors)
-    if (sync or meets_server) and sections["record"].get("output") == "lazy":
-        errors.add(("record", "output"), f"lazy needs asynchronous gossip, which {name} does not use. Remove this key")
-    for key in ("gradient_seconds", "slow") if kind == "poisson" else ():
-        if sections["engine"].get(key) is not None:
-            why = "this key needs real time, but poisson time is simulated"
-            errors.add(("engine", key), f"{why}. Remove it, or use schedule.kind: live")
-    unused = {"rates": "has no gossip rates"} if sync or meets_server else {}
-    why = "is asynchronous and has no mixing matrix" if not sync else _instead_of_mixing(cls)
-    unused |= {"mixing": why} if why else {}
-    for section, why in unused.items():
-        if section in sections:
-            errors.add((section,), f"{name} {why}. Remove this section")
-
-
-def _instead_of_mixing(cls: type[SyncAlgorithm]) -> str | None:
-    """Return the reason why a synchronous method needs no mixing matrix, or None if it may need one."""
-    from fedsim.api.algorithm import SyncAlgorithm
-
-    if "laplacian" in cls.needs:
-        return "uses the graph's Laplacian"
-    ours = cls.__module__.startswith("fedsim.")  # Custom methods may lack traits.
-    at_server = cls.cohort is not SyncAlgorithm.cohort or (ours and cls.traits is None)
-    return "communicates with a server or with all nodes, not with neighbours" if at_server else None
-
-
-def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObjects) -> type | None:
-    """Return the algorithm's class, or None if there is none, which has already been reported."""
-    from fedsim.api.algorithm import Algorithm
-
-    cls: Any = None if provided.algorithm is None else type(provided.algorithm)
-    with suppress(InputError):
-        cls = cls or registry.find("algorithm", str(sections.get("algorithm", {}).get("kind")), base)
-    return cls if isinstance(cls, type) and issubclass(cls, Algorithm) else None
-
-
-def _refuse_parts_of_rounds(sections: dict[str, Any], errors: ValidationErrors) -> None:
-    for section, key in (("schedule", "horizon"), ("record", "every"), ("checkpoint", "every"), ("stop", "round")):
-        count = (sections.get(section) or {}).get(key)
-        if isinstance(count, float) and count % 1:
-            errors.add((section, key), f"got {count:g}. Use a whole number of rounds")

@@ -8,21 +8,21 @@ from dataclasses import asdict
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
-from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
+from fedsim.api.algorithm import DynamicsAlgorithm
 from fedsim.certify.answer import at_once
 from fedsim.errors import InputError, few
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.privacy.joint_spending import refuse_mixtures
-from fedsim.runtime.build import node_rates_of
 from fedsim.runtime.cluster_forecast import cluster_lines, on_cluster
 from fedsim.runtime.rank_costs import as_lines, spread
 from fedsim.runtime.run_json import guarantee_of, provenance
+from fedsim.runtime.runners import node_rates_of
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.variants import map_variants, notes
 from fedsim.topology.weights import WeightSequence
 
 if TYPE_CHECKING:
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 
 ENDLESS = 1e12  # rounds that take days even at a microsecond each
@@ -86,9 +86,9 @@ def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[st
             "changes": s.mixing_changes,
             "exact_after": s.mixing.exact_after if isinstance(s.mixing, WeightSequence) else None,
         }
-    if ranks is not None and not p.is_app:
+    if ranks is not None and p.kind.has_models:
         facts["spread"] = spread(p, ranks)
-    if p.platform is not None and not p.is_app:
+    if p.platform is not None and p.kind.has_models:
         facts["cluster"] = on_cluster(p)
     certified = at_once(p)
     if certified is not None:
@@ -111,7 +111,7 @@ def _table(p: Prepared) -> dict[str, Any]:
 def _expected(p: Prepared, rate: float, prefactor: float, precision: float) -> dict[str, float]:
     """Return the time (or rounds) and the costs until the bound is below `precision`, relative to the start."""
     time = max(0.0, math.log(prefactor / precision) / rate)
-    if isinstance(p.algorithm, SyncAlgorithm):
+    if p.kind.in_rounds:
         return {"precision": precision, "rounds": time}
     return {"precision": precision, "time": time, **_costs(p, time)}
 
@@ -144,13 +144,13 @@ def _warnings(p: Prepared) -> list[str]:
         )
     if p.problem.module is not None and p.problem.rows_alone:
         found.append(f"nodes' models are computed {p.problem.facts()['rows']}")
-    if p.is_app:
+    if not p.kind.has_models:
         found.append("the costs and the simulated time of an app are only known after its run")
     elif p.setting.L is None:
         found.append("L is unknown, so fedsim cannot check the step sizes")
     if p.scenario.start.get("kind", "zeros") == "zeros" and p.problem.kind == "module":
         found.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
-    if not isinstance(p.algorithm, SyncAlgorithm) and p.rates is not None and not p.setting.chi.exact:
+    if p.rates is not None and not p.setting.chi.exact:
         found.append("chi1, chi2 are certified upper bounds at this size, not exact values")
     return found
 

@@ -16,7 +16,7 @@ from fedsim.runtime.play import observer_of
 from fedsim.scenario.validate import ValidationErrors
 
 if TYPE_CHECKING:
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
     from fedsim.scenario.load import Study
     from fedsim.scenario.scenario import Scenario
 

@@ -17,8 +17,8 @@ from typing import Any
 from fedsim.components.processes import GROUP, answers_alone
 from fedsim.errors import RunError, Stopped
 from fedsim.parallel.machine import count_from_environment, prepare
+from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
-from fedsim.runtime.shutdown import stopped_on_sigterm
 from fedsim.study.pending import State, Waiting, claim, simulate_folder
 
 LONG = 20.0

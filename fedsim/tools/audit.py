@@ -31,7 +31,7 @@ from fedsim.tools.record_influence import reach_of_own_records
 
 if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 ERROR, LEAST_SLACK = 0.05, 0.05
 # Tolerance for records of the run's data. Single precision sums up thousands of records before the audit takes the
@@ -126,7 +126,7 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
 
 def _of_ledger(p: Prepared, ledger: Ledger, reported: float) -> str | None:
     """Return the first error in the ledger, or None."""
-    from fedsim.runtime.build import guard_of
+    from fedsim.runtime.run_features import guard_of
 
     guard, plan = guard_of(p), {kind.name: kind for kind in _plan(p)}
     assert guard is not None

@@ -18,7 +18,7 @@ from fedsim.tools.canaries import Canaries
 
 if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 PER_WORKER, UNUSED = 40, 40  # canaries among a worker's records; coordinates that no record changes
 DIFFERENCES = ("difference", "local")  # releases of clipped differences of gradients

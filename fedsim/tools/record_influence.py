@@ -23,7 +23,7 @@ from fedsim.tools.observer import Silent
 
 if TYPE_CHECKING:
     from fedsim.engine.feature import PassOn
-    from fedsim.runtime.build import Prepared
+    from fedsim.runtime.prepared import Prepared
 
 ENORMOUS = 1e6  # factor of the record's gradient
 # Number of rounds, enough for every kind of release. The audit takes as long as this number of rounds of the run.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.errors import InputError
 from fedsim.parallel.detect import found as launchers_around
 from fedsim.parallel.launchers import command, finished
-from fedsim.runtime.shutdown import stopped_on_sigterm
+from fedsim.parallel.signals import stopped_on_sigterm
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -14,7 +14,8 @@ import fedsim
 from fedsim.cli.describe import describe
 from fedsim.errors import FedsimError, InputError, RunError
 from fedsim.flower.app_folder import read
-from fedsim.flower.scenario import FlowerProblem, scenario_of
+from fedsim.flower.scenario import FlowerProblem
+from fedsim.scenario.from_app import scenario_of
 from fedsim.scenario.load import load_study
 
 APPS = Path(__file__).parent / "apps"

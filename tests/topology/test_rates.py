@@ -229,7 +229,7 @@ def test_the_printed_table_has_every_column(tmp_path, monkeypatch, capsys):
     """The table of per-node sets has the slowdown, and the cost in addition to the communications."""
     import yaml
 
-    from fedsim.cli.main import rates
+    from fedsim.cli.examining import rates
 
     monkeypatch.chdir(tmp_path)
     rates("grid:2,3", set_="node_rate")

@@ -32,7 +32,8 @@ class Entry(NamedTuple):
 
     Attributes:
         name: the `name` of its class.
-        place: location of the class, as `module:Class`. It is imported when a run first needs it.
+        place: location of the class, as `module:Class`. It is imported when a run first needs it. The features of
+            `fedsim.cluster` have none, because the engine does not know this package. The runtime passes them in.
         used: function that returns whether a run needs the feature although the scenario does not name it. The class is
             then called without arguments.
         waits_for: a hook whose first call makes the feature join the run. Only this call shows that it is needed.
@@ -40,7 +41,7 @@ class Entry(NamedTuple):
     """
 
     name: str
-    place: str
+    place: str = ""
     used: Callable[[Run], bool] | None = None
     waits_for: str | None = None
     section: bool = False
@@ -75,14 +76,14 @@ FEATURES = (
         used=lambda run: run.problem.buffers + run.problem.local_dim > 0 and run.algorithm.plays_in_cohorts,
     ),
     # The deadline needs the final size of every message to know which ones arrive in time.
-    Entry("deadline", "fedsim.cluster.deadline:Deadline"),
+    Entry("deadline"),
     # A count that exceeds its bound ends the run before the clock is used, which may need a message between ranks.
     Entry(
         "budget",
         "fedsim.engine.features.budget:CountBudget",
         used=lambda run: any(name in run.stop for name in COUNTS if name != "queries"),
     ),
-    Entry("clock", "fedsim.cluster.clock:ClusterClock"),
+    Entry("clock"),
     # The others change neither requests nor bounds, so their order has no effect.
     Entry(
         "global_generators",

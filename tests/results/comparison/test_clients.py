@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.cli.main import compare as command
+from fedsim.cli.presenting import compare as command
 from fedsim.errors import InputError
 
 LOCAL = {"epochs": 2, "batch": {"size": 10}, "optimiser": {"kind": "sgd", "step": 0.05}}

@@ -1,0 +1,243 @@
+"""Commands that examine a scenario, a method, a graph or this machine."""
+
+from __future__ import annotations
+
+import re
+import sys
+from itertools import chain, count
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fedsim.cli.arguments import Json, Overrides, ScenarioFile, Short
+from fedsim.cli.job import leads
+from fedsim.files import writing
+from fedsim.results.folder import to_json
+
+if TYPE_CHECKING:
+    from fedsim.topology.rates.table import RatesTable
+
+
+def check(
+    scenario: ScenarioFile,
+    overrides: Overrides = None,
+    short: Short = False,
+    to: Annotated[float, typer.Option(help="Relative precision for the expected costs.")] = 1e-6,
+    ranks: Annotated[
+        int | None,
+        typer.Option(min=1, help="Also show memory and traffic of each process, for this number of processes."),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Validate a scenario, and print its constants, hyper-parameters, expected costs and convergence guarantee."""
+    from fedsim.cli.compilation import compilation_explained, write_to_stderr
+
+    with compilation_explained(None if as_json else write_to_stderr):
+        import fedsim.study.check
+        from fedsim.study.check import as_text
+
+        variants = fedsim.study.check.check(scenario, overrides=overrides or (), short=short, precision=to, ranks=ranks)
+    print(to_json(variants) if as_json else "\n\n".join(as_text(facts) for facts in variants))
+
+
+def certify(
+    what: Annotated[
+        list[str], typer.Argument(help="A scenario, or methods (name or file.py:Class), followed by KEY=VALUE.")
+    ],
+    L: Annotated[float | None, typer.Option("--L", help="Smoothness of every node's function.")] = None,
+    mu: Annotated[float | None, typer.Option("--mu", help="Strong convexity of every node's function.")] = None,
+    sigma: Annotated[float | None, typer.Option(help="Largest |eigenvalue| of W, apart from the eigenvalue 1.")] = None,
+    eigenvalues: Annotated[
+        tuple[float, float] | None, typer.Option(help="Smallest and largest eigenvalue of W, apart from 1.")
+    ] = None,
+    changing: Annotated[bool, typer.Option("--changing", help="Allow a different W in every round.")] = False,
+    composite: Annotated[
+        bool, typer.Option("--composite", help="Add an arbitrary convex term to the functions.")
+    ] = False,
+    tune: Annotated[str, typer.Option(metavar="KEY", help="Find the best value of this parameter, such as eta.")] = "",
+    plot: Annotated[
+        Path | None, typer.Option(help="Plot the proved rate against the step size (or --tune) and the gap.")
+    ] = None,
+    short: Short = False,
+    out: Annotated[
+        Path | None,
+        typer.Option(help="File for the worst instance (default worst.yaml, or worst-2.yaml if it exists)."),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Prove a convergence rate for all problems and networks of a class, or find an instance where the method fails."""
+    import fedsim.certify.answer
+    from fedsim.certify.answer import write
+    from fedsim.certify.scenarios import Numbers, cases
+    from fedsim.certify.tuning import tuned
+
+    key = tune or ("eta" if plot else "")
+    questions = cases(what, Numbers(L, mu, sigma, eigenvalues, composite), changing, short, key)
+    for case in questions:
+        best = tuned(case, tune)[0] if tune else case
+        answer = fedsim.certify.answer.certify(best)
+        place = out or Path("worst.yaml")
+        place = place if len(questions) == 1 else place.with_stem(f"{place.stem}-{answer.case.name}")
+        file = write(answer, place if out else _new(place))
+        if as_json:
+            print(to_json(answer.as_dict(file)))
+        else:
+            print(f"{answer.case.name}\n" if len(questions) > 1 else "", answer.text(file), sep="")
+            print(*([f"Best {tune}: {best.value(tune):.3g}"] if tune else []), end="\n" if tune else "")
+    if plot:
+        from fedsim.certify.pictures import draw
+
+        for file in draw(questions, key, plot):
+            print(f"figure   {file}")
+
+
+def _new(file: Path) -> Path:
+    """Return the first of `worst.yaml`, `worst-2.yaml`, ... that does not exist yet."""
+    numbered = (file.with_stem(f"{file.stem}-{number}") for number in count(2))
+    return next(place for place in chain([file], numbered) if not place.exists())
+
+
+def verify(
+    scenario: ScenarioFile,
+    overrides: Overrides = None,
+    short: Short = False,
+    on: Annotated[
+        str, typer.Option(help="Launchers, separated by commas: local, mpi:N, torch:N.")
+    ] = "local,mpi:2,torch:2",
+    as_json: Json = False,
+) -> None:
+    """Run a scenario with several launchers, and compare digests and metrics. The exit code is 1 if they differ."""
+    from fedsim.tools import verify as module
+
+    def tell(outcome: module.Outcome) -> None:
+        verdict = outcome.difference or ("" if not outcomes_before else "same")
+        digests = " ".join(digest[:16] for digest in list(outcome.digests.values())[:3])
+        outcomes_before.append(outcome)
+        print(f"{outcome.entry!s:<10} {outcome.seconds:6.1f} s  {digests:<20} {verdict}", flush=True)
+
+    outcomes_before: list[module.Outcome] = []
+    outcomes = module.verify(scenario, on, overrides or (), short, None if as_json else tell)
+    summary = module.as_json(outcomes)
+    if as_json:
+        print(to_json(summary))
+    elif summary["same"]:
+        count = len(outcomes[0].digests)
+        print(f"{'one digest' if count == 1 else f'the same {count} digests'} and the same metrics everywhere")
+    if not summary["same"]:
+        raise typer.Exit(1)
+
+
+def audit(
+    folder: Annotated[Path, typer.Argument(help="The folder of a private run.")],
+    trials: Annotated[
+        int, typer.Option(min=1, help="Number of test records (canaries); more give a tighter bound.")
+    ] = 10_000,
+    seed: Annotated[int, typer.Option(min=0, help="Seed of the canaries and of the noise.")] = 0,
+    as_json: Json = False,
+) -> None:
+    """Attack a private run to find a certified lower bound on epsilon. The exit code is 1 if it exceeds the claim."""
+    from dataclasses import asdict
+
+    from fedsim.tools.audit import audit_run
+
+    verdict = audit_run(folder, trials, seed)
+    print(to_json(asdict(verdict)) if as_json else verdict.text())
+    if verdict.broken:
+        raise typer.Exit(1)
+
+
+def rates(
+    topology: Annotated[str, typer.Argument(help="A topology file, any graph file, or kind:parameters (torus:4,5).")],
+    set_: Annotated[
+        str, typer.Option("--set", help="Constraint set of the rates: total, node_rate or node_bandwidth.")
+    ] = "total",
+    prune: Annotated[bool, typer.Option("--prune", help="Also remove edges and solve again.")] = False,
+    solver: Annotated[str, typer.Option(help="Solver: auto, cvxpy, interior_point or surrogate.")] = "auto",
+    caps: Annotated[float | None, typer.Option(help="Communication budget, in total or per node (default 1).")] = None,
+    out: Annotated[Path | None, typer.Option(help="File for the rates (default NAME-rates.csv).")] = None,
+    as_json: Json = False,
+) -> None:
+    """Compare gossip rates on a topology: uniform, Metropolis, by degree, and SDP-optimal with a certificate."""
+    from fedsim.topology.build import build
+    from fedsim.topology.rates.files import write_rates
+    from fedsim.topology.rates.table import rates_table
+
+    graph = build(topology, Path.cwd())
+    if graph.n > 300 and not as_json:
+        import logging
+
+        logging.basicConfig(format="rates    %(message)s (Ctrl-C takes the best so far)", level=logging.INFO)
+    table = rates_table(graph, set_, prune, caps, solver)  # type: ignore[arg-type]
+    if as_json and out is None:
+        print(to_json(table.as_dict()))
+        return
+    # In YAML, this name needs no quotes.
+    file = out or Path(re.sub(r"[^\w.-]+", "-", graph.name).strip("-") + "-rates.csv")
+    write_rates(file, graph, table.schemes[table.best].rates)
+    if as_json:
+        print(to_json({**table.as_dict(), "file": str(file)}))
+        return
+    _print_rates(table)
+    from fedsim.results.figures.draw import draw_rates
+
+    drawn = {name: table.schemes[name].rates for name in dict.fromkeys(("uniform", table.best))}
+    pictures = draw_rates(graph, drawn, file.with_suffix("")) if graph.n <= 2000 else []
+    print(f"\nrates    {file}   (use it: rates: {{file: {file.name}}})")
+    for picture in pictures:
+        print(f"figure   {picture}")
+
+
+def _print_rates(table: RatesTable) -> None:
+    from rich import box
+    from rich.console import Console
+    from rich.table import Table
+
+    from fedsim.topology.rates.table import percent
+
+    facts = table.as_dict()
+    shown = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), show_edge=False)
+    for column in ("rates", *table.columns, "saved", "gap"):
+        shown.add_column(column, justify="left" if column == "rates" else "right")
+    for name, row in facts["schemes"].items():
+        gap = "" if row["gap"] is None else f"{row['gap']:.1e}"
+        numbers = (f"{row[column]:.6g}" for column in table.columns)
+        shown.add_row(name, *numbers, percent(table.saved("uniform", name)), gap)
+    print(f"{facts['topology']}: {table.topology.summary}; set {facts['set']}\n")
+    # For files, rich assumes 80 columns and cuts lines.
+    Console(width=None if sys.stdout.isatty() else 100).print(shown)
+    print(f"\n{table.summary()}")
+    for note in table.notes():
+        print(f"note: {note}")
+
+
+def calibrate(
+    scenario: ScenarioFile,
+    overrides: Overrides = None,
+    out: Annotated[Path | None, typer.Option(help="Write the section to this file.")] = None,
+) -> None:
+    """Measure compute speed and links of this job (one process per node), and print them as a cluster section."""
+    import yaml
+
+    import fedsim.tools.calibrate
+
+    cluster = fedsim.tools.calibrate.calibrate(scenario, overrides or ())
+    if not leads():
+        return
+    if out is None:
+        print(yaml.safe_dump({"cluster": cluster}, sort_keys=False), end="")
+        return
+    with writing(out):
+        out.write_text(yaml.safe_dump(cluster, sort_keys=False), encoding="utf-8")
+    print(f"{out}   (use it: cluster: {{file: {out.name}}})")
+
+
+def doctor(as_json: Json = False) -> None:
+    """Check this installation: versions, launchers, devices and missing components."""
+    from fedsim.tools.doctor import examine
+
+    facts = examine(None if as_json else lambda line: print(line, flush=True))
+    if as_json:
+        print(to_json(facts))
+    if facts["problems"]:
+        sys.exit(1)

@@ -1,0 +1,59 @@
+"""The part of this process in a job: whether it prints, and what it reports if a run ends early."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from fedsim.results.folder import to_json
+
+
+@contextmanager
+def summarised(as_json: bool) -> Iterator[None]:
+    """With `--json`, also print the JSON object of a run that failed or was interrupted. It contains the status.
+
+    An interruption is raised again as an error that contains the folder. typer would only return an exit code.
+    """
+    from fedsim.errors import InputError, RunError
+    from fedsim.results.folder import RUN
+    from fedsim.results.result import STUDY, load
+
+    try:
+        yield
+    except BaseException as error:
+        folder = getattr(error, "folder", None)
+        if as_json and folder is not None and not isinstance(error, InputError) and leads():
+            with suppress(InputError):  # The run ended before it wrote any results.
+                print(to_json(load(folder).summary()))
+        if isinstance(error, KeyboardInterrupt) and folder and any((folder / name).exists() for name in (RUN, STUDY)):
+            interrupted = RunError("interrupted")
+            interrupted.folder = folder  # type: ignore[attr-defined]
+            raise interrupted from error
+        raise
+
+
+def left_behind(error: BaseException) -> str:
+    """Return the folder of a run that failed or was interrupted, and the command that resumes it."""
+    from fedsim.errors import Diverged, InputError
+    from fedsim.results.folder import continuation
+
+    folder = getattr(error, "folder", None)
+    if isinstance(error, InputError) or folder is None or not Path(folder).exists():
+        return ""
+    on = "" if isinstance(error, Diverged) else continuation(Path(folder))
+    if not on and not isinstance(error, Diverged):
+        return ""  # Nothing was written.
+    return f"\nresults  {folder}{'; ' if on else ''}{on}"
+
+
+def leave_job(error: BaseException | None) -> None:
+    """End this process's part in a job of several processes. Light commands have not loaded the communication."""
+    if "fedsim.parallel.collectives" in sys.modules:
+        sys.modules["fedsim.parallel.collectives"].end(error)
+
+
+def leads() -> bool:
+    """Return whether this process prints the output: it is rank 0 of its job, or the only process."""
+    return "fedsim.parallel.collectives" not in sys.modules or sys.modules["fedsim.parallel.collectives"].leads()

@@ -1,0 +1,168 @@
+"""Commands that read result folders, and write figures, tables and models."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from fedsim.cli.arguments import Json
+from fedsim.files import writing
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result
+
+
+def export(
+    folder: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
+    file: Annotated[Path, typer.Argument(help="The file to write, such as model.pt.")],
+    node: Annotated[
+        int | None,
+        typer.Option(help="Number of the node whose model is written (default: the mean model of all nodes)."),
+    ] = None,
+    best: Annotated[bool, typer.Option("--best", help="Write the best mean model (see `keep` in scenarios).")] = False,
+) -> None:
+    """Write the state_dict of a trained network to a file. For other problems, write the vector x."""
+    import torch
+
+    from fedsim.errors import InputError
+    from fedsim.results.result import load_run
+
+    run = load_run(folder)
+    if best and node is not None:
+        raise InputError("--best selects the mean model of all nodes. Remove --node")
+    model = run.model("best" if best else "mean" if node is None else node)
+    tensors = model.state_dict() if isinstance(model, torch.nn.Module) else {"x": torch.from_numpy(model)}
+    with writing(file), file.open("wb") as opened:
+        torch.save(tensors, opened)
+    print(f"{len(tensors)} tensors, {sum(t.numel() for t in tensors.values()):,} numbers: {file}")
+
+
+def plot(
+    folders: Annotated[list[Path], typer.Argument(help="Folders of runs or studies, drawn together.")],
+    metric: Annotated[
+        list[str] | None, typer.Option(help="Metric to plot. Repeat the option for more rows of panels.")
+    ] = None,
+    against: Annotated[
+        list[str] | None, typer.Option(help="Cost on the horizontal axis. Repeat the option for more panels.")
+    ] = None,
+    out: Annotated[
+        Path | None, typer.Option(help="A .png, .svg or .pdf file. Without a suffix, all three are written.")
+    ] = None,
+    theory: Annotated[bool, typer.Option(help="Plot the theoretical guarantee.")] = True,
+    certified: Annotated[bool, typer.Option("--certified", help="Plot the rate that `certify` proves.")] = False,
+    width: Annotated[str | None, typer.Option(help="Width of the figure: column, text, or inches.")] = None,
+    panels: Annotated[
+        str | None,
+        typer.Option(metavar="KEY", help="One panel for each value of KEY (such as topology.n), or for each 'folder'."),
+    ] = None,
+    ylim: Annotated[
+        list[str] | None, typer.Option(metavar="LOW,HIGH", help="Limits of the metric: 1e-12,1 or 1e-12, alone.")
+    ] = None,
+    notes: Annotated[bool, typer.Option("--notes", help="Write an explanation below the figure.")] = False,
+) -> None:
+    """Plot metrics against costs, as PNG, SVG and PDF. The default metric is distance if it was recorded, else loss."""
+    import fedsim.results.plots
+    from fedsim.results.result import load
+
+    results = [load(folder) for folder in folders]
+    for run in [run for result in results for run in result.runs] if certified else []:
+        _add_certified_slope(run)
+    options: Any = {"metric": metric, "against": against, "out": out, "theory": theory, "width": width}
+    for file in fedsim.results.plots.plot(results, **options, panels=panels, ylim=ylim or None, notes=notes):
+        print(file)
+
+
+def _add_certified_slope(run: Result) -> None:
+    """Replace the theoretical bound in a run's figure by the rate that `certify` proves."""
+    from dataclasses import asdict
+
+    from fedsim.certify.answer import slope
+    from fedsim.results.ownership import saved_scenario
+    from fedsim.runtime.build import prepare
+
+    proved = slope(prepare(saved_scenario(run)))
+    if proved is not None:
+        run.facts["guarantee"] = asdict(proved)
+
+
+def timeline(
+    folder: Annotated[Path, typer.Argument(help="The folder of a run on a cluster.")],
+    begin: Annotated[float, typer.Option(help="Start of the plot, in simulated seconds.")] = 0.0,
+    end: Annotated[
+        float | None,
+        typer.Option(
+            help="End of the plot, in simulated seconds (default: after three rounds, or twenty units of time)."
+        ),
+    ] = None,
+    out: Annotated[Path | None, typer.Option(help="A .png, .svg or .pdf, or a name without suffix.")] = None,
+    width: Annotated[str | None, typer.Option(help="Width of the figure: column, text, or inches.")] = None,
+) -> None:
+    """Plot when each node of the cluster computes, sends and waits."""
+    import fedsim.study.timeline
+
+    for file in fedsim.study.timeline.timeline(folder, begin, end, out, width):  # type: ignore[arg-type]
+        print(file)
+
+
+def compare(
+    folders: Annotated[list[Path], typer.Argument(help="Folders of runs or studies.")],
+    to: Annotated[str | None, typer.Option(help="METRIC=VALUE: report the cost to reach this value.")] = None,
+    at: Annotated[str | None, typer.Option(help="COST=AMOUNT: report the metrics at this cost.")] = None,
+    reference: Annotated[
+        str | None, typer.Option(help="The variant that the others are compared with (default the first).")
+    ] = None,
+    columns: Annotated[
+        str | None, typer.Option(metavar="NAME,NAME", help="Show these columns, such as communications,gradients.")
+    ] = None,
+    pivot: Annotated[
+        str | None,
+        typer.Option(
+            metavar="KEY", help="One column for each value of KEY (such as topology.n), or for each 'folder'."
+        ),
+    ] = None,
+    clients: Annotated[
+        bool, typer.Option("--clients", help="Show for each client whether it benefits from federation.")
+    ] = False,
+    format: Annotated[str, typer.Option(help="Format of the table: markdown, csv or latex.")] = "markdown",
+    out: Annotated[Path | None, typer.Option(help="Write the table to this file.")] = None,
+    as_json: Json = False,
+) -> None:
+    """Compare variants by the cost to reach a value, or by the value at a given cost."""
+    import fedsim.results.compare
+    from fedsim.errors import InputError
+    from fedsim.results.comparison.tables import as_json as to_json_text
+    from fedsim.results.comparison.tables import written
+
+    if format not in ("markdown", "csv", "latex"):
+        raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
+    if clients:
+        from fedsim.results import clients as of_clients
+
+        if to or at or reference or pivot:
+            raise InputError(
+                "compare --clients: it compares final values with local_only. Leave out --to, --at,"
+                " --reference and --pivot."
+            )
+        frame = of_clients.compare_clients(folders, columns)
+        text = to_json_text(frame) if as_json else of_clients.written(frame, format)
+    else:
+        frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
+        text = to_json_text(frame) if as_json else written(frame, format)  # type: ignore[arg-type]
+    if out is None:
+        print(text)
+        return
+    with writing(out):
+        out.write_text(f"{text}\n", encoding="utf-8")
+    print(out)
+
+
+def report(
+    folder: Annotated[Path, typer.Argument(help="The folder of a run or a study, finished or not.")],
+    out: Annotated[Path | None, typer.Option(help="The file (default report.html in the folder).")] = None,
+) -> None:
+    """Write a report as one HTML file: settings, results, assumptions, and the commands that reproduce them."""
+    from fedsim.report.page import write
+
+    print(write(folder, out))

@@ -1,0 +1,80 @@
+"""Prints the result of a run, a study or a sweep."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from fedsim.files import writing
+from fedsim.results.folder import to_json
+
+
+def print_result(result: Any, as_json: bool, pictures: bool) -> None:
+    if as_json:
+        print(to_json(result.summary()))
+        return
+    files: list[Path] = []
+    if pictures:
+        from fedsim.results.plots import preview  # It imports matplotlib and pandas.
+
+        files = preview(result)
+    if "sweep" in getattr(result, "facts", {}):
+        _print_cells(result)
+    if len(result.runs) > 1:
+        files = _print_comparison(result, files)
+    else:
+        last = result.runs[0].summary()["last"]
+        print("  ".join(f"{name}={value:.6g}" for name, value in last.items() if value))
+    for note in dict.fromkeys(note for run in result.runs for note in run.facts.get("notes", ())):
+        print(f"note     {note}")
+    from fedsim.privacy.statement import statement
+
+    for line in statement(result.facts):
+        print(line)
+    print(f"results  {result.folder}")
+    for file in files:
+        print(f"{'table   ' if file.suffix == '.tex' else 'figure  '} {file}")
+
+
+def _print_comparison(result: Any, files: list[Path]) -> list[Path]:
+    """Print the table of a study and its conclusion. If there are figures, also write the table as LaTeX.
+
+    Returns:
+        The files, including that of the table.
+    """
+    # These import pandas, which a single run does not need.
+    from fedsim.errors import InputError
+    from fedsim.results.compare import compare
+    from fedsim.results.comparison.choices import default_metric, scarce_cost
+    from fedsim.results.comparison.conclusion import conclusion
+    from fedsim.results.comparison.tables import markdown, written
+
+    try:
+        frame = compare(result)
+        print(markdown(frame))
+        if files:
+            files = [*files, result.folder / "plots" / "costs.tex"]
+            with writing(files[-1]):
+                files[-1].write_text(f"{written(frame, 'latex')}\n", encoding="utf-8")
+        metric = frame.attrs.get("metric") or default_metric([r for r in result.runs if not r.metrics.empty])
+        ending = conclusion(result, metric, scarce_cost(result))
+        print(f"\n{ending}" if ending else "")
+    except InputError as error:
+        print(error)
+    return files
+
+
+def _print_cells(result: Any) -> None:
+    from fedsim.results.comparison.curves import tie_note
+    from fedsim.scenario.grid import written
+    from fedsim.study.sweep import counts
+
+    print(counts(result))
+    for choice in result.facts.get("select", {}).get("choices", ()):
+        cell = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
+        edge = f"; at the edge of its grid: {', '.join(choice['edges'])}" if choice["edges"] else ""
+        judged = choice.get("judged", result.facts["select"]["metric"])
+        print(f"picked for {choice['variant']}: {cell} ({judged}: {choice['value']:.6g}{edge})")
+        if tie_note(choice):
+            print(tie_note(choice))
+    print()

@@ -1,0 +1,173 @@
+"""Commands that simulate: `run`, `flower`, `sweep`, `resume` and `replay`."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import nullcontext, redirect_stdout
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fedsim.cli.arguments import Hooks, Json, NoPlot, NoProgress, Overrides, ScenarioFile, ScenarioOrFolder, Short
+from fedsim.cli.job import leads, summarised
+from fedsim.cli.printing import print_result
+from fedsim.results.folder import to_json
+
+
+def run(
+    scenario: ScenarioOrFolder,
+    overrides: Overrides = None,
+    short: Short = False,
+    folder: Annotated[Path | None, typer.Option(help="Folder for the results (default runs/NAME).")] = None,
+    hook: Hooks = None,
+    as_json: Json = False,
+    no_progress: NoProgress = False,
+    no_plot: NoPlot = False,
+) -> None:
+    """Run a scenario. With variants or several seeds, it prints a table and draws a figure that compares them."""
+    from fedsim.cli.progress import shown
+    from fedsim.runtime.user_hooks import hooks
+
+    with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
+        import fedsim.study.run  # On a new installation, this import compiles code.
+
+        result = fedsim.study.run.run(
+            scenario, overrides=overrides or (), short=short, folder=folder, progress=progress
+        )
+    if not leads():
+        return
+    print_result(result, as_json, pictures=not no_plot)
+
+
+def flower(
+    app_folder: Annotated[
+        Path,
+        typer.Argument(metavar="APP", help="The folder of a Flower app (with pyproject.toml).", show_default=False),
+    ],
+    config: Annotated[
+        list[str] | None, typer.Argument(help="Changes of the app's configuration: KEY=VALUE, e.g. learning-rate=0.1.")
+    ] = None,
+    clients: Annotated[
+        int | None, typer.Option(min=1, help="Number of clients (default: num-supernodes in pyproject.toml, or 10).")
+    ] = None,
+    seed: Annotated[int, typer.Option(min=0, help="Seed of all random numbers.")] = 0,
+    processes: Annotated[
+        int, typer.Option(min=1, help="Processes that call clients. Results do not depend on it.")
+    ] = 1,
+    client_timeout: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            help="Report a client without a reply after this time as failed, and continue without it.",
+        ),
+    ] = None,
+    settings: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="KEY=VALUE", help="Set a key of the scenario, such as cluster.file=phones."),
+    ] = None,
+    folder: Annotated[Path | None, typer.Option(help="Folder for the results (default runs/NAME).")] = None,
+    as_json: Json = False,
+    no_progress: NoProgress = False,
+    no_plot: NoPlot = False,
+) -> None:
+    """Run a Flower app (ServerApp and ClientApp) without changing it."""
+    import fedsim.study.run
+    from fedsim.cli.progress import shown
+    from fedsim.parallel.collectives import connected
+    from fedsim.scenario.from_app import scenario_of
+
+    # Apps may print. With --json, the standard output only contains the result.
+    printed = redirect_stdout(sys.stderr) if as_json else nullcontext()
+    with summarised(as_json), shown(not (no_progress or as_json), silent=as_json) as progress, printed:
+        connected()  # Only one process of a job prints errors.
+        scenario = scenario_of(app_folder, config or (), clients, seed, processes, client_timeout)
+        result = fedsim.study.run.run(scenario, overrides=settings or (), folder=folder, progress=progress)
+    if not leads():
+        return
+    print_result(result, as_json, pictures=not no_plot)
+
+
+def sweep(
+    scenario: ScenarioFile,
+    values: Annotated[
+        list[str] | None, typer.Argument(help="Axes: KEY=a,b,c or KEY=log:a,b,n; a single KEY=VALUE overrides.")
+    ] = None,
+    short: Short = False,
+    folder: Annotated[
+        Path | None, typer.Option(help="Folder for the results. Finished runs in it are kept (default runs/NAME).")
+    ] = None,
+    cell: Annotated[int | None, typer.Option(help="Run only this cell of the grid (for array jobs).")] = None,
+    cells: Annotated[bool, typer.Option("--cells", help="Print the numbers of the cells and exit.")] = False,
+    hook: Hooks = None,
+    as_json: Json = False,
+    no_progress: NoProgress = False,
+    no_plot: NoPlot = False,
+) -> None:
+    """Run all variants for every point of a grid, in parallel. Runs that have already finished are kept."""
+    from fedsim.cli.progress import cells_shown
+    from fedsim.runtime.user_hooks import hooks
+    from fedsim.scenario.grid import from_command_line
+    from fedsim.scenario.load import load_study
+    from fedsim.scenario.overrides import parsed
+    from fedsim.study import sweep as sweeping
+
+    texts, axes = from_command_line(values or ())
+    overrides = parsed(texts) | {f"sweep.{key}": given for key, given in axes.items()}
+    if cells:
+        numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
+        print(to_json(numbered) if as_json else "\n".join(f"{k} {a}-{b}" for k, (a, b) in numbered.items()))
+        return
+    shown = cells_shown(not (no_progress or as_json), silent=as_json)
+    with summarised(as_json and cell is None), hooks(hook or ()), shown as progress:
+        result = sweeping.sweep(scenario, overrides=overrides, short=short, folder=folder, cell=cell, progress=progress)
+    if not leads():
+        return
+    if cell is not None:
+        print(to_json(sweeping.cell_facts(result, cell)) if as_json else sweeping.cell_line(result, cell))
+        return
+    print_result(result, as_json, pictures=not no_plot)
+
+
+def resume(
+    folder: Annotated[Path, typer.Argument(help="The folder of an interrupted run or study.")],
+    trust: Annotated[
+        bool, typer.Option("--trust", help="Run the code that a copied folder, or another user's folder, refers to.")
+    ] = False,
+    hook: Hooks = None,
+    as_json: Json = False,
+    no_progress: NoProgress = False,
+    no_plot: NoPlot = False,
+) -> None:
+    """Resume a run or a study from its last checkpoint. The result equals that of an uninterrupted run."""
+    import fedsim.study.run
+    from fedsim.cli.progress import shown
+    from fedsim.errors import printable
+    from fedsim.results.ownership import traps
+    from fedsim.runtime.user_hooks import hooks
+
+    if not trust and sys.stdin.isatty():
+        named_code = traps(folder, plays=True)
+        trust = bool(named_code) and typer.confirm(
+            f"{printable(named_code)}\nDo you trust this folder, and want to continue?", err=True
+        )
+    with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
+        result = fedsim.study.run.resume(folder, progress=progress, trust=trust)
+    if not leads():
+        return
+    print_result(result, as_json, pictures=not no_plot)
+
+
+def replay(
+    folder: Annotated[Path, typer.Argument(help="The folder of a finished live run.")], as_json: Json = False
+) -> None:
+    """Repeat a live run from its trace, in one process. The exit code is 1 if the final state differs in any bit."""
+    import fedsim.tools.replay
+
+    outcome = fedsim.tools.replay.replay(folder)
+    if as_json:
+        print(to_json(outcome))
+    else:
+        print(f"{'identical final state' if outcome['same'] else 'different final state'}: {outcome['digest']}")
+    if not outcome["same"]:
+        raise typer.Exit(1)

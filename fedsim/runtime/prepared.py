@@ -1,0 +1,83 @@
+"""All objects of a run before its start, and the description of a kind of run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal
+
+from fedsim.api.algorithm import (
+    Algorithm,
+    SyncAlgorithm,
+)
+from fedsim.parallel.layout import Layout
+from fedsim.parallel.machine import Device, within_memory
+from fedsim.runtime.setting import RunSetting
+from fedsim.runtime.start import start_rows
+
+if TYPE_CHECKING:
+    import torch
+
+    from fedsim.api.problem import Problem
+    from fedsim.cluster.events import GossipTime
+    from fedsim.cluster.platform import Platform
+    from fedsim.engine.runner import Runner
+    from fedsim.scenario.scenario import Scenario
+    from fedsim.topology.rates.build import Rates
+    from fedsim.topology.topology import Topology
+
+
+@dataclass(frozen=True)
+class RunKind:
+    """One kind of run. `runners.py` has the table of all kinds.
+
+    Attributes:
+        name: its name in messages and documentation.
+        applies: returns whether a scenario with this algorithm is of this kind. The first row that applies is used.
+        build: returns the runner, given the starting points `[rows, dim]`.
+        clock: the column of the metrics that measures its progress.
+        has_models: whether fedsim knows the models and calls the training. Otherwise, the user's code does both.
+        gossips: whether neighbours exchange messages at random times, so that the run needs gossip rates.
+    """
+
+    name: str
+    applies: Callable[[Algorithm, Scenario], bool]
+    build: Callable[[Prepared, torch.Tensor], Runner]
+    clock: Literal["round", "time"]
+    has_models: bool = True
+    gossips: bool = False
+
+    @property
+    def in_rounds(self) -> bool:
+        """Whether the run is synchronous."""
+        return self.clock == "round"
+
+
+@dataclass(frozen=True, eq=False)
+class Prepared:
+    """All objects of a run before its start."""
+
+    scenario: Scenario
+    kind: RunKind
+    topology: Topology
+    problem: Problem
+    algorithm: Algorithm
+    setting: RunSetting
+    rates: Rates | None
+    layout: Layout
+    device: Device
+    platform: Platform | None = None
+    gossip: GossipTime | None = None
+
+    def player(self) -> Runner:
+        """Return a new runner at the starting point of the scenario."""
+        with self.scenario.origin.with_source_location("start"), within_memory():
+            x0 = start_rows(self.scenario, self.problem, self.layout)
+        with self.scenario.origin.with_source_location("algorithm"):
+            return self.kind.build(self, x0)
+
+    def algorithm_metrics(self) -> Mapping[str, Callable[[torch.Tensor], float | None]] | None:
+        """Return the metrics that take the place of those of the problem, or None if there are none."""
+        if not self.kind.has_models:
+            return {}
+        return self.algorithm.metrics(self.setting) if isinstance(self.algorithm, SyncAlgorithm) else None

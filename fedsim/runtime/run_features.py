@@ -1,0 +1,84 @@
+"""Builds the features that the sections of a scenario ask for: guard, adversary, clock, deadline and pace."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from fedsim.engine.features.order import sections
+from fedsim.parallel.layout import Layout
+
+if TYPE_CHECKING:
+    from fedsim.cluster.clock import ClusterClock
+    from fedsim.cluster.platform import Platform
+    from fedsim.engine.feature import Feature
+    from fedsim.engine.features.guard import Guard
+    from fedsim.engine.features.pace import Pace
+    from fedsim.runtime.prepared import Prepared
+    from fedsim.scenario.scenario import Scenario
+
+
+def features_of(p: Prepared) -> Iterator[Feature]:
+    """Yield the features that the scenario asks for, in any order. `engine/features/order.py` has the order of all."""
+    for name, feature in sections().items():
+        options = p.scenario.sections.get(name)
+        if options is not None:
+            from fedsim.components.factory import make
+
+            # Every run gets a new object, since a feature may have a state.
+            yield make(feature, options, at=(name,))
+    guard = guard_of(p)
+    if guard is not None:
+        yield guard
+    if p.setting.adversary is not None:
+        from fedsim.engine.features.adversary import Adversary
+
+        yield Adversary(p.setting.adversary)
+    if p.platform is not None:
+        from fedsim.cluster.deadline import Deadline
+
+        clock = clock_of(p, p.platform, p.layout)
+        yield clock
+        if p.platform.deadline < math.inf:
+            yield Deadline(clock)
+    pace = pace_of(p.scenario, p.layout)
+    if pace is not None:
+        yield pace
+
+
+def guard_of(p: Prepared) -> Guard | None:
+    """Return the guard that adds noise to the releases of a private algorithm. Without `privacy`, it adds none."""
+    from fedsim.algorithms.private import PrivateAlgorithm
+
+    if not isinstance(p.algorithm, PrivateAlgorithm):
+        return None
+    from fedsim.engine.features.guard import Guard
+    from fedsim.privacy.noise_multipliers import multipliers, promised
+
+    privacy = p.setting.privacy
+    z = {} if privacy is None else multipliers(privacy, p.algorithm.plan(p.setting))
+    bounds = [privacy.epsilon if privacy else None, (p.scenario.stop or {}).get("epsilon")]
+    budget = min((float(b) for b in bounds if b is not None), default=None)
+    # Every scenario has another seed, because noise that is common to two releases could be subtracted.
+    seed = int(hashlib.sha256(f"noise {p.scenario.digest()}".encode()).hexdigest()[:16], 16)
+    guard = Guard(privacy, z, p.problem, p.layout, seed, budget)
+    if guard.ledger is not None and privacy is not None and budget == privacy.epsilon:
+        guard.ledger.promised = promised(z, p.algorithm.plan(p.setting))
+    return guard
+
+
+def clock_of(p: Prepared, platform: Platform, layout: Layout) -> ClusterClock:
+    from fedsim.cluster.clock import ClusterClock
+
+    return ClusterClock(platform, layout, p.scenario.seed, (p.scenario.stop or {}).get("cluster_seconds", math.inf))
+
+
+def pace_of(scenario: Scenario, layout: Layout) -> Pace | None:
+    """Return the artificial slowdown of gradients, or None if there is none."""
+    if not (scenario.engine.get("gradient_seconds") or scenario.engine.get("slow")):
+        return None
+    from fedsim.engine.features import pace
+
+    return pace.of(scenario.engine, layout.rank)

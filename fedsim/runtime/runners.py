@@ -1,0 +1,147 @@
+"""The kinds of run, in one table: when each applies, and how its runner is built.
+
+To add a kind, write a class with the methods of `fedsim.engine.runner.Runner`, a function here that builds it, and a
+row in `KINDS`. Each function imports its engine, so that a run loads only its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.api.algorithm import (
+    Algorithm,
+    ServerAlgorithm,
+    SyncAlgorithm,
+)
+from fedsim.api.rows import separate
+from fedsim.flower.scenario import FlowerMethod, FlowerProblem
+from fedsim.parallel.layout import Layout
+from fedsim.runtime.prepared import RunKind
+from fedsim.runtime.run_features import clock_of, features_of, pace_of
+
+if TYPE_CHECKING:
+    import torch
+
+    from fedsim.engine.feature import Feature
+    from fedsim.engine.runner import Runner
+    from fedsim.runtime.prepared import Prepared
+    from fedsim.scenario.scenario import Scenario
+
+
+def _app(p: Prepared, x0: torch.Tensor) -> Runner:
+    from fedsim.flower.clock import AppClock
+    from fedsim.flower.runner import AppRunner
+
+    problem, seed = p.problem, p.scenario.seed
+    assert isinstance(problem, FlowerProblem)
+    clock = None if p.platform is None else AppClock(p.platform, p.topology, seed)
+    return AppRunner(problem.app, p.layout, seed, problem.seed, problem.processes, problem.client_timeout, clock)
+
+
+def _pooled(p: Prepared, x0: torch.Tensor) -> Runner:
+    from fedsim.api.rows import moved
+    from fedsim.engine.rounds.pooled import PooledRounds
+    from fedsim.engine.sums import total
+    from fedsim.problems.pooled import Pooled
+    from fedsim.topology.topology import Topology
+
+    assert isinstance(p.algorithm, SyncAlgorithm)
+    problem = Pooled(p.problem)
+    first = x0[:1].clone() if p.setting.common_start else (total(x0, p.layout) / p.layout.n)[None].to(x0)
+    first = moved(first, p.device.name) if p.device.name != "cpu" else first
+    features: list[Feature] = []
+    if p.platform is not None:
+        features.append(clock_of(p, p.platform.fastest(problem.records), Layout(Topology.server(1))))
+    pace = pace_of(p.scenario, p.layout)
+    features += [] if pace is None else [pace]
+    return PooledRounds(p.algorithm, problem, p.layout, first, p.scenario.seed, p.scenario.stop, features)
+
+
+def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
+    from fedsim.api.rows import moved
+    from fedsim.engine.rounds.run import Rounds
+    from fedsim.parallel.links import ThroughHost
+    from fedsim.topology.spectral import laplacian
+
+    matrices: dict[str, Any] = {} if p.setting.mixing is None else {"W": p.setting.mixing}
+    if matrices and not (p.topology.one_way or p.setting.mixing_changes):
+        matrices["laplacian"] = laplacian(p.topology)
+    block = p.scenario.engine.get("block", "auto")
+    if block == "auto" and p.scenario.engine["device"] != "cpu":
+        block = max(1, p.layout.rows)  # A GPU is most efficient with all rows together.
+    assert isinstance(p.algorithm, SyncAlgorithm)
+    x0 = x0 if p.algorithm.plays_in_cohorts else separate(x0)
+    links = None
+    if p.device.name != "cpu" and p.algorithm.on_device:
+        transport = p.layout.transport
+        x0 = moved(x0, p.device.name)
+        links = transport.links(*p.device) or ThroughHost(transport)
+    features = list(features_of(p))
+    parts = p.algorithm, p.problem, p.layout, matrices, x0, p.scenario.seed, block
+    return Rounds(*parts, stop=p.scenario.stop, links=links, features=features)
+
+
+def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
+    from fedsim.cluster.server import ServerEvents
+
+    assert isinstance(p.algorithm, ServerAlgorithm)
+    assert p.platform is not None
+    s, common = p.scenario, p.setting.common_start
+    unit = s.schedule.get("unit")
+    return ServerEvents(p.algorithm, p.problem, p.layout, separate(x0), common, s.seed, p.platform, unit, s.stop)
+
+
+def _gossip(runner: Callable[..., Runner], p: Prepared, x0: torch.Tensor, **options: Any) -> Runner:
+    """Return a runner of asynchronous gossip. The three kinds differ in their clocks, and share these arguments."""
+    rates = p.setting.rates if p.gossip is None else p.gossip.rates
+    options |= {"sampling": p.algorithm.declared_batch, "output": p.scenario.record.get("output", "flowed")}
+    return runner(p.algorithm, p.setting, p.problem, p.layout, rates, x0, p.scenario.seed, **options)
+
+
+def _live_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
+    from fedsim.engine.features.pace import Pace
+    from fedsim.live.runner import LiveEvents
+
+    pace = pace_of(p.scenario, p.layout) or Pace()
+    return _gossip(LiveEvents, p, x0, unit=p.scenario.schedule.get("unit"), pace=pace)
+
+
+def _cluster_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
+    from fedsim.cluster.events import ClusterEvents
+
+    return _gossip(ClusterEvents, p, x0, stop=p.scenario.stop, time=p.gossip)
+
+
+def _poisson_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
+    from fedsim.engine.events.run import Events
+
+    loop = p.scenario.engine.get("player", "auto")
+    return _gossip(Events, p, x0, stop=p.scenario.stop, player=loop, node_rates=node_rates_of(p))
+
+
+def node_rates_of(p: Prepared) -> NDArray[np.float64] | None:
+    """Return the gradients per unit of time of each node `[n]`, or None if each has one."""
+    from fedsim.cluster.platform import per_node
+
+    rates = p.scenario.schedule.get("node_rates")
+    return None if rates is None else per_node("schedule.node_rates", rates, p.topology, p.scenario.data_seed)
+
+
+KINDS = (
+    RunKind("Flower app", lambda a, _: isinstance(a, FlowerMethod), _app, "round", has_models=False),
+    RunKind("pooled records", lambda a, _: a.pools_records, _pooled, "round"),
+    RunKind("rounds", lambda a, _: isinstance(a, SyncAlgorithm), _rounds, "round"),
+    RunKind("asynchronous server", lambda a, _: isinstance(a, ServerAlgorithm), _server_events, "time"),
+    RunKind("live gossip", lambda _, s: s.schedule.get("kind") == "live", _live_gossip, "time", gossips=True),
+    RunKind("gossip on a cluster", lambda _, s: "cluster" in s.components, _cluster_gossip, "time", gossips=True),
+    RunKind("gossip on Poisson clocks", lambda *_: True, _poisson_gossip, "time", gossips=True),
+)
+
+
+def kind_of(algorithm: Algorithm, scenario: Scenario) -> RunKind:
+    """Return the kind of run of a scenario with this algorithm."""
+    return next(kind for kind in KINDS if kind.applies(algorithm, scenario))

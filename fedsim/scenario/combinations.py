@@ -1,0 +1,236 @@
+"""The rules about which sections, algorithms and problems can be combined in one run.
+
+`check_schedule` needs only the keys of a scenario, so its errors are reported with all others. The other rules need the
+objects that the sections describe, and `refuse_combinations` applies them before a run.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedsim.algorithms.private import PrivateAlgorithm
+from fedsim.api.algorithm import Algorithm, ServerAlgorithm, SyncAlgorithm
+from fedsim.components import registry
+from fedsim.engine.features import order
+from fedsim.errors import InputError
+from fedsim.flower.scenario import FlowerMethod, FlowerProblem
+
+if TYPE_CHECKING:
+    from fedsim.api.privacy import Privacy
+    from fedsim.api.problem import Problem
+    from fedsim.cluster.sections import Cluster
+    from fedsim.scenario.provided_objects import ProvidedObjects
+    from fedsim.scenario.scenario import Scenario
+    from fedsim.scenario.validate import ValidationErrors
+    from fedsim.topology.topology import Topology
+
+# Sections of a scenario that describe parts of a method. An app has its own.
+NOT_FOR_APPS = ("adversary", "keep", "mixing", "privacy")
+
+
+def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjects, errors: ValidationErrors) -> None:
+    """Set the schedule's kind from the algorithm, and report combinations that make no sense."""
+    schedule, cls = sections.get("schedule"), _algorithm_class(sections, base, provided)
+    if schedule is None or cls is None:
+        return
+    sync, meets_server = issubclass(cls, SyncAlgorithm | FlowerMethod), issubclass(cls, ServerAlgorithm)
+    name = getattr(cls, "kind", cls.__name__)
+    if meets_server and not sections.get("cluster"):
+        errors.add(("cluster",), f"this section is missing. {name} needs the speeds of its clients")
+        return
+    needed = schedule.get("kind") == "cluster" or "cluster_seconds" in (sections.get("stop") or {})
+    if needed and not sections.get("cluster"):
+        errors.add(("cluster",), "this section is missing. It describes the speeds of nodes and links")
+        return
+    possible = ("rounds",) if sync else ("cluster",) if sections.get("cluster") else ("poisson", "live")
+    kind = schedule.setdefault("kind", possible[0])
+    if kind not in possible:
+        what = "synchronous" if sync else "asynchronous" + (" on a cluster" if sections.get("cluster") else "")
+        errors.add(("schedule", "kind"), f"got {kind!r}, but {name} is {what}. Use {possible[0]}")
+    if schedule.get("node_rates") is not None and kind != "poisson":
+        errors.add(
+            ("schedule", "node_rates"),
+            "only schedule.kind: poisson uses this key. For a cluster, set cluster.compute.speed",
+        )
+    if schedule.get("unit") is not None and kind not in ("live", "cluster"):
+        errors.add(("schedule", "unit"), "only the kinds live and cluster have a unit in seconds. Remove this key")
+    if sync:
+        _refuse_parts_of_rounds(sections, errors)
+    if (sync or meets_server) and sections["record"].get("output") == "lazy":
+        errors.add(("record", "output"), f"lazy needs asynchronous gossip, which {name} does not use. Remove this key")
+    for key in ("gradient_seconds", "slow") if kind == "poisson" else ():
+        if sections["engine"].get(key) is not None:
+            why = "this key needs real time, but poisson time is simulated"
+            errors.add(("engine", key), f"{why}. Remove it, or use schedule.kind: live")
+    unused = {"rates": "has no gossip rates"} if sync or meets_server else {}
+    why = "is asynchronous and has no mixing matrix" if not sync else _instead_of_mixing(cls)
+    unused |= {"mixing": why} if why else {}
+    for section, why in unused.items():
+        if section in sections:
+            errors.add((section,), f"{name} {why}. Remove this section")
+
+
+def _instead_of_mixing(cls: type[Algorithm]) -> str | None:
+    """Return the reason why a synchronous method needs no mixing matrix, or None if it may need one."""
+    if "laplacian" in cls.needs:
+        return "uses the graph's Laplacian"
+    ours = cls.__module__.startswith("fedsim.")  # Custom methods may lack traits.
+    selects_clients = issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort
+    at_server = selects_clients or (ours and cls.traits is None)
+    return "communicates with a server or with all nodes, not with neighbours" if at_server else None
+
+
+def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObjects) -> type[Algorithm] | None:
+    """Return the algorithm's class, or None if there is none, which has already been reported."""
+    cls: Any = None if provided.algorithm is None else type(provided.algorithm)
+    with suppress(InputError):
+        cls = cls or registry.find("algorithm", str(sections.get("algorithm", {}).get("kind")), base)
+    return cls if isinstance(cls, type) and issubclass(cls, Algorithm) else None
+
+
+def _refuse_parts_of_rounds(sections: dict[str, Any], errors: ValidationErrors) -> None:
+    for section, key in (("schedule", "horizon"), ("record", "every"), ("checkpoint", "every"), ("stop", "round")):
+        count = (sections.get(section) or {}).get(key)
+        if isinstance(count, float) and count % 1:
+            errors.add((section, key), f"got {count:g}. Use a whole number of rounds")
+
+
+def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem, algorithm: Algorithm) -> None:
+    """Raise an `InputError` if the parts of a run do not fit each other. The message names a way out."""
+    at, sections = scenario.origin.with_source_location, scenario.components
+    if isinstance(algorithm, FlowerMethod):
+        with at("algorithm"):
+            _refuse_parts_of_methods(scenario, topology, problem)
+    if isinstance(algorithm, ServerAlgorithm) and not topology.is_server:
+        raise InputError(f"topology: {algorithm.called} needs a server. Use {{kind: server, n: ...}}")
+    with at("mixing"):
+        if topology.is_server and scenario.mixing is not None:
+            raise InputError("mixing: nodes with a server have no neighbours. Remove the section")
+    with at("privacy"):
+        if "privacy" in sections:
+            _refuse_not_private(algorithm, scenario.base)
+    with at("cluster"):
+        if "cluster" in sections:
+            _refuse_faults(sections["cluster"], topology, algorithm, problem.has_gradient)
+    with at("adversary"):
+        if "adversary" in sections and not isinstance(algorithm, SyncAlgorithm):
+            raise InputError("adversary: attacks need a synchronous algorithm. Remove the section")
+    with at("algorithm"):
+        _refuse_no_prox(problem, algorithm, scenario.base)
+        virtual = scenario.schedule.get("kind") not in ("live", "cluster")
+        _refuse_what_stays(problem, algorithm, sections.get("privacy"), virtual)
+        if "adversary" in sections or algorithm.aggregates_robustly:
+            _refuse_statistics(problem)
+        for name in () if isinstance(algorithm, SyncAlgorithm) else order.sections():
+            if scenario.sections.get(name) is not None:
+                raise InputError(
+                    f"{name}: {algorithm.called} is asynchronous, but this section needs rounds. Remove it"
+                )
+
+
+def _refuse_parts_of_methods(scenario: Scenario, topology: Topology, problem: Problem) -> None:
+    if not isinstance(problem, FlowerProblem):
+        raise InputError("algorithm.kind: flower only runs Flower apps. Use `fedsim flower`")
+    if not topology.is_server:
+        raise InputError("topology.kind: a Flower app has a server. Use {kind: server, n: ...}")
+    for section in (*NOT_FOR_APPS, *order.sections()):
+        if scenario.sections.get(section) is not None:
+            raise InputError(f"{section}: a Flower app does not support this section. Remove it")
+
+
+def _refuse_not_private(algorithm: Algorithm, base: Path) -> None:
+    if not isinstance(algorithm, PrivateAlgorithm):
+        classes = {kind: registry.find("algorithm", kind, base) for kind in registry.kinds("algorithm")}
+        have = [kind for kind, cls in classes.items() if issubclass(cls, PrivateAlgorithm)]
+        raise InputError(f"privacy: {algorithm.called} is not differentially private. Use one of {', '.join(have)}")
+
+
+def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, has_gradient: bool) -> None:
+    """Reject failures that do not apply to this run, or that its algorithm does not tolerate.
+
+    Raises:
+        InputError: the message names the failures and an alternative.
+    """
+    if not cluster.may_fail:
+        return
+    sync, kind = isinstance(algorithm, SyncAlgorithm | FlowerMethod), algorithm.called
+    if topology.is_server and cluster.loss:
+        raise InputError(
+            "cluster.loss: a server's clients have no exchanges with neighbours. Use cluster.offline or cluster.churn"
+        )
+    if not sync and cluster.offline:
+        raise InputError(
+            "cluster.offline: asynchronous methods have no rounds that a node could miss. Use cluster.churn, with "
+            "durations in seconds"
+        )
+    if cluster.deadline and not (isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts):
+        raise InputError(f"cluster.deadline: {kind} has no server that waits for its clients. Remove the deadline")
+    if cluster.deadline and not has_gradient:
+        raise InputError(
+            "cluster.deadline: black boxes do not support deadlines, because late evaluations cannot be left out. "
+            "Remove the deadline"
+        )
+    algorithm.refuse_failures(bool(cluster.offline or cluster.churn))
+    if isinstance(algorithm, PrivateAlgorithm):
+        raise InputError(
+            f"cluster: the privacy guarantee of {kind} needs all nodes. Remove loss, offline, churn and deadline"
+        )
+    if not algorithm.tolerates_faults:
+        raise InputError(
+            f"cluster: {kind} does not support failures. Remove loss, offline and churn, or choose a method for "
+            "time-varying graphs (`fedsim list algorithm`). Custom methods declare this by `traits: ClassVar = "
+            "Traits(..., changing=True)`"
+        )
+
+
+def _refuse_no_prox(problem: Problem, algorithm: Algorithm, base: Path) -> None:
+    if problem.has_composite and not algorithm.proximal:
+        have = [k for k in registry.kinds("algorithm") if registry.find("algorithm", k, base).proximal]
+        raise InputError(
+            f"problem.composite: {algorithm.called} has no proximal step and would ignore the term. "
+            f"Use one of {', '.join(have)}. Custom methods declare this by `proximal: ClassVar[bool] "
+            "= True`"
+        )
+
+
+def _refuse_what_stays(problem: Problem, algorithm: Algorithm, privacy: Privacy | None, virtual: bool) -> None:
+    """Raise an error if the algorithm does not support the model's local layers or running statistics.
+
+    Args:
+        problem: the problem with the model.
+        algorithm: the algorithm.
+        privacy: the privacy guarantee, if there is one.
+        virtual: whether asynchronous events follow Poisson clocks or a trace.
+    """
+    name = algorithm.called
+    sync = isinstance(algorithm, SyncAlgorithm)
+    if not sync and problem.buffers > (problem.local_buffers if virtual else 0):
+        way = "Keep them on their nodes (local: [BatchNorm2d]), or use" if virtual else "Use"
+        raise InputError(
+            "problem.model: it has running statistics (batch norm), which only synchronous methods "
+            f"send, and {name} is asynchronous. {way} group or layer norm, or a synchronous method"
+        )
+    if problem.buffers > problem.local_buffers and privacy is not None:
+        raise InputError(
+            "problem.model: it would send running statistics of the records (batch norm), which no "
+            "noise protects. Use group or layer norm"
+        )
+    usable = (algorithm.keeps_layers or not algorithm.plays_in_cohorts) if sync else virtual
+    if problem.local_dim and (not usable or privacy is not None):
+        raise InputError(
+            f"problem.local: {name} always sends whole models. Local layers work with federated "
+            "averaging (fedavg, scaffold, ...), synchronous decentralised methods "
+            "(decentralized_sgd, gradient_tracking, ...), and asynchronous methods on Poisson clocks"
+        )
+
+
+def _refuse_statistics(problem: Problem) -> None:
+    """Raise an error if running statistics are sent to robust aggregation, which only protects the parameters."""
+    if problem.buffers > problem.local_buffers:
+        raise InputError(
+            "problem.model: it sends running statistics (batch norm), which robust means do not "
+            "protect. Keep them on their nodes (problem.local: [BatchNorm*]), or use group or layer "
+            "norm"
+        )

@@ -1,0 +1,48 @@
+"""The scenario that `fedsim flower` writes for an app and the options of the command."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from fedsim.flower.app_folder import read
+from fedsim.scenario.apps import KIND
+from fedsim.scenario.overrides import parsed
+
+CLIENTS = 10  # if neither the user nor the app gives a number
+
+
+def scenario_of(
+    app: Path,
+    config: Sequence[str],
+    clients: int | None,
+    seed: int,
+    processes: int = 1,
+    client_timeout: float | None = None,
+) -> dict[str, Any]:
+    """Return the scenario that runs an app.
+
+    Args:
+        app: the folder of the app.
+        config: changes of its configuration, as KEY=VALUE.
+        clients: number of clients. None: the number in the app's project file, or 10.
+        seed: seed of the run.
+        processes: number of processes that call clients.
+        client_timeout: seconds after which a client without a reply has failed, or None.
+    """
+    changes = parsed(config)
+    options = {"processes": processes} if processes > 1 else {}
+    options |= {} if client_timeout is None else {"client_timeout": client_timeout}
+    app_folder = read(app, changes)
+    return {
+        "name": app_folder.name,
+        "seed": seed,
+        "topology": {"kind": "server", "n": clients or app_folder.clients or CLIENTS},
+        "problem": {
+            "kind": KIND,
+            "app": str(app.resolve()),
+            "config": changes,
+            **options,
+        },
+    }
