@@ -9,8 +9,9 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 import torch
-from numba import njit
 from numpy.typing import NDArray
+
+from fedsim.components.kernels import njit
 
 
 def repeated(row: torch.Tensor, count: int) -> torch.Tensor:

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
 
 from fedsim.cluster.files import table
 from fedsim.cluster.sections import Churn
+from fedsim.components.kernels import njit
 from fedsim.components.text import whole_names
 from fedsim.engine.events.flow import lean
 from fedsim.engine.streams import purpose, uniform

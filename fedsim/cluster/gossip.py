@@ -12,12 +12,12 @@ import math
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
 
 from fedsim.cluster.churn import Presence, back, presence
 from fedsim.cluster.sections import Bursts
 from fedsim.cluster.stragglers import factor
+from fedsim.components.kernels import njit
 from fedsim.engine.events.clocks import EDGE_CLOCK
 from fedsim.engine.events.flow import lean
 from fedsim.engine.streams import pair, purpose, uniform

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 
 import numpy as np
-from numba import njit
 
+from fedsim.components.kernels import njit
 from fedsim.engine.streams import normal, purpose, uniform
 
 STRAGGLER = purpose("straggler")

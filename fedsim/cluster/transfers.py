@@ -20,7 +20,8 @@ import heapq
 import math
 
 import numpy as np
-from numba import njit
+
+from fedsim.components.kernels import njit
 
 # Events whose times differ relatively by less than this are one event, which rounding has split.
 TOGETHER = 1e-12

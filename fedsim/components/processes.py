@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+import pickle
 import signal
 import subprocess
 import sys
+import threading
+import weakref
 from contextlib import suppress
 from typing import IO, Any
 
@@ -28,3 +31,80 @@ def answers_alone() -> IO[bytes]:
     answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     return answers
+
+
+def send(to: IO[bytes], message: object) -> None:
+    """Write a message to the other process."""
+    pickle.dump(message, to)
+    to.flush()
+
+
+def pipes_to_parent() -> tuple[IO[bytes], IO[bytes]]:
+    """Return the pipes for questions and answers in a `Child`. Custom code then gets an empty standard input."""
+    answers, questions = answers_alone(), os.fdopen(os.dup(0), "rb")
+    with open(os.devnull, "rb") as nothing:
+        os.dup2(nothing.fileno(), 0)
+    return questions, answers
+
+
+class Child:
+    """A Python process that runs `code`, and answers questions through `pipes_to_parent`.
+
+    Its methods raise `EOFError` if the process has exited.
+    """
+
+    def __init__(self, code: str) -> None:
+        paths = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
+        self.process = subprocess.Popen(
+            [sys.executable, "-c", code],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={**os.environ, **paths},
+            start_new_session=True,
+            creationflags=GROUP,
+        )
+        self.end = weakref.finalize(self, _end_and_close, self.process)
+
+    def send(self, question: object) -> None:
+        """Send a message without waiting for an answer."""
+        assert self.process.stdin
+        try:
+            send(self.process.stdin, question)
+        except (OSError, ValueError) as error:
+            raise EOFError from error
+
+    def receive(self) -> Any:
+        """Return the next message of the process."""
+        assert self.process.stdout
+        try:
+            return pickle.load(self.process.stdout)
+        except (OSError, ValueError, pickle.UnpicklingError) as error:  # It has ended while it was writing.
+            raise EOFError from error
+
+    def ask(self, question: object, timeout: float | None) -> Any:
+        """Return the answer to a question.
+
+        Raises:
+            TimeoutError: there was no answer within `timeout` seconds, and the process has been ended.
+        """
+        expired = threading.Event()
+        timer = threading.Timer(timeout or 0.0, lambda: (expired.set(), end(self.process)))
+        timer.daemon = True
+        if timeout is not None:
+            timer.start()
+        try:
+            self.send(question)
+            return self.receive()
+        finally:
+            timer.cancel()
+            if timeout is not None:
+                timer.join()
+            # An answer in the last moment counts as late, too, because its process no longer exists.
+            if expired.is_set():
+                raise TimeoutError
+
+
+def _end_and_close(process: subprocess.Popen[bytes]) -> None:
+    end(process)
+    with suppress(OSError):  # The process may have exited before it read its input.
+        process.__exit__(None, None, None)

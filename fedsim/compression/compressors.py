@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 import torch
-from numba import njit
 from numpy.typing import NDArray
 from pydantic import Field
 
 from fedsim.api.ranges import Count, Share
 from fedsim.api.rows import squared_norms, sums
 from fedsim.components.factory import Registered
+from fedsim.components.kernels import njit
 from fedsim.compression.packets import (
     NO_NUMBER,
     BlockPacket,

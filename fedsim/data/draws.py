@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
+from numpy.typing import NDArray
+
+TOGETHER = 1024  # nodes whose numbers fit into the cache
 
 
 def generator(seed: int, purpose: str, node: int = 0) -> np.random.Generator:
@@ -36,3 +39,19 @@ def generators(seed: int, purpose: str, nodes: Iterable[int]) -> Iterator[np.ran
         state["state"]["counter"][3] = node
         rng.bit_generator.state = state
         yield rng
+
+
+def fill_with_normals(seed: int, purpose: str, arrays: Sequence[NDArray[np.float64]]) -> None:
+    """Fill arrays `[n, ...]` with standard normal numbers. Node i samples its rows of all arrays from its stream."""
+    n = len(arrays[0])
+    flat = [array.reshape(n, -1) for array in arrays]
+    ends = np.cumsum([0, *(array.shape[1] for array in flat)])
+    streams = generators(seed, purpose, range(n))
+    # One call for each node is faster than one for each of its arrays.
+    rows = np.empty((min(TOGETHER, n), ends[-1]))
+    for begin in range(0, n, TOGETHER):
+        block = rows[: n - begin]
+        for row, rng in zip(block, streams, strict=False):
+            rng.standard_normal(out=row)
+        for array, first, end in zip(flat, ends[:-1], ends[1:], strict=True):
+            array[begin : begin + len(block)] = block[:, first:end]

@@ -16,8 +16,7 @@ from annotated_types import Ge
 from numpy.typing import NDArray
 
 from fedsim.api.ranges import Count, Fraction, NonNegativeFloat, NonNegativeInt, Positive, Seed
-from fedsim.data.draws import generator, generators
-from fedsim.data.fast_normals import fill_with_normals
+from fedsim.data.draws import fill_with_normals, generator, generators
 from fedsim.data.records import features_with_room
 from fedsim.data.source import LoadContext, Source
 from fedsim.data.table import Data, Task, checked

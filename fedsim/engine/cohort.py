@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
-from numba import njit
 from numpy.typing import NDArray
 
+from fedsim.components.kernels import njit
 from fedsim.engine.sums import combine, intervals
 from fedsim.errors import InputError
 from fedsim.parallel.transport import as_bytes

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Sampling
 from fedsim.api.problem import NO_LONE_RECORDS, Minibatch, Problem
+from fedsim.components.kernels import njit
 from fedsim.engine.streams import purpose, uniform
 from fedsim.errors import InputError
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import pickle
-import subprocess
-import sys
 import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +12,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import IO, Any
 
-from fedsim.components.processes import GROUP, answers_alone, end
+from fedsim.components.processes import Child, pipes_to_parent, send
 from fedsim.errors import InputError, RunError
 from fedsim.flower import internals
 from fedsim.flower.app_folder import AppFolder
@@ -108,56 +106,28 @@ class _Worker:
         self._start()
 
     def _start(self) -> None:
-        paths = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
-        self._process = subprocess.Popen(
-            [sys.executable, "-c", f"from {__name__} import serve; serve()"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env={**os.environ, **paths},
-            start_new_session=True,
-            creationflags=GROUP,
-        )
+        self._child = Child(f"from {__name__} import serve; serve()")
         self.first, self._is_ready, self._closed = FirstCalls(), False, False
-        self._send(self.setup)
+        self._child.send(self.setup)
 
     def reply(self, call: Call, timeout: float | None) -> tuple[Reply, str]:
         """Return the reply to a call, and the traceback of a client that has failed."""
         if not self._is_ready:
             # Importing the app does not count as time of the client.
             self._receive_start()
-        expired = threading.Event()
-
-        def expire() -> None:
-            expired.set()
-            end(self._process)
-
-        timer = threading.Timer(timeout or 0, expire)
-        if timeout is not None:
-            timer.start()
         try:
-            self._send(call)
-            answer = self._receive()
-            timer.cancel()
-            if timeout is not None:
-                # The timer may have just ended the process.
-                timer.join()
-            if expired.is_set():
-                raise EOFError
-            return answer
-        except EOFError:
+            return self._child.ask(call, timeout)
+        except (EOFError, TimeoutError) as failure:
             if self._closed:
                 raise
-            code = self._process.wait()
-            self._process.communicate()
-            if code == KILLED and not expired.is_set():
+            has_hung, code = isinstance(failure, TimeoutError), self._child.process.wait()
+            self._child.end()
+            if code == KILLED and not has_hung:
                 raise RunError(
                     f"problem.app: the process that called client {call.client} was killed, probably because the "
                     "memory is full. Use fewer processes"
                 ) from None
             self._start()
-        finally:
-            timer.cancel()
-        has_hung = expired.is_set()
         error = f"no reply within {timeout:g} s" if has_hung else f"its process has ended with exit code {code}"
         message = internals.failure(internals.decoded(call.message), error)
         return Reply(message, call.state, 0, 0, 0, error, silent=True), ""
@@ -165,7 +135,7 @@ class _Worker:
     def _receive_start(self) -> None:
         """Wait until the process has imported the app."""
         try:
-            error = self._receive()
+            error = self._child.receive()
         except EOFError:
             raise RunError(
                 "problem.app: a process has ended while it imported the app. Its messages are above"
@@ -174,26 +144,10 @@ class _Worker:
             raise error
         self._is_ready = True
 
-    def _send(self, content: object) -> None:
-        assert self._process.stdin
-        try:
-            pickle.dump(content, self._process.stdin)
-            self._process.stdin.flush()
-        except OSError as error:
-            raise EOFError from error
-
-    def _receive(self) -> Any:
-        assert self._process.stdout
-        try:
-            return pickle.load(self._process.stdout)
-        except (pickle.UnpicklingError, ValueError) as error:  # The process has ended while it was writing.
-            raise EOFError from error
-
     def close(self) -> None:
         """End the process."""
         self._closed = True
-        end(self._process)
-        self._process.communicate()
+        self._child.end()
 
 
 def _received(source: IO[bytes], questions: SimpleQueue[Any]) -> None:
@@ -207,24 +161,16 @@ def _received(source: IO[bytes], questions: SimpleQueue[Any]) -> None:
 
 def serve() -> None:
     """Call clients until the parent process ends, or closes the connection."""
-    answers, questions = answers_alone(), SimpleQueue[Any]()
-    source = os.fdopen(os.dup(0), "rb")
-    # Apps get an empty standard input.
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    (source, answers), questions = pipes_to_parent(), SimpleQueue[Any]()
     threading.Thread(target=_received, args=(source, questions), daemon=True).start()
-
-    def answer(content: object) -> None:
-        pickle.dump(content, answers)
-        answers.flush()
-
     prepare()
     setup: Setup = questions.get()
     log_to(setup.log)
     try:
         calls = setup.calls()
     except InputError as error:
-        answer(error)
+        send(answers, error)
         return
-    answer(None)
+    send(answers, None)
     while True:
-        answer(calls.reply(questions.get()))
+        send(answers, calls.reply(questions.get()))

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
 
+from fedsim.components.kernels import njit
 from fedsim.engine.events.kernel import (
     Scratch,
     State,

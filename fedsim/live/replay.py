@@ -11,9 +11,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
 
+from fedsim.components.kernels import njit
 from fedsim.engine.events.flow import lean
 from fedsim.engine.events.kernel import apply, compute, finish_remote_exchange, read, start_remote_exchange, to_time
 from fedsim.errors import RunError

@@ -15,9 +15,9 @@ from math import comb
 from typing import NamedTuple
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
 
+from fedsim.components.kernels import njit
 from fedsim.errors import InputError, RunError
 from fedsim.moe.oracle import Assignment, dual_value
 

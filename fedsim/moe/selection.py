@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
 
+from fedsim.components.kernels import njit
 from fedsim.errors import InputError
 
 Floats = NDArray[np.float64]

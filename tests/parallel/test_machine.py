@@ -12,8 +12,8 @@ import numba
 import pytest
 import torch
 
+from fedsim.components.kernels import one_at_a_time
 from fedsim.errors import InputError
-from fedsim.parallel.kernel_cache import one_at_a_time
 from fedsim.parallel.machine import COMPILATION, _forbid_short_products, prepare
 
 PROGRAM = """

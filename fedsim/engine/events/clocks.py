@@ -11,9 +11,9 @@ import math
 from typing import NamedTuple
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
 
+from fedsim.components.kernels import njit
 from fedsim.engine.streams import pair, purpose
 
 Ints = NDArray[np.int64]

@@ -24,10 +24,11 @@ from itertools import pairwise, permutations
 from typing import Any, NamedTuple, cast
 
 import numpy as np
-from numba import njit, types
+from numba import types
 from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
+from fedsim.components.kernels import njit
 
 Matrix = NDArray[np.float64]
 Space = tuple[Any, Any, Any]  # of numpy's complex longdouble: it brings no types

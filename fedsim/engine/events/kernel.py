@@ -27,14 +27,14 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
-from numba import njit, typeof, types
+from numba import typeof, types
 from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
+from fedsim.components.kernels import njit, one_at_a_time
 from fedsim.engine.events.clocks import Batch
 from fedsim.engine.events.flow import CompiledFlow, lean, write_flow
 from fedsim.engine.sampling import KINDS, draw_batch, width
-from fedsim.parallel.kernel_cache import one_at_a_time
 from fedsim.parallel.machine import COMPILATION
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from fedsim.components.kernels import is_saved
 from fedsim.engine.events.clocks import Batch
-from fedsim.parallel.kernel_cache import is_saved
 from fedsim.parallel.machine import COMPILATION
 
 PATIENCE = 3.0
@@ -76,6 +76,8 @@ def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], P
         plain: creates the simple player.
         compiled: creates the compiled player.
     """
+    if kernel.stats.cache_path is None:  # There is no cache that a later run could use.
+        return compiled()
     code = kernel.py_func.__code__
     note = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
     is_wanted = note.exists() and note.stat().st_mtime >= Path(code.co_filename).stat().st_mtime

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
-from numba import njit
 from numpy.typing import NDArray
 
+from fedsim.components.kernels import njit
 from fedsim.engine.events.clocks import NO_PEER, REMOTE
 from fedsim.engine.events.kernel import (
     Data,

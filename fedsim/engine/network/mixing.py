@@ -10,9 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from numba import njit, types
+from numba import types
 from numba.extending import intrinsic
 from numpy.typing import NDArray
+
+from fedsim.components.kernels import njit
 
 if TYPE_CHECKING:
     from fedsim.topology.topology import Topology

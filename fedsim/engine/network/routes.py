@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from numba import njit
 from numpy.typing import NDArray
 
 from fedsim.api.requests import Routed
+from fedsim.components.kernels import njit
 from fedsim.engine.feature_calls import Called
 from fedsim.engine.network.halo import HEADER, header, refuse_another
 from fedsim.engine.network.row_addresses import addresses_of, copy_rows

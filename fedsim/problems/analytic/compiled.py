@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 import torch
-from numba import njit, types
+from numba import types
 from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
 from fedsim.api.problem import CompiledObjective, Minibatch, Nodes, Problem
+from fedsim.components.kernels import njit
 from fedsim.data.record_lists import Parts, RecordLists
 from fedsim.data.records import size_of_numbers
 from fedsim.data.table import part

@@ -10,8 +10,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
+
+from fedsim.components.kernels import njit
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Nodes

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from numba import njit
 from numpy.typing import NDArray
 
 from fedsim.api.problem import Nodes
+from fedsim.components.kernels import njit
 from fedsim.data.record_lists import Parts
 from fedsim.data.table import Data
 from fedsim.problems.analytic.compiled import GRADIENT, LOSS, RecordsProblem, finish, penalty, place

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
-from numba import njit
 from numpy.typing import NDArray
 
 from fedsim.api.problem import Nodes
+from fedsim.components.kernels import njit
 from fedsim.data.record_lists import Parts
 from fedsim.data.table import Data
 from fedsim.errors import InputError

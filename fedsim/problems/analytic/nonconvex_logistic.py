@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import numpy as np
-from numba import njit
 from numpy.typing import NDArray
 
 from fedsim.api.problem import Nodes
+from fedsim.components.kernels import njit
 from fedsim.data.record_lists import Parts
 from fedsim.data.table import Data
 from fedsim.problems.analytic.compiled import GRADIENT, LOSS, RecordsProblem, place

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 import torch
-from numba import njit
 from numpy.typing import NDArray
 
 from fedsim.api.problem import Nodes
+from fedsim.components.kernels import njit
 from fedsim.errors import InputError
 from fedsim.problems.analytic.compiled import GRADIENT, LOSS, CompiledProblem
 from fedsim.problems.analytic.record_sums import dot

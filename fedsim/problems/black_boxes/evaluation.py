@@ -11,20 +11,18 @@ import pickle
 import shlex
 import subprocess
 import sys
-import threading
 import traceback
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.components import registry
 from fedsim.components.generators import follow
-from fedsim.components.processes import GROUP, answers_alone, end
+from fedsim.components.processes import GROUP, Child, end, pipes_to_parent, send
 from fedsim.errors import own_line
 
 Point = NDArray[np.float64]
@@ -91,15 +89,15 @@ class InProcesses:
 
     def __init__(self, name: str, base: Path, timeout: float | None) -> None:
         self._name, self._base, self._timeout = name, str(base), timeout
-        self._idle: list[_Child] = []
-        self._busy: set[_Child] = set()
+        self._idle: list[Child] = []
+        self._busy: set[Child] = set()
 
     def __call__(self, x: Point, node: int, seed: int) -> float:
         """Return the value of the function, computed by an idle process."""
         try:
             child = self._idle.pop()
         except IndexError:
-            child = _Child(self._name, self._base)
+            child = _started(self._name, self._base)
         self._busy.add(child)
         try:
             value, reason = child.ask((x, node, seed), self._timeout)
@@ -125,67 +123,20 @@ class InProcesses:
             child.end()
 
 
-class _Child:
-    """A process that evaluates one function. It ends together with the current process."""
-
-    def __init__(self, name: str, base: str) -> None:
-        code = f"from fedsim.problems.black_boxes.evaluation import serve; serve({name!r}, {base!r})"
-        paths = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
-        self.process = subprocess.Popen(
-            [sys.executable, "-c", code],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env={**os.environ, **paths},
-            start_new_session=True,
-            creationflags=GROUP,
-        )
-        assert self.process.stdin
-        assert self.process.stdout
-        self._questions, self._answers = self.process.stdin, self.process.stdout
-        self.end = weakref.finalize(self, _end, self.process)
-        with suppress(EOFError, OSError):  # if the process has failed to start, the first evaluation reports it
-            pickle.load(self._answers)  # wait for the imports, which do not count towards the time limit
-
-    def ask(self, question: tuple[Point, int, int], timeout: float | None) -> tuple[float, str]:
-        """Return a value and "", or nan and the reason of the failure.
-
-        Raises:
-            TimeoutError: the evaluation has exceeded the time limit.
-            EOFError, OSError: the process has exited.
-        """
-        late = threading.Event()
-        clock = threading.Timer(timeout or 0.0, lambda: (late.set(), end(self.process)))
-        clock.daemon = True
-        if timeout is not None:
-            clock.start()
-        try:
-            _pass(self._questions, question)
-            return pickle.load(self._answers)
-        except (EOFError, OSError, pickle.UnpicklingError) as error:
-            raise TimeoutError if late.is_set() else EOFError from error
-        finally:
-            clock.cancel()
-
-
-def _end(process: subprocess.Popen[bytes]) -> None:
-    """End a process and all processes that it has started."""
-    end(process)
-    with suppress(OSError):  # the process may have exited before it read its input
-        process.__exit__(None, None, None)
-
-
-def _pass(to: IO[bytes], what: object) -> None:
-    pickle.dump(what, to)
-    to.flush()
+def _started(name: str, base: str) -> Child:
+    """Return a process that evaluates one function. It ends together with the current process."""
+    child = Child(f"from {__name__} import serve; serve({name!r}, {base!r})")
+    # The imports do not count towards the time limit. If the process fails to start, the first evaluation reports it.
+    with suppress(EOFError):
+        child.receive()
+    return child
 
 
 def serve(name: str, base: str) -> None:
     """Evaluate a function for the parent process, through standard input and output, until the parent exits."""
-    answers, questions = answers_alone(), os.fdopen(os.dup(0), "rb")
-    with open(os.devnull, "rb") as nothing:
-        os.dup2(nothing.fileno(), 0)
+    questions, answers = pipes_to_parent()
     evaluate = Here(registry.find("problem", name, Path(base)), name)
-    _pass(answers, True)
+    send(answers, True)
     with suppress(EOFError, OSError):
         while True:
             question = pickle.load(questions)
@@ -193,7 +144,7 @@ def serve(name: str, base: str) -> None:
                 answer = evaluate(*question), ""
             except Failed as error:
                 answer = math.nan, str(error)
-            _pass(answers, answer)
+            send(answers, answer)
 
 
 class Command:

@@ -12,8 +12,8 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-from numba import njit
 
+from fedsim.components.kernels import njit
 from fedsim.problems.networks.layout import ModelLayout
 from fedsim.problems.networks.losses import PerRecord, cross_entropy
 

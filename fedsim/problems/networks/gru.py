@@ -8,8 +8,9 @@ from typing import Any
 
 import numpy as np
 import torch
-from numba import njit
 from torch.overrides import TorchFunctionMode
+
+from fedsim.components.kernels import njit
 
 
 class CompiledGRU(TorchFunctionMode):

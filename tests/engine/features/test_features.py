@@ -105,7 +105,10 @@ def test_the_feature_of_the_design_page_excludes_nodes(monkeypatch):
     module = ModuleType("example")
     monkeypatch.setitem(sys.modules, "example", module)
     exec(re.findall(r"```python\n(\"\"\".*?)```", page.read_text(), re.DOTALL)[0], module.__dict__)
-    monkeypatch.setattr(features, "FEATURES", (*features.FEATURES, Entry("breaks", "example:Breaks")))
+    (line,) = re.findall(r"^ *Entry\(.*", page.read_text(), re.MULTILINE)
+    added = eval(f"[{line}]".replace("fedsim.engine.features.breaks", "example"), {"Entry": Entry})
+    monkeypatch.setattr(features, "FEATURES", (*features.FEATURES, *added))
+    assert features.sections() == {"breaks": module.Breaks}
     gradients = [played(10, *chosen).counts.gradients for chosen in ([], [module.Breaks([0, 3], 5)])]
     assert gradients[0] - gradients[1] == 4
 
@@ -117,7 +120,7 @@ def test_features_are_called_in_the_order_of_the_list():
     assert list(active) == sorted(active, key=names.index)
     Rest.name = "unlisted"
     try:
-        with pytest.raises(ValueError, match=r"unlisted: no such feature in fedsim/engine/features\.py; add a line"):
+        with pytest.raises(ValueError, match=r"unlisted: no such feature in .*features/order\.py; add a line"):
             played(0, Rest(last=9))
     finally:
         Rest.name = "rest"

@@ -11,8 +11,7 @@ import pytest
 import torch
 
 from fedsim.api.rows import alike, repeated, separate
-from fedsim.data import fast_normals
-from fedsim.data.draws import generators
+from fedsim.data.draws import fill_with_normals, generators
 from fedsim.data.record_lists import RecordLists
 from fedsim.data.source import LoadContext
 from fedsim.data.synthetic import SyntheticClassification, SyntheticRegression
@@ -26,28 +25,13 @@ from fedsim.topology import spectral
 from fedsim.topology.build import build
 
 
-def test_normal_numbers_of_many_nodes_equal_those_of_numpy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The compiled loop samples the numbers that every node's NumPy generator would sample, bit for bit."""
-    monkeypatch.setattr(fast_normals, "MANY", 1)
-    compiled_loop, calls = fast_normals._fill, []
-    monkeypatch.setattr(fast_normals, "_fill", lambda *args: calls.append(1) or compiled_loop(*args))
+def test_normal_numbers_of_many_nodes_equal_those_of_numpy() -> None:
+    """Nodes that are sampled together get the numbers that each node's generator would sample, bit for bit."""
     first, second = np.empty((2100, 3, 50)), np.empty((2100, 7))
-    fast_normals.fill_with_normals(2**64 - 1, "test", (first, second))
-    assert len(calls) == 3
+    fill_with_normals(2**64 - 1, "test", (first, second))
     for node, rng in enumerate(generators(2**64 - 1, "test", range(2100))):
         assert np.array_equal(first[node], rng.standard_normal((3, 50)))
         assert np.array_equal(second[node], rng.standard_normal(7))
-
-
-def test_other_tables_than_those_of_numpy_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If another NumPy samples other numbers, nodes get the numbers of this NumPy."""
-    limits, widths, heights, end = fast_normals._tables() or pytest.fail("numba has no tables")
-    expected, rows = np.empty((20, 9)), np.empty((20, 9))
-    fast_normals.fill_with_normals(0, "test", [expected])
-    monkeypatch.setattr(fast_normals, "MANY", 1)
-    monkeypatch.setattr(fast_normals, "_tables", lambda: (limits, widths * 2, heights, end))
-    fast_normals.fill_with_normals(0, "test", [rows])
-    assert np.array_equal(rows, expected)
 
 
 def test_record_lists_are_like_lists_of_arrays() -> None:

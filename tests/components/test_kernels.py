@@ -6,14 +6,15 @@ import sys
 import threading
 import time
 from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
 
-from numba.core.caching import IndexDataCacheFile
+from numba.core.caching import Cache, IndexDataCacheFile
 
-from fedsim.parallel import kernel_cache
+from fedsim.components import kernels
 
 CALLED = "from numba import njit\n\n@njit\ndef called(x):\n    return x + {}\n"
 LIMIT = "LIMIT = {}\n"
-CALLER = """from numba import njit
+CALLER = """from fedsim.components.kernels import njit
 from fedsim.of_this_test_called import called
 from fedsim.of_this_test_limit import LIMIT
 
@@ -27,7 +28,7 @@ def test_functions_are_compiled_again_if_code_of_other_files_has_changed(tmp_pat
     """This holds for functions that they call, and for constants. Without a change, the cache has the function."""
 
     def loaded(added, limit):
-        kernel_cache._hash.cache_clear()
+        kernels._hash.cache_clear()
         for name, text in (("called", CALLED.format(added)), ("limit", LIMIT.format(limit)), ("caller", CALLER)):
             # Without the import system, because it may use the bytecode of an older file with the same time and size.
             path = tmp_path / f"{name}.py"
@@ -40,7 +41,7 @@ def test_functions_are_compiled_again_if_code_of_other_files_has_changed(tmp_pat
 
     for added, limit, saved, result in ((1, 9, False, 2), (1, 9, True, 2), (2, 9, False, 3), (2, 0, False, 0)):
         function = loaded(added, limit)
-        assert kernel_cache.is_saved(function) == saved
+        assert kernels.is_saved(function) == saved
         assert function(1) == result
         assert sum(function.stats.cache_hits.values()) == saved
 
@@ -54,10 +55,32 @@ def test_processes_that_save_kernels_at_the_same_time_do_not_mix_them_up(tmp_pat
         save(self, overloads)
 
     monkeypatch.setattr(IndexDataCacheFile, "_save_index", slowly)
-    files = {name: IndexDataCacheFile(str(tmp_path), "kernel", "source") for name in ("float32", "float64")}
+    files = {
+        name: kernels._LockedFiles(IndexDataCacheFile(str(tmp_path), "kernel", "source"))
+        for name in ("float32", "float64")
+    }
     threads = [threading.Thread(target=file.save, args=(name, f"code of {name}")) for name, file in files.items()]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     assert {name: file.load(name) for name, file in files.items()} == {name: f"code of {name}" for name in files}
+
+
+def test_the_cache_of_other_code_is_that_of_numba():
+    """fedsim replaces no method of numba, and all of its own stored functions use its cache."""
+    methods = (Cache._index_key, Cache.save_overload, IndexDataCacheFile.load, IndexDataCacheFile.save)
+    assert {method.__module__ for method in methods} == {"numba.core.caching"}
+    sources = {path: path.read_text() for path in Path(kernels.__file__).parents[1].rglob("*.py")}
+    assert not [path for path, text in sources.items() if "cache=True" in text and "from numba import njit" in text]
+
+
+def test_an_unknown_numba_compiles_without_a_cache(monkeypatch, capsys):
+    """If a private name of numba's cache is missing, functions still work, nothing is stored, and fedsim says so."""
+    monkeypatch.delattr(Cache, "_index_key")
+    monkeypatch.setattr(kernels, "_cache_is_known", kernels._cache_is_known.__wrapped__)
+    doubled = kernels.njit("int64(int64)", cache=True)(lambda x: 2 * x)
+    assert doubled(4) == 8
+    assert doubled.stats.cache_path is None
+    assert not kernels.is_saved(doubled)
+    assert "every run compiles" in capsys.readouterr().err

@@ -1,0 +1,152 @@
+"""Compiles fedsim's numerical functions with numba, and stores their machine code safely.
+
+numba stores the machine code of a function next to its source, and compiles it again if this source file has changed.
+The code also contains the functions and constants that it uses from other files. After an update that only changes
+these, numba would still run the old code. fedsim therefore adds them to the key of each stored function. Its cache also
+copes with several processes, and with folders that are not writable.
+
+This needs private names of numba. If a version lacks them, fedsim compiles its functions in every process, which is
+slower but never runs old code. Functions of users and of other libraries keep numba's own cache.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numba
+import numpy as np
+from numba.core import caching
+
+from fedsim.files import locked, user
+
+
+@contextmanager
+def one_at_a_time(what: str) -> Iterator[None]:
+    """Admit one process of this user and host at a time. If files cannot be locked, admit all of them."""
+    with ExitStack() as stack:
+        # The folder may not be writable.
+        with suppress(OSError):
+            file = stack.enter_context(open(Path(tempfile.gettempdir()) / f"fedsim-{user()}-{what}.lock", "wb"))
+            locked(file.fileno(), wait=True)  # until the file is closed
+        yield
+
+
+def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
+    """Compile a function like `numba.njit`, whose first argument is the function, a signature, or missing."""
+    if inspect.isfunction(target):
+        return njit(cache=cache, **options)(target)
+
+    def compiled(function: Callable[..., Any]) -> Any:
+        if not cache or numba.config.DISABLE_JIT or not _cache_is_known():  # pyright: ignore[reportAttributeAccessIssue]
+            return numba.njit(target, **options)(function)
+        dispatcher: Any = numba.njit(**options)(function)
+        dispatcher._cache = _Cache(function)
+        if target is not None:
+            dispatcher.compile(target)
+            dispatcher.disable_compile()
+        return dispatcher
+
+    return compiled
+
+
+@cache
+def _cache_is_known() -> bool:
+    """Return whether numba's cache has the private names that `_Cache` relies on. Say so once if it does not."""
+    probe: Any = numba.njit(_hash.__wrapped__)
+    methods = {*vars(caching.Cache), *vars(caching.IndexDataCacheFile)}
+    fields = caching.Cache.__init__.__code__.co_names
+    if (
+        "_cache" in vars(probe)
+        and {"_index_key", "_load_index"} <= methods
+        and {"_cache_file", "_py_func"} <= {*fields}
+    ):
+        return True
+    print(f"fedsim: numba {numba.__version__} has an unknown cache, so every run compiles its code", file=sys.stderr)
+    return False
+
+
+class _LockedFiles:
+    """The two files of a cache entry. Processes that write them at the same time would mix up their functions."""
+
+    def __init__(self, files: Any) -> None:
+        self._files = files
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._files, name)
+
+    def load(self, key: Any) -> Any:
+        with one_at_a_time("kernels"):
+            return self._files.load(key)
+
+    def save(self, key: Any, code: Any) -> None:
+        with one_at_a_time("kernels"):
+            self._files.save(key, code)
+
+
+class _Cache(caching.FunctionCache):
+    """numba's cache of one function, with the changes that this module describes."""
+
+    has_warned = False
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        super().__init__(function)
+        self._cache_file = _LockedFiles(self._cache_file)
+
+    def _index_key(self, sig: Any, codegen: Any) -> Any:
+        return *super()._index_key(sig, codegen), *_origins(self._py_func)
+
+    def save_overload(self, sig: Any, data: Any) -> None:
+        try:
+            super().save_overload(sig, data)
+        except OSError as error:
+            if not _Cache.has_warned:
+                _Cache.has_warned, reason = True, f"{self.cache_path}: {error.strerror}"
+                advice = "Set NUMBA_CACHE_DIR to another folder"
+                print(f"fedsim: cannot save compiled kernels ({reason}). {advice}", file=sys.stderr)
+
+
+def is_saved(function: Any) -> bool:
+    """Return whether the cache has current machine code of a compiled function, for arguments of any type."""
+    if not _cache_is_known():
+        return False
+    current = function._cache._index_key(None, function.targetctx.codegen())[1:]
+    with suppress(OSError):
+        return any(key[1:] == current for key in function._cache._cache_file._load_index())
+    return False
+
+
+def _origins(function: Callable[..., Any]) -> tuple[str, ...]:
+    """Return a hash of everything outside a function's file that its machine code contains. Empty: there is nothing.
+
+    These are global constants, and the files of all functions that it calls, directly or indirectly.
+    """
+    files, constants, seen, queue = set[str](), set[tuple[str, str, bytes]](), {function}, [function]
+    while queue:
+        caller = queue.pop()
+        for name, value in inspect.getclosurevars(caller).globals.items():
+            # Compiled functions and intrinsics contain the Python function.
+            called = getattr(value, "py_func", getattr(value, "_defn", None))
+            if called is not None and called not in seen and called.__module__.startswith("fedsim."):
+                seen.add(called)
+                queue.append(called)
+                files.add(called.__code__.co_filename)
+            elif isinstance(value, int | float | np.generic | np.ndarray):
+                constants.add((caller.__module__, name, np.asarray(value).tobytes()))
+    files.discard(function.__code__.co_filename)
+    if not files and not constants:
+        return ()
+    parts = [*sorted(map(_hash, files)), *map(repr, sorted(constants))]
+    return (hashlib.sha256("\n".join(parts).encode()).hexdigest(),)
+
+
+@cache
+def _hash(file: str) -> str:
+    return hashlib.sha256(Path(file).read_bytes()).hexdigest()
