@@ -113,7 +113,9 @@ class Block:
 
     def own(self, v: torch.Tensor) -> torch.Tensor:
         """Convert gradients or values of `f_i` to those of the node's mean loss; 0 for nodes of weight 0."""
-        return v if self.weights is None else v / self.scale.clamp(min=torch.finfo(self.scale.dtype).tiny)
+        if self.weights is None:
+            return v
+        return v / self.scale.clamp(min=torch.finfo(self.scale.dtype).tiny).to(v.device)
 
     def take_over(self, part: Block) -> None:
         """Continue from the number of samples and the features' data of a block of clients."""

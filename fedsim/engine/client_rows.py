@@ -94,6 +94,10 @@ class ClientRows:
         store.write(kept.at, [torch.from_numpy(kept.rows)])
         return ClientRows(store, 0, kept.at, [])
 
+    @property
+    def device(self) -> torch.device:
+        return self._store.device
+
     def after(self, rows: Ints, latest: Sequence[torch.Tensor]) -> ClientRows:
         """Return the field after a round that changed some rows. This object stays valid until the next one exists."""
         if len(rows) == self._store.nodes and self._store.is_in_memory:
@@ -154,7 +158,7 @@ class Store:
     """
 
     def __init__(self, nodes: int, first: torch.Tensor) -> None:
-        self._device, self._first, self.version = first.device, first.cpu().numpy(), 0
+        self.device, self._first, self.version = first.device, first.cpu().numpy(), 0
         self._shape: tuple[int, ...] = tuple(first.shape[1:])
         self._space = Space((nodes, *self._shape), self._first.dtype)
         self._written = np.zeros(nodes, bool)
@@ -195,14 +199,14 @@ class Store:
     def take(self, rows: Ints) -> torch.Tensor:
         """Return copies of rows, or one expanded row as long as none was written."""
         if len(rows) and not self._written.any():
-            return repeated(torch.from_numpy(self._first).to(self._device), len(rows))
+            return repeated(torch.from_numpy(self._first).to(self.device), len(rows))
         written = self._written[rows]
         if written.all():
             values = self._space.array[(rows, *self._inside)]
         else:  # Reading the others could take space on disk, too.
             values = np.repeat(self._first, len(rows), axis=0)
             values[written] = self._space.array[(rows[written], *self._inside)]
-        return torch.from_numpy(values).to(self._device)
+        return torch.from_numpy(values).to(self.device)
 
     def kept(self) -> Kept:
         """Return what was written: the memory itself if that is everything, or else a copy."""

@@ -201,13 +201,15 @@ def restored(state: Any, saved: Mapping[str, NDArray], rows: slice, layout: Layo
     for name, is_rows in state_fields(type(state)).items():
         value = saved.get(f"state.{name}")
         before = getattr(state, name)
+        # Some fields, such as numbers of steps, stay on the CPU.
+        place = before.device if isinstance(before, torch.Tensor | ClientRows) else device
         if f"clients.{name}" in saved:
             kept = Kept.of_rank(saved, name, layout.lo, layout.hi)
-            values[name] = ClientRows.restored(kept, layout.rows, device)
+            values[name] = ClientRows.restored(kept, layout.rows, place)
         elif value is None:
             values[name] = None
         elif isinstance(before, torch.Tensor) or before is None:
-            values[name] = torch.from_numpy(np.ascontiguousarray(value[rows] if is_rows else value)).to(device)
+            values[name] = torch.from_numpy(np.ascontiguousarray(value[rows] if is_rows else value)).to(place)
         else:
             values[name] = type(before)(value.item())
     return dataclasses.replace(state, **values)

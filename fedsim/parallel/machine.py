@@ -171,8 +171,10 @@ def _forbid_short_products() -> None:
     import torch
 
     cuda, cudnn = torch.backends.cuda, torch.backends.cudnn
+    # Libraries still read the old switches, which raises an error if they contradict the new ones.
+    torch.set_float32_matmul_precision("highest")
+    torch.backends.cudnn.allow_tf32 = False
     if not hasattr(getattr(cudnn, "conv", None), "fp32_precision"):
-        torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = False
         return
     # Since torch 2.9 every operation has its own switch, and the old names only reset what these inherit.
     for operations in (cuda.matmul, cudnn.conv, cudnn.rnn):  # pyright: ignore[reportAttributeAccessIssue]

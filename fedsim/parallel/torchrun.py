@@ -115,6 +115,15 @@ class TorchTransport(Transport):
             self._links = GroupLinks(self, self._dist, group, device)
         return self._links
 
+    def meet(self) -> None:
+        """Wait for all processes before a collective of NCCL.
+
+        NCCL returns at once, and a process blocks later, when it reads the result. The job's watch would take it for
+        stuck, whereas it knows that a process waits here.
+        """
+        with self._waits():
+            self._dist.barrier(group=self._group)
+
     def abort(self, message: str) -> None:
         """Print the message and end this process at once: torchrun then ends the others."""
         print(message, file=sys.stderr, flush=True)
@@ -126,8 +135,7 @@ class TorchTransport(Transport):
 
     def close(self) -> None:
         """Wait for all processes and end the group."""
-        with self._waits():
-            self._dist.barrier(group=self._group)
+        self.meet()
         self._dist.destroy_process_group()
 
 
@@ -145,6 +153,7 @@ class GroupLinks:
         self._transport, self._dist, self._group = transport, dist, group
         # Messages between two processes need connections between all of them. The first collective operation creates
         # these.
+        transport.meet()
         dist.all_reduce(torch.zeros(1).to(device), group=group)
 
     def start(self, sends: Tensors, receives: Tensors) -> Callable[[], None]:
@@ -166,6 +175,7 @@ class GroupLinks:
         padded = mine.new_zeros(max(counts), *mine.shape[1:])
         padded[: len(mine)] = mine
         parts = [torch.empty_like(padded) for _ in counts]
+        self._transport.meet()
         self._dist.all_gather(parts, padded, group=self._group)
         self._transport.moved += padded.nbytes * (len(counts) - 1)
         return [part[:count] for part, count in zip(parts, counts, strict=True)]
@@ -173,6 +183,7 @@ class GroupLinks:
     def all_to_all(self, rows: torch.Tensor, lengths: list[int], expected: list[int]) -> torch.Tensor:
         """Send and receive all parts in one collective (`all_to_all_single`); see `Links`."""
         arrived = rows.new_empty(sum(expected), *rows.shape[1:])
+        self._transport.meet()
         self._dist.all_to_all_single(arrived, rows.contiguous(), expected, lengths, group=self._group)
         away = sum(lengths) - lengths[self._transport.rank]
         self._transport.moved += away * rows.new_empty(1, *rows.shape[1:]).nbytes

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from device_requests import REQUESTS, answers
-from far_runs import RUNS, scenario
+from devices.cuda_runs import RUNS, scenario
 from launching import command, launch, needs_mpi, with_horizon
 
 import fedsim
@@ -137,7 +137,7 @@ def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(tmp_path):
 
 @pytest.fixture(scope="module")
 def study(tmp_path_factory):
-    """A file with every run of `far_runs` on two types, and what one process finds on its device."""
+    """A file with every run of `cuda_runs` on two types, and what one process finds on its device."""
     folder = tmp_path_factory.mktemp("study")
     cases = {f"{name} {dtype}": on("cuda", dtype, name) for name in RUNS for dtype in CLOSE}
     first = next(iter(cases.values()))

@@ -137,7 +137,8 @@ class FunctionValues(Feature):
             Spent: the budget ended within this call. The values that it allowed are counted and logged.
         """
         queries = self.of(oracle)
-        count = points.shape[1]
+        # Values and their log are on the CPU.
+        count, device, points = points.shape[1], points.device, points.cpu()
         if oracle.cohort is not None:
             is_member = np.isin(np.arange(oracle.n), oracle.cohort)
             rows = is_member if rows is None else rows & is_member
@@ -151,7 +152,7 @@ class FunctionValues(Feature):
         wanted = count * (oracle.n if rows is None else int(np.count_nonzero(rows)))
         if int(allowed.sum()) < wanted:
             raise Spent("queries", str(self._limit))
-        return values
+        return values.to(device)
 
     def _values(
         self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, chosen: Ints, batch: Minibatch | None

@@ -266,7 +266,7 @@ class ModuleProblem(HeldOut):
         x, buffers = self._apart(x.expand(len(nodes), -1))
         value = self._rows.losses(x.to(self._device), *self._inputs(nodes, batch), buffers.to(self._device)).cpu()
         penalised = x if self._penalised is None else x * self._penalised
-        return self._scale[nodes] * (value + 0.5 * self.l2 * (penalised * x).sum(dim=1) if self.l2 else value)
+        return self._scale[nodes] * (value + 0.5 * self.l2 * (penalised * x).sum(dim=1).cpu() if self.l2 else value)
 
     def regular_gradient(self, x: torch.Tensor) -> torch.Tensor:
         return self.l2 * x if self._penalised is None else self.l2 * x * self._penalised.to(x)

@@ -1,24 +1,15 @@
-"""States on an accelerator: the network's answers and counts, and whole runs on a device that is not there."""
+"""States on an accelerator: the network's answers and counts, and CUDA graphs."""
 
-import json
-import subprocess
-import sys
-from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
 import pytest
 import torch
 from device_requests import REQUESTS, answers
-from far import SETUP
-from far_runs import RUNS
 from threads import in_ranks
 
 from fedsim.parallel.links import ThroughHost, own_device
 from fedsim.parallel.local import LocalTransport
 from fedsim.problems.networks.cuda_graphs import CALLS, GRAPHS, Recorded
-
-needs_far = pytest.mark.skipif(SETUP is None, reason="this torch cannot pretend a device (2.9 and later can)")
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
@@ -32,43 +23,6 @@ def test_the_device_network_answers_and_charges_as_the_cpu_s_does(name, size):
     ):
         assert all(torch.equal(a, b) for a, b in zip(ours[0], theirs[0], strict=True))
         assert ours[1] == theirs[1]
-
-
-@pytest.fixture(scope="module")
-def far_away(tmp_path_factory):
-    """Every run on the CPU and on the device, which torch must know before its first gradient: in a new process."""
-    script = Path(__file__).parents[2] / "far_runs.py"
-    done = subprocess.run(
-        [sys.executable, script, tmp_path_factory.mktemp("far")], capture_output=True, text=True, timeout=250
-    )
-    assert done.returncode == 0, done.stderr[-3000:]
-    return json.loads(done.stdout)
-
-
-@pytest.mark.slow
-@needs_far
-@pytest.mark.parametrize("name", RUNS)
-def test_a_run_keeps_to_its_device(name, far_away):
-    """No operation meets tensors of two devices, and metrics and counts are those of the CPU."""
-    found = far_away["runs"][name]
-    assert found["device"] == "far:0"
-    assert found["there"].keys() == found["here"].keys()
-    for column, values in found["here"].items():
-        assert np.allclose(found["there"][column], values, rtol=1e-12, atol=1e-25), column
-
-
-@pytest.mark.slow
-@needs_far
-def test_a_resumed_run_goes_back_to_its_device(far_away):
-    """What a checkpoint holds is put back where it was: the digest of an uninterrupted run."""
-    assert far_away["resumed"] == far_away["whole"]
-
-
-@pytest.mark.slow
-@needs_far
-def test_the_pretended_device_refuses_what_cuda_would(far_away):
-    """Otherwise the tests above prove nothing."""
-    assert "far:0 and cpu" in far_away["refused"]
 
 
 class Away(NamedTuple):

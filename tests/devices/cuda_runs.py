@@ -1,11 +1,4 @@
-"""Runs on the CPU and on a device that is not there; prints what came out as JSON. See `test_accelerator`."""
-
-import json
-import sys
-from pathlib import Path
-
-import far
-import torch
+"""Scenarios that `test_cuda.py` runs on a real GPU."""
 
 ADAM = {"kind": "adam", "step": 0.01}
 RUNS = {
@@ -37,41 +30,3 @@ def scenario(name):
         "checkpoint": {"every": 2},
         "engine": {"device": "cuda"},
     }
-
-
-def played(name, folder, device, **more):
-    """Return a run; on the device where one is given."""
-    import fedsim
-    import fedsim.runtime.build
-    from fedsim.parallel.machine import Device
-
-    fedsim.runtime.build.usable = lambda _device, _transport: Device(device)
-    return fedsim.run({**scenario(name), **more}, folder=folder)
-
-
-def main(folder):
-    """Play everything."""
-    from launching import with_horizon
-
-    import fedsim
-
-    there = str(far.device())
-    found = {"runs": {}}
-    for name in RUNS:
-        away, here = played(name, folder / f"{name}-far", there), played(name, folder / f"{name}-here", "cpu")
-        columns = [c for c in here.metrics if c not in ("wall_seconds", "variant")]
-        of = lambda result, columns=columns: {c: result.metrics[c].tolist() for c in columns}
-        found["runs"][name] = {"there": of(away), "here": of(here), "device": away.facts["problem"]["device"]}
-    found["whole"] = fedsim.load(folder / "top-k-far").digest
-    played("top-k", folder / "cut", there, schedule={"horizon": 2})
-    with_horizon(folder / "cut", 2, 4)
-    found["resumed"] = fedsim.resume(folder / "cut").digest
-    try:
-        torch.ones(3).to(there) + torch.ones(3)
-    except RuntimeError as error:
-        found["refused"] = str(error)
-    print(json.dumps(found))
-
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]))

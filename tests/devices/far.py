@@ -1,0 +1,231 @@
+"""An imitation of a CUDA device: its tensors are in the memory of this process, and have the device `far:0`.
+
+It follows the rules of CUDA, cuDNN and NCCL that code for the CPU can break:
+
+- An operation must not mix tensors of both devices, use a generator of the CPU, or multiply matrices of whole numbers.
+- NumPy and compiled code cannot read the tensors.
+- Recurrent layers move their weights to a new buffer, and have no backward pass in evaluation mode.
+- All processes call the same collectives in the same order, with contiguous tensors of the device.
+
+It does not imitate Triton, CUDA graphs, streams, limits of memory, or autocast.
+"""
+
+import contextlib
+import types
+
+import torch
+import torch.distributed as dist
+from torch.utils._pytree import tree_leaves, tree_map
+
+SETUP = getattr(torch.utils.backend_registration, "_setup_privateuseone_for_python_backend", None)
+NAME = "far:0"
+PRODUCTS = {"mm", "bmm", "addmm", "mv", "addmv", "baddbmm", "dot"}
+# Compiled code that reads such an address ends the process, as it would with an address of a GPU.
+UNREADABLE = 1 << 60
+_libraries = []
+
+
+class Far(torch.Tensor):
+    """A tensor on `far:0`. Its numbers are in `inner`."""
+
+    __torch_function__ = torch._C._disabled_torch_function_impl
+
+    @staticmethod
+    def __new__(cls, inner):
+        return torch.Tensor._make_wrapper_subclass(
+            cls,
+            inner.shape,
+            strides=inner.stride(),
+            storage_offset=inner.storage_offset(),
+            dtype=inner.dtype,
+            device=torch.device(NAME),
+            dispatch_sizes_strides_policy="sizes",
+        )
+
+    def __init__(self, inner):
+        self.inner = inner
+
+    def untyped_storage(self):
+        return self.inner.untyped_storage()
+
+    def data_ptr(self):
+        return self.inner.data_ptr() + UNREADABLE
+
+    def tolist(self):
+        return self.inner.tolist()
+
+    def numpy(self, force=False):
+        if not force:
+            raise TypeError(f"cannot convert a tensor on {NAME} to NumPy")
+        return self.inner.numpy(force=True)
+
+    def __array__(self, *_, **__):
+        return self.numpy()
+
+    @property
+    def data(self):
+        return self.detach()
+
+    @data.setter
+    def data(self, value):
+        torch.Tensor.data.__set__(self, value)
+        self.inner = value.inner
+
+    @classmethod
+    def __torch_dispatch__(cls, operation, _types, args=(), kwargs=None):
+        return _run(operation, args, kwargs or {})
+
+
+def _on_host(value):
+    return isinstance(value, torch.Tensor) and not isinstance(value, Far)
+
+
+def _run(operation, args, kwargs):
+    """Compute an operation on the CPU, or raise the error that CUDA would raise."""
+    name = operation.overloadpacket.__name__
+    tensors = [t for t in tree_leaves((args, kwargs)) if isinstance(t, torch.Tensor)]
+    any_far = any(isinstance(t, Far) for t in tensors)
+    if any_far and name not in ("copy_", "_to_copy"):
+        # Indices may be on the CPU, and so may operands without dimensions.
+        is_indexing = name in ("index", "index_put_", "index_put")
+        operands = tree_leaves(args[2:]) if is_indexing else tensors
+        changes_host = _on_host(args[0]) and (name.endswith("_") or is_indexing)
+        if changes_host or any(_on_host(t) and t.dim() for t in operands):
+            raise RuntimeError(f"{operation}: tensors on {NAME} and cpu, {[tuple(t.shape) for t in tensors]}")
+    if name in PRODUCTS and not tensors[0].is_floating_point():
+        raise RuntimeError(f"{operation}: {NAME} has no product of whole numbers")
+    if kwargs.get("generator") is not None:
+        raise RuntimeError(f"{operation}: a generator of the CPU on {NAME}")
+    to = kwargs.get("device")
+    inner = lambda t: t.inner if isinstance(t, Far) else t
+    options = kwargs if to is None else {**kwargs, "device": torch.device("cpu")}
+    if name == "_to_copy":
+        options = {**options, "non_blocking": False}
+    result = operation(*tree_map(inner, args), **tree_map(inner, options))
+    if name.endswith("_") or "out" in kwargs:
+        return kwargs.get("out", args[0])
+    is_far = any_far if to is None else torch.device(to).type == "far"
+    return tree_map(lambda t: Far(t) if is_far and isinstance(t, torch.Tensor) else t, result)
+
+
+def _imitate_cudnn():
+    """Let torch's Python code of recurrent layers take its branch for cuDNN."""
+    import torch.backends.cudnn.rnn as modes
+    import torch.nn.modules.rnn as rnn
+
+    def flatten(weights, *_):
+        for weight in weights:
+            weight.data = weight.data.clone()
+
+    def reject(_gradient):
+        raise RuntimeError("cuDNN has no backward pass of a recurrent layer in evaluation mode")
+
+    def layer(compute):
+        def run(x, start, weights, biases, layers, dropout, training, *rest):
+            if x.device.type == "cpu":
+                return compute(x, start, weights, biases, layers, dropout, training, *rest)
+            start = [s.cpu() for s in start] if isinstance(start, tuple) else start.cpu()
+            outputs = compute(x.cpu(), start, [w.cpu() for w in weights], biases, layers, dropout, training, *rest)
+            if not training and outputs[0].requires_grad:
+                outputs[0].register_hook(reject)
+            return tuple(part.to(x.device) for part in outputs)
+
+        return run
+
+    torch.Tensor.is_cuda = property(lambda t: t.device.type == "far")
+    torch.backends.cudnn.is_acceptable = torch.is_floating_point
+    torch.cuda.device_of = contextlib.nullcontext
+    torch._use_cudnn_rnn_flatten_weight = lambda: True
+    torch._cudnn_rnn_flatten_weight = flatten
+    modes.get_cudnn_mode = lambda _mode: 0
+    rnn._VF = types.SimpleNamespace(lstm=layer(torch.lstm), gru=layer(torch.gru))
+
+
+class StrictNCCL:
+    """Replaces `torch.distributed` in `GroupLinks`. It sends by gloo, and rejects what NCCL does not allow.
+
+    As with NCCL, the job's watch does not know that a process waits in one of these calls.
+    """
+
+    irecv, isend = "receive", "send"
+    calls = 0
+
+    def __init__(self):
+        self._group, self._collectives = dist.new_group(backend="gloo"), 0
+
+    def _checked(self, tensor):
+        assert isinstance(tensor, Far), "NCCL: a tensor of the CPU"
+        assert tensor.is_contiguous(), "NCCL: a tensor that is not contiguous"
+        assert tensor.dtype not in (torch.int16, torch.uint16, torch.uint32), f"NCCL has no {tensor.dtype}"
+        return tensor.inner
+
+    def _agree(self, *call):
+        """Check that all ranks are in the same collective, and return the arguments of each."""
+        self._collectives += 1
+        StrictNCCL.calls += 1
+        calls = [None] * dist.get_world_size()
+        dist.all_gather_object(calls, call, group=self._group)
+        assert len({one[0] for one in calls}) == 1, f"NCCL: ranks call different collectives: {calls}"
+        return calls
+
+    def all_reduce(self, tensor, group):
+        self._agree(("all_reduce", tensor.dtype, tensor.numel()))
+        dist.all_reduce(self._checked(tensor), group=self._group)
+
+    def all_gather(self, parts, mine, group):
+        self._agree(("all_gather", mine.dtype, mine.numel()))
+        dist.all_gather([self._checked(p) for p in parts], self._checked(mine), group=self._group)
+
+    def all_to_all_single(self, out, rows, expected, lengths, group):
+        calls = self._agree(("all_to_all", rows.dtype, tuple(rows.shape[1:])), lengths)
+        assert [one[1][dist.get_rank()] for one in calls] == expected, "NCCL: the splits do not match"
+        dist.all_to_all_single(self._checked(out), self._checked(rows), expected, lengths, group=self._group)
+
+    def P2POp(self, kind, tensor, peer, group):
+        return kind, self._checked(tensor), peer
+
+    def batch_isend_irecv(self, operations):
+        """Received rows are NaN until `wait`. Both ends must agree on size, type and place among the collectives."""
+        assert self._collectives, "NCCL: the first call of a group must involve all ranks"
+        StrictNCCL.calls += 1
+        works, arrivals = [], []
+        for kind, tensor, peer in operations:
+            head = torch.tensor([self._collectives, tensor.numel(), tensor.element_size()])
+            if kind == "send":
+                works += [dist.isend(part, peer, self._group) for part in (head, tensor.clone())]
+                continue
+            theirs, rows = torch.empty_like(head), torch.empty_like(tensor)
+            works += [dist.irecv(part, peer, self._group) for part in (theirs, rows)]
+            arrivals.append((head, theirs, tensor.fill_(torch.nan if tensor.is_floating_point() else -1), rows))
+
+        def wait():
+            for work in works:
+                work.wait()
+            for head, theirs, tensor, rows in arrivals:
+                assert torch.equal(head, theirs), f"NCCL: send and receive differ: {theirs}, {head}"
+                tensor.copy_(rows)
+
+        return [types.SimpleNamespace(wait=wait)]
+
+
+def install():
+    """Make `engine.device: cuda` mean this device. Call it before the first gradient, and before the first run."""
+    from fedsim.parallel import machine
+    from fedsim.parallel.torchrun import GroupLinks, TorchTransport
+
+    SETUP("far")
+    _libraries.append(torch.library.Library("_", "IMPL"))
+    _libraries[0].fallback(lambda operation, *args, **kwargs: _run(operation, args, kwargs), "PrivateUse1")
+    # torch cannot build a tensor from a list on such a device.
+    tensor = torch.tensor
+    torch.tensor = lambda *values, device=None, **options: tensor(*values, **options).to(device or "cpu")
+    torch.Tensor.new_tensor = lambda self, values: tensor(values, dtype=self.dtype).to(self.device)
+    _imitate_cudnn()
+
+    def links(self, device, alone):
+        if self._links is None:
+            self._links = GroupLinks(self, StrictNCCL(), None, device)
+        return self._links
+
+    TorchTransport.links = links
+    machine.usable = lambda kind, _transport: machine.Device("cpu" if kind == "cpu" else NAME)

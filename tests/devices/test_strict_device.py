@@ -1,0 +1,62 @@
+"""Runs on an imitation of a CUDA device equal those on the CPU. torch must know the device from the start."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from devices.device_cases import CASES, WITHOUT_NETWORKS
+from devices.far import SETUP
+
+from fedsim.components.registry import kinds
+
+HERE = Path(__file__).parent
+IN_THREE_PROCESSES = ("fedavg", "fedavg-median", "scaffold-1", "diloco-top-k", "fedbn", "dsgd-norm", "top-k", "slow")
+needs_far = pytest.mark.skipif(SETUP is None, reason="torch can imitate a device since version 2.9")
+
+
+def python(*arguments):
+    path = os.pathsep.join([str(HERE), str(HERE.parent), *filter(None, [os.environ.get("PYTHONPATH")])])
+    options = {"capture_output": True, "text": True, "timeout": 800, "env": {**os.environ, "PYTHONPATH": path}}
+    return subprocess.run([sys.executable, *map(str, arguments)], **options)
+
+
+def differences(folder, *launcher, names=()):
+    done = python(*launcher, HERE / "device_runs.py", folder, *names)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return json.loads((folder / "differences.json").read_text())
+
+
+def test_every_method_has_a_case():
+    """A new method runs on the device, unless it cannot train networks."""
+    tested = {case["algorithm"]["kind"] for case in CASES.values()}
+    assert set(kinds("algorithm")) - tested - WITHOUT_NETWORKS == set()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@needs_far
+def test_resumed_runs_on_the_device_equal_those_on_the_cpu(tmp_path):
+    """No operation breaks a rule of CUDA, and all metrics and counts agree. One process runs all cases."""
+    results = differences(tmp_path)
+    assert {name: results[name] for name in CASES if results[name]} == {}
+
+
+@pytest.mark.slow
+@needs_far
+def test_three_processes_follow_the_rules_of_nccl(tmp_path):
+    """Their results equal those on the CPU, and a process that waits for a slow one is not taken for stuck."""
+    launcher = "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", 3
+    results = differences(tmp_path, *launcher, names=IN_THREE_PROCESSES)
+    assert results.pop("calls of NCCL") > 10
+    assert results == dict.fromkeys(IN_THREE_PROCESSES, "")
+
+
+@pytest.mark.slow
+@needs_far
+def test_the_device_rejects_what_cuda_rejects():
+    """Otherwise the other tests would prove nothing."""
+    done = python("-c", "import far, torch; far.install(); torch.ones(3).to(far.NAME) + torch.ones(3)")
+    assert "far:0 and cpu" in done.stderr
