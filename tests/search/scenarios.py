@@ -1,0 +1,228 @@
+"""Random small scenarios, drawn from the schema. A new kind or key is part of them as soon as the schema has it.
+
+A draft is a plain scenario and a list of changes, such as a compressor or a cluster that loses messages. Values follow
+from the type and the range of a key. `VALUES` replaces them for keys whose values have a meaning that the schema does
+not know, such as the name of a function, or that would take too long.
+"""
+
+import copy
+import json
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+from hypothesis import strategies as st
+
+import fedsim
+
+SCHEMA = json.loads((Path(fedsim.__file__).parent / "schema.json").read_text())
+CUSTOM = Path(__file__).with_name("custom.py")
+HORIZON = 6
+
+
+def by_kind(schema):
+    """Return the alternatives of a section that are built-in kinds, by name."""
+    return {part["title"]: part for part in schema["anyOf"] if "title" in part and "properties" in part}
+
+
+ALGORITHMS, PROBLEMS = (by_kind(SCHEMA["properties"][section]) for section in ("algorithm", "problem"))
+
+VALUES = {
+    "client": [f"{CUSTOM}:train"],
+    "participants": [3, 1, {"kind": "poisson", "rate": 0.6}, {"kind": "poisson", "rate": 0.15}, f"{CUSTOM}:choose"],
+    "augment": [f"{CUSTOM}:jitter"],
+    "arguments": [{"norm": True}, {"dropout": 0.3}, {"frozen": True}, {"norm": True, "dropout": 0.3}],
+    "local": [["head"], ["norm"], ["norm", "head"]],
+    "hidden": [[3], [3, 3]],
+    "size": [4, 2, 5, 1],
+    "min_size": [4],
+    "held_out": [0.25],
+    "nodes": [[1], [0, 2]],
+    "best": ["loss", "consensus"],
+    "every": [1, 3, 4, 0.7],
+    "gradient_seconds": [0.1, 0.7, 0.03],
+    "upload": [10, 0.1, {"choice": [0.02, 1]}],
+    "speed": [{"lognormal": 0.7}, {"nodes": {1: 0.2}}],
+    "churn": [{"up": 1.0, "down": 0.2}, {"up": 0.3, "down": 1.0}],
+    "deadline": [0.3, 0.15, 0.6],
+    "offline": [0.3, 0.7, {"p": 0.3, "r": 0.4}],
+    "at": [[0.4], [2]],
+}
+# Keys that name files or promises of the user, that only measure real time, or that take seconds.
+NOT_DRAWN = {"L", "mu", "file", "devices", "trace", "secure_noise", "regret", "chi1", "chi2", "multipliers", "data"}
+# Values without which a plain scenario would diverge or take long. They are used if its kind has the key.
+SMALL = {
+    "algorithm": {"eta": 0.03, "step": 0.03, "local_steps": 2, "buffer": 2, "restart_period": 3, "initial": 3}
+    | {"features": 20, "candidates": 5, "server_candidates": 5, "server_active": 2, "active": 1, "length_scale": 0.5},
+    "problem": {"dim": 3, "condition": 3, "l2": 0.1, "records": 40, "hidden": [3], "iterations": 5, "tokens": 48}
+    | {"sequence": 4, "validation": 2, "d_model": 4, "heads": 1, "d_dense": 4, "d_expert": 2, "moe_layers": 1}
+    | {"moe_num_experts": 12},
+}
+DATA = [
+    {"kind": "synthetic_classification", "dim": 3, "samples": 12, "heterogeneity": 0.5},
+    {"kind": "iris", "normalise": "columns"},
+    {"kind": "synthetic_regression", "dim": 3, "samples": 12, "heterogeneity": 0.5},
+]
+GRAPHS = [
+    {"kind": "ring", "n": 6},
+    {"kind": "server", "n": 4},
+    {"kind": "star", "n": 5},
+    {"kind": "server", "n": 7},
+    {"kind": "grid", "rows": 2, "columns": 3},
+    {"kind": "exponential", "n": 6, "directed": True},
+]
+CLUSTER = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}}
+PRIVACY = {"epsilon": 8, "delta": 1e-5}
+BUDGETS = {"gradients": 17, "communications": 33, "bytes": 1500, "messages": 57, "samples": 200, "queries": 90}
+BUDGETS |= {"cluster_seconds": 0.5, "epsilon": 2.5, "loss": 0.6, "consensus": 1e-3}
+
+
+def numbers(schema):
+    """Return some moderate values in the range of a number."""
+    default = schema.get("default")
+    if schema["type"] == "integer":
+        candidates = [2, 1, 3]
+    elif isinstance(default, float) and default:
+        candidates = [default / 2, default * 1.5, default]
+    else:
+        candidates = [0.05, 0.5, 0.01, 1.0, 2.5]
+    low, high = schema.get("minimum", -1e9), schema.get("maximum", 1e9)
+    above, below = schema.get("exclusiveMinimum", -1e9), schema.get("exclusiveMaximum", 1e9)
+    return [value for value in candidates if low <= value <= high and above < value < below]
+
+
+def values(schema, name=""):
+    """Return a strategy for the values of a key. It is empty if the schema does not say what they are."""
+    if name in NOT_DRAWN:
+        return st.nothing()
+    if name in VALUES and (name != "size" or "minimum" not in schema):
+        return st.sampled_from(VALUES[name])
+    if "$ref" in schema:
+        return _defined(schema["$ref"].rpartition("/")[2])
+    if "const" in schema or "enum" in schema:
+        return st.sampled_from(schema.get("enum") or [schema["const"]])
+    if "anyOf" in schema or "oneOf" in schema:
+        parts = schema.get("anyOf") or schema["oneOf"]
+        return st.one_of([values({"default": schema.get("default"), **part}) for part in parts])
+    if "properties" in schema:
+        keys = {key: values(part, key) for key, part in schema["properties"].items()}
+        needed = {key: keys[key] for key in keys if key in schema.get("required", ()) or key == "kind"}
+        optional = {key: part for key, part in keys.items() if key not in needed and not part.is_empty}
+        return st.fixed_dictionaries(needed, optional=optional)
+    if schema.get("type") == "boolean":
+        return st.booleans()
+    if schema.get("type") in ("integer", "number") and numbers(schema):
+        return st.sampled_from(numbers(schema))
+    return st.nothing()
+
+
+@cache
+def _defined(name):
+    return values(SCHEMA["$defs"][name])
+
+
+@cache
+def keys_of(section, kind=None):
+    """Return strategies for the keys of a section, by their dotted names."""
+    schema = {"algorithm": ALGORITHMS, "problem": PROBLEMS}[section][kind] if kind else SCHEMA["properties"][section]
+    keys = {f"{section}.{key}": values(part, key) for key, part in schema["properties"].items()}
+    return {key: part for key, part in keys.items() if not part.is_empty and not (kind and key.endswith(".kind"))}
+
+
+@st.composite
+def sections(draw, section, kind):
+    """Draw a section of a kind with only the keys that it needs, or None if these include code or files."""
+    schema = {"algorithm": ALGORITHMS, "problem": PROBLEMS}[section][kind]
+    keys, needed = schema["properties"], set(schema.get("required", ())) - {"kind", "data"}
+    plain = {key: value for key, value in SMALL[section].items() if key in keys}
+    if "optimiser" in needed:
+        plain["optimiser"] = {"kind": "sgd", "step": 0.05}
+    for key in sorted(needed - plain.keys()):
+        if values(keys[key], key).is_empty:
+            return None
+        plain[key] = draw(values(keys[key], key))
+    return {"kind": kind, **plain}
+
+
+class Draft(NamedTuple):
+    """A scenario before fedsim has been asked which of its parts fit together."""
+
+    plain: dict
+    changes: list
+
+    def scenario(self):
+        """Return the plain scenario with all changes."""
+        return changed(self.plain, dict(self.changes))
+
+
+def changed(scenario, changes):
+    """Return a copy of a scenario with other values for some dotted keys."""
+    scenario = copy.deepcopy(scenario)
+    for key, value in changes.items():
+        *path, last = key.split(".")
+        section = scenario
+        for name in path:
+            section = section.setdefault(name, copy.deepcopy(CLUSTER) if name == "cluster" else {})
+        section[last] = copy.deepcopy(value)
+    return scenario
+
+
+def plain_scenarios(algorithm, problem, data, topology):
+    """Yield a scenario of these parts. If fedsim rejects it, yield it with the sections that some methods need."""
+    if "data" in PROBLEMS[problem["kind"]]["properties"]:
+        problem = {**problem, "data": data}
+    plain = {"name": "s", "topology": topology, "problem": problem, "algorithm": algorithm}
+    plain |= {"schedule": {"horizon": HORIZON}, "record": {"every": 2}}
+    keys = ALGORITHMS[algorithm["kind"]]["properties"]
+    limits = {key: 0.2 for key in keys if key.startswith("clip_")}
+    private = {**plain, "algorithm": {**algorithm, **limits}}
+    if limits:
+        yield from ({**private, "privacy": PRIVACY | more} for more in ({}, {"relation": "zero_out"}, {"unit": "user"}))
+    yield plain
+    # Asynchronous methods take their step sizes from theory.
+    yield {**plain, "cluster": CLUSTER}
+
+
+@st.composite
+def drafts(draw, is_accepted):
+    """Draw an algorithm, a problem and a graph that `is_accepted` together, and changes of their keys."""
+    kind = draw(st.sampled_from(sorted(ALGORITHMS)))
+    algorithm = draw(sections("algorithm", kind))
+    assert algorithm, f"VALUES needs an entry for a key that {kind} requires"
+    # Networks have most features, so they are drawn more often.
+    for name in draw(st.permutations([*sorted(PROBLEMS), *["module"] * 3, *["layers"] * 6])):
+        problem = draw(sections("problem", "module" if name == "layers" else name))
+        if name == "layers":
+            problem = {"kind": "module", "model": f"{CUSTOM}:Layers"}
+        if problem is None:
+            continue
+        data, graphs = draw(st.sampled_from(DATA)), draw(st.permutations(GRAPHS))
+        # Try one graph with a server, and one without.
+        graphs = [graphs[0], next(g for g in graphs if (g["kind"] == "server") != (graphs[0]["kind"] == "server"))]
+        candidates = (plain for graph in graphs for plain in plain_scenarios(algorithm, problem, data, graph))
+        plain = next(filter(is_accepted, candidates), None)
+        if plain is not None:
+            return Draft({**plain, "seed": draw(st.integers(0, 99))}, draw(changes_of(plain)))
+    return Draft({"algorithm": algorithm}, [])
+
+
+@st.composite
+def changes_of(draw, plain):
+    """Draw some keys of the algorithm, of the problem, and of the other sections, with their values."""
+    others = {"adversary": values(SCHEMA["properties"]["adversary"]), "problem.data.held_out": st.just(0.2)}
+    for section in ("mixing", "rates", "start", "keep", "record", *plain.keys() & {"privacy"}):
+        others |= keys_of(section)
+    others |= {"schedule.node_rates": st.just({"lognormal": 0.5})}
+    budgets = {f"stop.{name}": st.just(bound) for name, bound in BUDGETS.items()}
+    groups = (
+        (keys_of("algorithm", plain["algorithm"]["kind"]), 5),
+        (keys_of("problem", plain["problem"]["kind"]), 4),
+        (others, 3),
+        (keys_of("cluster"), 2),
+        (budgets, 1),
+    )
+    changes = []
+    for keys, most in groups:
+        names = draw(st.permutations(sorted(keys)))[: draw(st.integers(0, most))]
+        changes += [(name, draw(keys[name])) for name in names]
+    return changes
