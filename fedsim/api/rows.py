@@ -51,6 +51,8 @@ def parts(rows: torch.Tensor) -> Iterator[slice]:
 def joined(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the rows of all blocks, `[rows, ...]`. This is a view if they are already next to each other in memory."""
     first, place = blocks[0], blocks[0].data_ptr()
+    if len(blocks) == 1 and first.is_contiguous() and not alike(first):
+        return first
     for part in blocks:
         is_next = part.data_ptr() == place and part.is_contiguous() and part.dtype == first.dtype
         if not is_next or part.untyped_storage().data_ptr() != first.untyped_storage().data_ptr():
@@ -81,24 +83,38 @@ def sums(values):  # pragma: no cover - compiled
     return out
 
 
+@njit(inline="always")
+def _square(values, point, row, k):  # pragma: no cover - compiled
+    difference = np.float64(values[row, k]) - point[k] if len(point) else np.float64(values[row, k])
+    return difference * difference
+
+
 @njit(cache=True)
-def _square_sums(values):  # pragma: no cover - compiled
-    """Return `sums(values * values)`, with products in double precision, without storing the products."""
-    out = np.empty(values.shape[0], np.float64)
+def _square_sums(values, point):  # pragma: no cover - compiled
+    """Return `sums((values - point) ** 2)` in double precision, over the columns that `point` has. Empty: it is 0."""
+    out, dim = np.empty(values.shape[0], np.float64), len(point) or values.shape[1]
     for row in range(values.shape[0]):
         a, b, c, d = 0.0, 0.0, 0.0, 0.0
         k = 0
-        while k + 4 <= values.shape[1]:
-            a += np.float64(values[row, k]) * np.float64(values[row, k])
-            b += np.float64(values[row, k + 1]) * np.float64(values[row, k + 1])
-            c += np.float64(values[row, k + 2]) * np.float64(values[row, k + 2])
-            d += np.float64(values[row, k + 3]) * np.float64(values[row, k + 3])
+        while k + 4 <= dim:
+            a += _square(values, point, row, k)
+            b += _square(values, point, row, k + 1)
+            c += _square(values, point, row, k + 2)
+            d += _square(values, point, row, k + 3)
             k += 4
-        while k < values.shape[1]:
-            a += np.float64(values[row, k]) * np.float64(values[row, k])
+        while k < dim:
+            a += _square(values, point, row, k)
             k += 1
         out[row] = (a + b) + (c + d)
     return out
+
+
+ORIGIN = np.empty(0)
+
+
+def squared_distances(values: NDArray, point: NDArray) -> NDArray[np.float64]:
+    """Return `||v_i - point||^2` of each row. Columns beyond the length of the point are left out."""
+    return _square_sums(np.ascontiguousarray(values), np.ascontiguousarray(point, dtype=np.float64))
 
 
 def squares(values: torch.Tensor) -> torch.Tensor:
@@ -106,12 +122,12 @@ def squares(values: torch.Tensor) -> torch.Tensor:
     if values.device.type != "cpu":
         # A rank may have no client in a round.
         return torch.stack([(row.double() ** 2).sum() for row in values]) if len(values) else row_sums(values)
-    return torch.from_numpy(_square_sums(values.detach().contiguous().numpy()))
+    return torch.from_numpy(_square_sums(values.detach().contiguous().numpy(), ORIGIN))
 
 
 def squared_norms(values: NDArray) -> NDArray[np.float64]:
     """Return `||v_i||^2` of each row."""
-    return _square_sums(np.ascontiguousarray(values, dtype=np.float64))
+    return _square_sums(np.ascontiguousarray(values, dtype=np.float64), ORIGIN)
 
 
 def row_sums(values: torch.Tensor) -> torch.Tensor:
@@ -139,8 +155,8 @@ def descended(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool = False
     Args:
         reuse: write the result to x if possible.
     """
-    plain = x.device.type == "cpu" and x.dtype == g.dtype and x.shape == g.shape and not x.requires_grad
-    if not plain or x.numel() < LARGE or not (x.is_contiguous() and g.is_contiguous()) or g.requires_grad:
+    plain = x.numel() >= LARGE and x.is_cpu and x.dtype == g.dtype and x.shape == g.shape and not x.requires_grad
+    if not plain or not (x.is_contiguous() and g.is_contiguous()) or g.requires_grad:
         change = step * g
         return torch.sub(x, change, out=change) if change.shape == x.shape else x - change
     out = x if reuse else torch.empty_like(x)

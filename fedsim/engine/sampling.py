@@ -86,7 +86,7 @@ def draw(sampling: Sampling, seed: np.uint64, nodes: Ints, steps: Ints | int, re
     """
     shape = (len(nodes), width(sampling, records))
     indices, weights = np.zeros(shape, np.int64), np.zeros(shape)
-    steps = np.broadcast_to(steps, len(nodes)).astype(np.int64)
+    steps = np.full(len(nodes), steps, np.int64)
     draw_rows(seed, nodes, steps, records, KINDS[sampling.kind], sampling.size, indices, weights)
     return Minibatch(indices, weights, steps)
 
@@ -111,6 +111,11 @@ def check(sampling: Sampling | None, problem: Problem) -> None:
         raise InputError(
             f"algorithm.batch.size: got {sampling.size}, but node {node} has only {least} records."
             f" Use at most {least}, or kind: with_replacement"
+        )
+    if sampling.kind == "poisson" and not problem.trains_on_one:
+        raise InputError(
+            "algorithm.batch.kind: a Poisson batch can have a single record, on which batch norm cannot train. Use"
+            " with_replacement or full_batches, or group or layer norm"
         )
     lone = np.flatnonzero((sampling.size == 1) | (sampling.kind == "epoch") & (records % sampling.size == 1))
     if len(lone) and not problem.trains_on_one:

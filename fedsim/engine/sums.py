@@ -71,6 +71,16 @@ def _three_levels(source, target, count):  # pragma: no cover - compiled
     return (count + 7) // 8
 
 
+@njit(cache=True)
+def _all_levels(values):  # pragma: no cover - compiled
+    """Return the sum of all rows. For a few numbers, the calls of single levels would take longer than the sums."""
+    sums = np.empty(((len(values) + 1) // 2, values.shape[1]), values.dtype)
+    count = _one_level(values, sums, len(values))
+    while count > 1:
+        count = _one_level(sums, sums, count)
+    return sums[0]
+
+
 def intervals(lo: int, hi: int, n: int) -> list[tuple[int, int]]:
     """Return the intervals of the tree that cover the positions `lo..hi` of n, as (height, index), left to right."""
     tiles: list[tuple[int, int]] = []
@@ -137,25 +147,33 @@ def _combined(height: int, index: int, known: Mapping[tuple[int, int], Any], n: 
 
 def tree_sum(values: torch.Tensor) -> torch.Tensor:
     """Return the sum over nodes `[d]` of the `values [n, d]` of one process, in the same data type."""
-    tiles, sums = partial_sums(np.ascontiguousarray(values.detach().numpy()), 0, len(values))
-    return torch.from_numpy(finish(tiles, sums, len(values)).copy())
+    return torch.from_numpy(_tree_sum(np.ascontiguousarray(values.detach().numpy())))
+
+
+def _tree_sum(values: NDArray) -> NDArray:
+    if values.nbytes <= SMALL:
+        return _all_levels(values)
+    tiles, sums = partial_sums(values, 0, len(values))
+    return finish(tiles, sums, len(values))
 
 
 def total(values: torch.Tensor, layout: Layout) -> torch.Tensor:
-    """Return the sum over all nodes `[d]` of the rows `[rows, d]` of all ranks. All ranks get the same result.
+    """Return the sum over all nodes `[d]` of the rows `[rows, d]` of all ranks. All ranks get the same result."""
+    return torch.from_numpy(total_of_array(values.detach().numpy(), layout))
 
-    A rank sends at most `2 log2(rows)` sums of intervals.
-    """
+
+def total_of_array(values: NDArray, layout: Layout) -> NDArray:
+    """Return `total` for a NumPy array. A rank sends at most `2 log2(rows)` sums of intervals."""
+    values = np.ascontiguousarray(values)
     if layout.size == 1:
-        return tree_sum(values)
-    array = np.ascontiguousarray(values.detach().numpy())
-    _, sums = partial_sums(array, layout.lo, layout.n)
-    tiles, found = [], []
+        return _tree_sum(values)
+    _, sums = partial_sums(values, layout.lo, layout.n)
+    tiles, parts = [], []
     for rank, part in enumerate(layout.transport.all_gather(as_bytes(sums))):
-        own = intervals(int(layout.ranges[rank]), int(layout.ranges[rank + 1]), layout.n)
-        tiles += own
-        found.append(part.view(array.dtype).reshape(len(own), array.shape[1]))
-    return torch.from_numpy(finish(tiles, np.concatenate(found), layout.n).copy())
+        of_rank = intervals(int(layout.ranges[rank]), int(layout.ranges[rank + 1]), layout.n)
+        tiles += of_rank
+        parts.append(part.view(values.dtype).reshape(len(of_rank), values.shape[1]))
+    return finish(tiles, np.concatenate(parts), layout.n).copy()
 
 
 def total_of_equal(row: torch.Tensor, n: int) -> torch.Tensor:

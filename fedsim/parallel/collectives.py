@@ -134,6 +134,8 @@ def compute_on_root(make: Callable[[], dict[str, Any]], transport: Transport) ->
 
 def reduce_counts(counts: Mapping[str, int], layout: Layout) -> dict[str, int]:
     """Return the counts over all ranks: sums, but the maximum for `exchanges`, which are steps that cannot overlap."""
+    if layout.size == 1:
+        return {name: int(count) for name, count in counts.items()}
     mine = as_bytes(np.array(list(counts.values()), np.int64))
     parts = [p.view(np.int64) for p in layout.transport.all_gather(mine)]
     return {
@@ -144,7 +146,16 @@ def reduce_counts(counts: Mapping[str, int], layout: Layout) -> dict[str, int]:
 
 def broadcast_scalar(value: float, layout: Layout) -> float:
     """Return rank 0's number on every rank, so that all ranks make the same decision."""
+    if layout.size == 1:
+        return float(value)
     return float(layout.transport.broadcast(as_bytes(np.array([value]))).view(np.float64)[0])
+
+
+def largest_scalar(value: float, layout: Layout) -> float:
+    """Return the largest of the ranks' numbers on every rank."""
+    if layout.size == 1:
+        return value
+    return max(float(part.view(np.float64)[0]) for part in layout.transport.all_gather(as_bytes(np.array([value]))))
 
 
 def gather_rows(array: NDArray, layout: Layout) -> NDArray | None:

@@ -84,12 +84,14 @@ class Journal:
     def observe(self, row: dict[str, Any]) -> None:
         """Write one row of metrics."""
         assert self._recorder is not None
-        with self._reporting():
+        try:
             if self._recorder.lacks(row):
                 # Checkpoints are only valid together with the table that they belong to.
                 self._files.remove_checkpoints()
                 self._recorder.add_columns(row)
             self._recorder.append(row)
+        except OSError as error:
+            raise unwritable(self._files.path, error) from error
 
     def checkpoint(self, arrays: dict[str, NDArray], wall: float) -> None:
         """Save the whole state together with the length of the metrics."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import struct
 from array import array
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
@@ -68,7 +69,9 @@ class Recorder:
 
         Other new columns are left out. They occur if a run was started by an earlier version of fedsim.
         """
-        new = row.keys() - self._schema.names if self._rows else ()
+        if not self._rows or tuple(row) == self._names:
+            return False
+        new = row.keys() - self._names
         return any(name.partition(".")[0] in APP_PARTS for name in new)
 
     def add_columns(self, row: dict[str, Any]) -> None:
@@ -111,14 +114,32 @@ class Recorder:
         self._schema = pa.schema(
             [(name, pa.int64() if isinstance(v, int) else pa.float64()) for name, v in (columns or rows[0]).items()]
         )
+        self._names = tuple(self._schema.names)
+        self._types = tuple(int if field.type == pa.int64() else float for field in self._schema)
+        self._packed = _packer(self._schema, self._types)
         with whole(self._folder / STREAM) as file:
             file.write(self._schema.serialize())
             file.writelines(map(self._message, rows))
         self._stream = (self._folder / STREAM).open("ab")
 
-    def _message(self, row: dict[str, Any]) -> pa.Buffer:
+    def _message(self, row: dict[str, Any]) -> pa.Buffer | bytes:
         """Return a row in the format of an Arrow stream."""
+        if self._packed and tuple(row) == self._names and tuple(map(type, row.values())) == self._types:
+            with contextlib.suppress(struct.error):  # Arrow reports a count that is too large.
+                return self._packed(*row.values())
         return _batch([row], self._schema).serialize()
+
+
+def _packer(schema: pa.Schema, types: tuple[type, ...]) -> Callable[..., bytes] | None:
+    """Return a function from the values of a complete row to its message, or None if Arrow has another layout.
+
+    All such messages have the same head, followed by the numbers. Arrow would need longer for one than a small round.
+    """
+    numbers = struct.Struct("=" + "".join("q" if kind is int else "d" for kind in types))
+    example = [kind(place + 1) for place, kind in enumerate(types)]
+    message = _batch([dict(zip(schema.names, example, strict=True))], schema).serialize().to_pybytes()
+    head = message[: -numbers.size]
+    return (lambda *values: head + numbers.pack(*values)) if message == head + numbers.pack(*example) else None
 
 
 def _batch(rows: list[dict[str, Any]], schema: pa.Schema) -> pa.RecordBatch:
@@ -133,9 +154,10 @@ def _column(values: list[Any], type: pa.DataType) -> pa.Array:
     import pyarrow as pa
 
     # `pa.array` imports pandas, which takes longer than many a run. Numbers of the column's own type do not need it.
-    if all(isinstance(value, float) for value in values) and type == pa.float64():
+    classes = {value.__class__ for value in values}
+    if all(issubclass(cls, float) for cls in classes) and type == pa.float64():
         return pa.Array.from_buffers(type, len(values), [None, pa.py_buffer(array("d", values))])
-    if all(value.__class__ is int and -LARGEST <= value < LARGEST for value in values) and type == pa.int64():
+    if classes == {int} and -LARGEST <= min(values) <= max(values) < LARGEST and type == pa.int64():
         return pa.Array.from_buffers(type, len(values), [None, pa.py_buffer(array("q", values))])
     return pa.array(values, type=type)
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import numpy as np
 import yaml
 from launching import cli
+from search.scenarios import HORIZON, Draft, changed
 
 import fedsim
 from fedsim.columns import COUNTS
-from search.scenarios import HORIZON, Draft, changed
 
 SEEN = Counter()  # outcomes of all examples so far
 _REFUSALS = {}
