@@ -37,6 +37,17 @@ INCLUDED = {
     "benchmarks/README.md": "benchmarks.md",
     "README.md": "index.md",
 }
+# Addresses in the guide that earlier versions had, and the pages that they lead to.
+REDIRECTS = {
+    "cluster": "simulated-time.html",
+    "clusters": "several-machines.html",
+    "fine-tuning": "pytorch.html#fine-tune-a-pretrained-model",
+    "five-minutes": "getting-started.html",
+    "live": "several-machines.html",
+    "networks": "pytorch.html",
+    "report": "results.html",
+    "your-own": "custom-algorithms.html",
+}
 ALGORITHMS = """
 ```{toctree}
 :hidden:
@@ -48,9 +59,7 @@ ALGORITHMS = """
 
 
 def complete_navigation(app, name, source):
-    """Add the pages of all algorithms to the navigation, and leave pages out that have moved."""
-    if source[0].startswith("# Moved"):
-        source[0] = f"---\norphan: true\n---\n{source[0]}"
+    """Add the pages of all algorithms to the navigation."""
     if name == "algorithms/README":
         source[0] += ALGORITHMS
 
@@ -76,8 +85,16 @@ def escape_types(app, what, name, thing, options, lines):
     lines[:] = [re.sub(r"(?<=np\.bool)_(?=\W|$)", r"\\_", line) if ":type" in line else line for line in lines]
 
 
+def write_redirects(app, error):
+    """Write a page at each old address that sends the browser to the new one."""
+    for old, new in REDIRECTS.items() if error is None else ():
+        page = f'<!doctype html><meta http-equiv="refresh" content="0; url={new}"><a href="{new}">New address</a>'
+        Path(app.outdir, "guide", f"{old}.html").write_text(page, encoding="utf-8")
+
+
 def setup(app):
     """Register what changes pages on their way into the site."""
     app.connect("source-read", complete_navigation)
     app.connect("include-read", link_from_docs)
     app.connect("autodoc-process-docstring", escape_types, priority=900)  # after napoleon
+    app.connect("build-finished", write_redirects)
