@@ -15,6 +15,7 @@ import hashlib
 import inspect
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
@@ -28,14 +29,24 @@ from numba.core import caching
 from fedsim.files import locked, user
 
 
+_held: set[tuple[int, str]] = set()  # the locks of this process, by thread and name
+
+
 @contextmanager
 def one_at_a_time(what: str) -> Iterator[None]:
-    """Admit one process of this user and host at a time. If files cannot be locked, admit all of them."""
+    """Admit one process of this user and host at a time. If files cannot be locked, admit all of them.
+
+    A thread may enter again: reading stored code can import a module that reads further code.
+    """
+    holder = threading.get_ident(), what
     with ExitStack() as stack:
-        # The folder may not be writable.
-        with suppress(OSError):
-            file = stack.enter_context(open(Path(tempfile.gettempdir()) / f"fedsim-{user()}-{what}.lock", "wb"))
-            locked(file.fileno(), wait=True)  # until the file is closed
+        if holder not in _held:
+            _held.add(holder)
+            stack.callback(_held.remove, holder)
+            # The folder may not be writable.
+            with suppress(OSError):
+                file = stack.enter_context(open(Path(tempfile.gettempdir()) / f"fedsim-{user()}-{what}.lock", "wb"))
+                locked(file.fileno(), wait=True)  # until the file is closed
         yield
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedsim.errors import InputError
 from fedsim.files import M_MMAP_MAX, M_TRIM_THRESHOLD, set_allocator
-from fedsim.parallel.kernel_cache import adapt_kernel_cache
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
@@ -41,7 +40,6 @@ def prepare() -> dict[str, Any]:
     torch.set_num_threads(threads)
     _limit_blas(threads)
     COMPILATION.watch()
-    adapt_kernel_cache()
     return {
         "threads": threads,
         "mkl_cbwr": mkl,

@@ -84,3 +84,16 @@ def test_an_unknown_numba_compiles_without_a_cache(monkeypatch, capsys):
     assert doubled.stats.cache_path is None
     assert not kernels.is_saved(doubled)
     assert "every run compiles" in capsys.readouterr().err
+
+
+def test_a_thread_can_take_its_own_lock_again():
+    """Reading stored code may import a module that reads further code, which must not wait for the first read."""
+
+    def nested():
+        with kernels.one_at_a_time("of this test"), kernels.one_at_a_time("of this test"):
+            pass
+
+    thread = threading.Thread(target=nested, daemon=True)
+    thread.start()
+    thread.join(20)
+    assert not thread.is_alive()
