@@ -14,20 +14,23 @@ from fedsim.components.moved import forward_old_paths
 from fedsim.files import keep_kernels
 
 if TYPE_CHECKING:
+    from fedsim.algorithms.private import PrivateAlgorithm
     from fedsim.api.algorithm import (
         Constant,
         DynamicsAlgorithm,
         EventAlgorithm,
         Guarantee,
         Sampling,
+        ServerAlgorithm,
         SyncAlgorithm,
     )
     from fedsim.api.dynamics import Dynamics
     from fedsim.api.problem import CompiledObjective, Minibatch, Problem
-    from fedsim.api.requests import Gather, Mean, Mix, Rows, Shared, Sum
+    from fedsim.api.requests import Collect, Gather, Mean, Mix, Route, Rows, Serve, Shared, Sum
     from fedsim.api.step_sizes import StepSize
     from fedsim.errors import Diverged, FedsimError, InputError, RunError, Unsupported
     from fedsim.moe.balancer import LoadBalancer
+    from fedsim.problems.formula import Formula
     from fedsim.problems.network import Network
     from fedsim.results.clients import compare_clients
     from fedsim.results.compare import compare
@@ -46,14 +49,16 @@ forward_old_paths()
 
 # Module of each public name. Modules are imported on first use, because importing torch alone takes over a second.
 _NAMES = {
-    "api.algorithm": "Constant DynamicsAlgorithm EventAlgorithm Guarantee Sampling SyncAlgorithm",
+    "api.algorithm": "Constant DynamicsAlgorithm EventAlgorithm Guarantee Sampling ServerAlgorithm SyncAlgorithm",
+    "algorithms.private": "PrivateAlgorithm",
     "api.dynamics": "Dynamics",
-    "api.requests": "Gather Mean Mix Rows Shared Sum",
+    "api.requests": "Collect Gather Mean Mix Route Rows Serve Shared Sum",
     "api.step_sizes": "StepSize",
     "study.check": "check",
     "errors": "Diverged FedsimError InputError RunError Unsupported",
     "api.problem": "CompiledObjective Minibatch Problem",
     "moe.balancer": "LoadBalancer",
+    "problems.formula": "Formula",
     "problems.network": "Network",
     "results.clients": "compare_clients",
     "results.compare": "compare",
@@ -67,6 +72,7 @@ _NAMES = {
 _HOME = {name: module for module, names in _NAMES.items() for name in names.split()}
 
 __all__ = [
+    "Collect",
     "CompiledObjective",
     "Constant",
     "Diverged",
@@ -74,6 +80,7 @@ __all__ = [
     "DynamicsAlgorithm",
     "EventAlgorithm",
     "FedsimError",
+    "Formula",
     "Gather",
     "Guarantee",
     "InputError",
@@ -82,11 +89,15 @@ __all__ = [
     "Minibatch",
     "Mix",
     "Network",
+    "PrivateAlgorithm",
     "Problem",
     "Result",
+    "Route",
     "Rows",
     "RunError",
     "Sampling",
+    "Serve",
+    "ServerAlgorithm",
     "Shared",
     "StepSize",
     "StudyResult",

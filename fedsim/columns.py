@@ -68,6 +68,7 @@ TABLE = (
     Column("communications", "cost", "communications", "communications"),
     Column("gradients", "cost", "gradients", "gradients"),
     Column("dual_gradients", "cost", "dual gradients", "dual_gradients"),
+    Column("hessian_products", "cost", "Hessian-vector products", "hessian_products"),
     Column("bytes", "cost", "bytes sent", "bytes"),
     Column("samples", "cost", "gradients of single records", "samples"),
     Column("time", "clock", "time (1 = one gradient per node)", "time"),
@@ -151,6 +152,7 @@ class Counts:
             asynchronous algorithms, it is the length of the longest chain of exchanges that wait for each other.
         queries: number of queried function values.
         failures: number of failed evaluations, including retries.
+        hessian_products: number of products of a node's Hessian with a vector.
     """
 
     gradients: int = 0
@@ -164,6 +166,7 @@ class Counts:
     exchanges: int = 0
     queries: int = 0
     failures: int = 0
+    hessian_products: int = 0
 
     def charge_sum(self, up: int, down: int, bytes_up: int, bytes_down: int) -> None:
         """Add the cost of a sum: the number of uploaded and downloaded messages, and their lengths in bytes."""

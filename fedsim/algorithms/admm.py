@@ -61,6 +61,7 @@ class ADMM(SyncAlgorithm):
     """
 
     kind: ClassVar[str] = "admm"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("dim", exact=True)
     paper: ClassVar[str] = "Shi et al., IEEE Trans. Signal Process. 2014"
     needs: ClassVar[tuple[str, ...]] = ("edges", "laplacian", "L")
@@ -107,6 +108,7 @@ class DLM(BoundedStep):
     """
 
     kind: ClassVar[str] = "dlm"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("dim", exact=True)
     paper: ClassVar[str] = "Ling, Shi, Wu & Ribeiro, IEEE Trans. Signal Process. 2015"
     needs: ClassVar[tuple[str, ...]] = ("edges", "laplacian")
@@ -173,6 +175,7 @@ class LTADMM(GradientMethod):
     """
 
     kind: ClassVar[str] = "lt_admm"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("dim", exact=True, assumes="smooth")
     paper: ClassVar[str] = "Ren, Bastianello, Johansson & Parisini, arXiv 2501.13516"
     needs: ClassVar[tuple[str, ...]] = ("edges", "laplacian")

@@ -62,6 +62,7 @@ class ADOMPlus(SyncAlgorithm):
     """
 
     kind: ClassVar[str] = "adom_plus"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("2 K dim", exact=True, assumes="smooth, strongly convex")
     paper: ClassVar[str] = "Kovalev et al., NeurIPS 2021, Algorithm 1"
     needs: ClassVar[tuple[str, ...]] = ("L", "mu", "edges", "laplacian")

@@ -125,7 +125,9 @@ class FedAsync(Asynchronous):
     def start(self, x: torch.Tensor) -> Model:
         return Model(x)
 
-    def receive(self, s: Model, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float) -> Model:
+    def receive(
+        self, s: Model, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float, client: int = 0
+    ) -> Model:
         """Mix a client's model into the server's model."""
         a = self.mixing * self.share(staleness, weight)
         return Model((1.0 - a) * s.x + a * made, s.version + 1)
@@ -170,7 +172,9 @@ class FedBuff(Asynchronous):
         """Start from the common point with an empty buffer."""
         return Buffered(x, 0, torch.zeros_like(x))
 
-    def receive(self, s: Buffered, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float) -> Buffered:
+    def receive(
+        self, s: Buffered, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float, client: int = 0
+    ) -> Buffered:
         """Add a client's change to the buffer. If the buffer is full, update the model."""
         changes, count = s.changes + self.share(staleness, weight) * (made - given), s.count + 1
         if count < self.buffer:

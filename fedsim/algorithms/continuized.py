@@ -37,6 +37,7 @@ class Continuized(DynamicsAlgorithm):
     """
 
     kind: ClassVar[str] = "continuized"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("dim per exchange", exact=True, assumes="strongly convex, dual gradients")
     paper: ClassVar[str] = "Even et al., NeurIPS 2021, appendix H"
     provenance: ClassVar[Provenance] = "authors' code"

@@ -68,6 +68,7 @@ class DADAO(DynamicsAlgorithm):
     """
 
     kind: ClassVar[str] = "dadao"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("dim per exchange", exact=True, assumes="smooth, strongly convex")
     paper: ClassVar[str] = "Nabli & Oyallon, JMLR 26(207), 2025"
 

@@ -11,13 +11,13 @@ from pydantic import Field
 
 from fedsim.algorithms.private import PrivateAlgorithm, radius
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Setting
-from fedsim.api.privacy import Charge, Clip, Release, Spend
+from fedsim.api.privacy import Charge, Clip, Planned, Release, Spend
 from fedsim.api.ranges import Count, Positive
 from fedsim.api.requests import Shared
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
 from fedsim.privacy.advisor import Advice, advise
-from fedsim.privacy.noise_multipliers import Planned, multipliers
+from fedsim.privacy.noise_multipliers import multipliers
 
 Share = Annotated[float, Field(gt=0, lt=1)]
 REFRESH, DIFFERENCE = Charge("refresh"), Charge("difference")

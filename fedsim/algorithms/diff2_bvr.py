@@ -11,10 +11,9 @@ from pydantic import Field
 
 from fedsim.algorithms.diff2 import DIFF2GD, Positive, Share
 from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Setting
-from fedsim.api.privacy import Charge, Perturb, Subsample
+from fedsim.api.privacy import Charge, Perturb, Planned, Subsample
 from fedsim.api.requests import Sum
 from fedsim.errors import InputError
-from fedsim.privacy.noise_multipliers import Planned
 
 
 @dataclass(frozen=True)

@@ -12,12 +12,11 @@ from numpy.typing import NDArray
 from fedsim.algorithms.federated import ServerState
 from fedsim.algorithms.private import PrivateAlgorithm, radius
 from fedsim.api.algorithm import Draws, Oracle, Sampling, Setting
-from fedsim.api.privacy import Charge, Release, Spend, Subsample
+from fedsim.api.privacy import Charge, Planned, Release, Spend, Subsample
 from fedsim.api.ranges import Count, Positive, Share
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
 from fedsim.privacy.clipping import factors
-from fedsim.privacy.noise_multipliers import Planned
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from fedsim.algorithms.federated import (
     ServerState,
 )
 from fedsim.algorithms.optimisers import SGD, Moments
-from fedsim.algorithms.robust import Robust
+from fedsim.algorithms.robust import Robust, needed_clients
 from fedsim.algorithms.server_step import ServerOptimiser
 from fedsim.algorithms.steps import clipped, quality_constants
 from fedsim.api.algorithm import Constant, Draws, Oracle, Sampling, Setting
@@ -159,8 +159,8 @@ class FedAvg(OnGradients):
         clients = self.participants if isinstance(self.participants, int) else setting.n
         if self.robust is not None and clients < self.min_clients:
             raise InputError(
-                f"algorithm.robust: {self.robust.kind} needs {self.min_clients} clients in a round, but only "
-                f"{clients} take part. Reduce bad, or increase participants"
+                f"algorithm.robust: {vars(self.robust).get('kind', 'the rule')} needs {self.min_clients} clients in a "
+                f"round, but only {clients} take part. Reduce bad, or increase participants"
             )
         return super().resolve(setting).derived(_attacked=setting.adversary is not None)
 
@@ -170,7 +170,7 @@ class FedAvg(OnGradients):
 
     @property
     def min_clients(self) -> int:
-        return getattr(self.robust, "needed", 1)
+        return needed_clients(self.robust)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a note if a varying number of participants may be too small for robust aggregation."""
@@ -203,10 +203,6 @@ class FedAvg(OnGradients):
         robust = self.robust
         if robust is None:
             return await super().mean(v, f)
-        if not isinstance(v, torch.Tensor):
-            raise InputError(
-                "algorithm.robust: robust means do not work with compressed changes. Remove robust or compress"
-            )
         before = None if last is None else last[0].cpu()
         return await Collect(v, lambda rows: robust(rows, before))
 

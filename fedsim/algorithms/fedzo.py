@@ -84,6 +84,7 @@ class FedZO(OnValues):
     """
 
     kind: ClassVar[str] = "fedzo"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     paper: ClassVar[str] = "Fang et al., 2022; as in arXiv 2308.04077"
 
 
@@ -138,6 +139,7 @@ class ScaffoldZO(OnValues, Controlled):
     """
 
     kind: ClassVar[str] = "scaffold_zo"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     paper: ClassVar[str] = "Karimireddy et al., ICML 2020; as in arXiv 2308.04077"
 
 

@@ -134,6 +134,7 @@ class FZooS(Federated):
 
     kind: ClassVar[str] = "fzoos"
     on_device: ClassVar[bool] = False  # its surrogates are compiled for the CPU
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     paper: ClassVar[str] = "Shu, Lin, Dai & Low, arXiv 2308.04077, Algorithm 1"
     reference: ClassVar[dict[str, Any]] = {
         "kernel": "matern52",

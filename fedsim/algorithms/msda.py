@@ -64,6 +64,7 @@ class MSDA(SyncAlgorithm):
     """
 
     kind: ClassVar[str] = "msda"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("K dim", exact=True, assumes="strongly convex, dual gradients")
     paper: ClassVar[str] = "Scaman et al., ICML 2017, Algorithm 2"
     needs: ClassVar[tuple[str, ...]] = ("dual", "L", "mu", "edges", "laplacian")

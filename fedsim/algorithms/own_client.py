@@ -59,6 +59,7 @@ class OwnClient(WithServer):
     """
 
     kind: ClassVar[str] = "own_client"
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
     paper: ClassVar[str] = "custom"
     provenance: ClassVar[Provenance] = "reconstruction"
     weighs_samples: ClassVar[bool] = True

@@ -10,10 +10,10 @@ from typing import Any, ClassVar, Literal
 import torch
 
 from fedsim.api.algorithm import Constant, Oracle, Setting, SyncAlgorithm
-from fedsim.api.privacy import refuse_contradictions
+from fedsim.api.privacy import Planned, refuse_contradictions
 from fedsim.api.requests import Mean
 from fedsim.errors import InputError
-from fedsim.privacy.noise_multipliers import Planned, multipliers, spent
+from fedsim.privacy.noise_multipliers import multipliers, spent
 
 TRAFFIC = ("communications", "messages", "bytes", "bytes_up", "bytes_down")
 
@@ -46,7 +46,7 @@ class PrivateAlgorithm(SyncAlgorithm):
             InputError: a clipping radius is missing, `privacy.unit` does not fit the algorithm, or the problem has no
                 separate records.
         """
-        kind = self.kind
+        kind = self.called
         if self.unit == "record":
             setting.require(f"algorithm {kind}", "records")
         privacy = setting.privacy

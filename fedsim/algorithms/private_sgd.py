@@ -11,11 +11,10 @@ from fedsim.algorithms.federated import ServerState
 from fedsim.algorithms.optimisers import PLAIN, UpdateRule
 from fedsim.algorithms.private import PrivateAlgorithm, radius
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
-from fedsim.api.privacy import Charge, Clip, Release, Spend, Subsample
+from fedsim.api.privacy import Charge, Clip, Planned, Release, Spend, Subsample
 from fedsim.api.ranges import Positive, Share
 from fedsim.api.requests import Shared
 from fedsim.api.step_sizes import StepSize
-from fedsim.privacy.noise_multipliers import Planned
 
 
 @dataclass(frozen=True)

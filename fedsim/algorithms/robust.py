@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import torch
-from pydantic import Field
 
 from fedsim.api.ranges import Count, Positive
+from fedsim.components.factory import Registered
 from fedsim.errors import InputError
 
 
@@ -126,7 +127,13 @@ class CentredClipping:
         return last + (away * (self.radius / norm.clamp(min=self.radius))).mean(dim=0)
 
 
-Robust = Annotated[Median | Trimmed | Krum | GeometricMedian | CentredClipping, Field(discriminator="kind")]
+Robust = Annotated[Callable[[torch.Tensor, torch.Tensor | None], torch.Tensor], Registered("robust")]
+"""Type annotation for a key that accepts any rule, also a custom dataclass with `__call__(v, last)`."""
+
+
+def needed_clients(rule: Robust | None) -> int:
+    """Return the smallest number of clients for a rule: its attribute `needed`, by default 1."""
+    return getattr(rule, "needed", 1)
 
 
 def _finite(v: torch.Tensor) -> torch.Tensor:

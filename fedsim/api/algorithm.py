@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.dynamics import Dynamics
 from fedsim.api.frozen import with_fields
+from fedsim.api.problem import goal_of
 from fedsim.api.step_sizes import by_round, largest
 from fedsim.api.traits import Traits
 from fedsim.errors import InputError
@@ -173,7 +174,8 @@ class Setting(Protocol):
         """Raise an InputError that names the missing requirements: "L", "mu" (positive), "dual", "rates", "edges", ...
 
         "mixing" is a doubly stochastic matrix, "row" a row-stochastic and "column" a column-stochastic one. "fixed
-        mixing" is a matrix that is the same in every round, and "symmetric mixing" is also symmetric.
+        mixing" is a matrix that is the same in every round, and "symmetric mixing" is also symmetric. "gradient",
+        "hessian" and "values" are calls that the problem must answer, and "common start" is one initial model for all.
         """
         ...
 
@@ -199,6 +201,30 @@ class Oracle(Protocol):
 
         `rows` is a mask by node number, for partial participation. The gradients of all other nodes are 0.
         """
+        ...
+
+    def hessian_product(
+        self, x: torch.Tensor, v: torch.Tensor, batch: Sampling | Minibatch | None = None, rng: Draws | None = None
+    ) -> torch.Tensor:
+        """Return the derivatives of `gradient` at `x` in the directions `v`, `[rows, dim]`."""
+        ...
+
+    def of(self, name: str) -> Oracle:
+        """Return the oracle of another function of the problem, such as `inner`."""
+        ...
+
+    def part(self, name: str) -> slice:
+        """Return the coordinates of a named part of x, or of a tensor of a network."""
+        ...
+
+    def rank(
+        self,
+        points: torch.Tensor,
+        best: int | None = None,
+        rows: NDArray[np.bool_] | None = None,
+        batch: Minibatch | None = None,
+    ) -> torch.Tensor:
+        """Return how many of `points [rows, count, dim]` are better than each one, at most `best`, `[rows, count]`."""
         ...
 
     def query(
@@ -311,6 +337,7 @@ class Algorithm(ABC):
     provenance: ClassVar[Provenance] = "paper"
     needs: ClassVar[tuple[str, ...]] = ()  # requirements that `Setting.require` checks before a run
     proximal: ClassVar[bool] = False  # whether it minimises f + r with proximal steps; other methods do not support r
+    goals: ClassVar[tuple[str, ...]] = ("minimum", "equilibrium")  # the values of `Problem.goal` that it supports
     traits: ClassVar[Traits | None] = None  # properties that help users to choose a method
     weighs_samples: ClassVar[bool] = False  # whether every record has the same weight by default
     communicates: ClassVar[bool] = True  # whether nodes exchange messages; otherwise each node trains a separate model
@@ -396,6 +423,17 @@ class Algorithm(ABC):
         return None
 
 
+def refuse_other_goal(problem: Problem, algorithm: Algorithm) -> None:
+    """Raise an InputError if the algorithm is not made for the goal of the problem."""
+    goal = goal_of(problem)
+    if goal not in algorithm.goals:
+        example = {"minimum": "fedavg", "equilibrium": "extragradient", "bilevel": "fednest"}[goal]
+        raise InputError(
+            f"algorithm: the goal of problem {problem.kind!r} is {goal!r}, which {algorithm.called} does not support. "
+            f"Use a method such as {example}. Custom methods declare this by `goals = ({goal!r},)`"
+        )
+
+
 class SyncAlgorithm(Algorithm):
     """Base class of synchronous algorithms. The state is a dataclass whose fields are annotated `Rows` or `Shared`.
 
@@ -407,10 +445,12 @@ class SyncAlgorithm(Algorithm):
         on_device: whether the state may be stored on an accelerator. Otherwise only gradients are computed there.
         keeps_layers: whether clients start a round with `f.with_layers(x)` and end it with `f.keep_layers(x)`. This
             allows personal layers of a network (`problem.local`).
+        routes_anywhere: whether `Route` may connect all nodes directly, as in a data centre, whatever the topology.
     """
 
     on_device: ClassVar[bool] = True
     keeps_layers: ClassVar[bool] = False
+    routes_anywhere: ClassVar[bool] = False
 
     @abstractmethod
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> Any:
@@ -457,7 +497,8 @@ class SyncAlgorithm(Algorithm):
 
     def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
         """Return the output model of every node, `[rows, dim]`. It is only observed and not counted as cost."""
-        return s.x
+        # A model that is declared `Shared` has one row for all nodes.
+        return s.x.expand(len(f.nodes), -1) if len(s.x) == 1 else s.x
 
     async def final_model(self, s: Any, f: Oracle) -> torch.Tensor:
         """Return the final models. Override it if they need a request. It is only observed and not counted as cost."""
@@ -466,7 +507,7 @@ class SyncAlgorithm(Algorithm):
     def state_metrics(self, s: Any, f: Oracle) -> Mapping[str, torch.Tensor | None]:
         """Return further quantities of every row, `[rows]`, by name. Their means over nodes are recorded as metrics.
 
-        Use None if there is no value yet.
+        A shared quantity has the shape `[1]`. Use None if there is no value yet.
         """
         return {}
 
@@ -504,7 +545,9 @@ class ServerAlgorithm(Algorithm):
         """
 
     @abstractmethod
-    def receive(self, s: Any, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float) -> Any:
+    def receive(
+        self, s: Any, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float, client: int
+    ) -> Any:
         """Return the state of the server after it has received the result of a client.
 
         Args:
@@ -513,6 +556,7 @@ class ServerAlgorithm(Algorithm):
             made: model after the client's local training, `[1, dim]`.
             staleness: number of updates of the server model since the client received it.
             weight: weight of the client in the objective, 1 on average. Clients train on their unweighted mean loss.
+            client: number of the client. A method that does not need it may omit this parameter.
         """
 
 

@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal, get_args
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from fedsim.api.ranges import Count, Finite, Fraction, NonNegativeInt
-from fedsim.errors import InputError
+from fedsim.errors import InputError, did_you_mean
+
+BuiltIn = Literal["sign_flip", "alie", "ipm"]
+
+
+def _known(kind: Any) -> Any:
+    """Return the kind of an attack, or raise a ValueError with the known ones."""
+    names = get_args(BuiltIn)
+    if kind not in names and ":" not in str(kind):
+        hint = did_you_mean(str(kind), names)
+        raise ValueError(f"{kind!r} is not known{hint}. Use {', '.join(names)}, or a custom one as file.py:function")
+    return kind
 
 
 @dataclass(frozen=True)
@@ -25,12 +36,13 @@ class Attack:
         kind: attack. `sign_flip` sends `-strength v_i` instead of the node's message `v_i`. `alie` sends
             `M - strength S`, with the mean M and standard deviation S of the honest messages in each coordinate
             (Baruch, Baruch & Goldberg, NeurIPS 2019). `ipm` sends `-strength M` (Xie, Koyejo & Gupta, UAI 2019).
+            `file.py:function` names a custom function `(honest rows, Byzantine rows, strength) -> rows to send`.
         strength: factor in the formulas of `kind`. With a negative value, `alie` deviates from the mean in the other
             direction.
     """
 
     nodes: Annotated[list[NonNegativeInt], Field(min_length=1)] | Count | Fraction
-    kind: Literal["sign_flip", "alie", "ipm"] = "sign_flip"
+    kind: Annotated[BuiltIn | Annotated[str, Field(pattern=".+:.+")], BeforeValidator(_known)] = "sign_flip"
     strength: Finite = 1.0
 
     def drawn(self, n: int, rng: np.random.Generator) -> Attack:

@@ -106,6 +106,24 @@ class Clip:
 
 
 @dataclass(frozen=True)
+class Planned:
+    """One kind of release in a schedule.
+
+    Attributes:
+        name: any name. The audit expects gradients, except for `model` (changes of models), and `difference` and
+            `local` (differences of gradients).
+        count: number of these releases that include the most exposed unit.
+        share: share of the budget for these releases.
+        rate: probability that a release includes a unit (Poisson sampling).
+    """
+
+    name: str
+    count: int
+    share: float = 1.0
+    rate: float = 1.0
+
+
+@dataclass(frozen=True)
 class Charge:
     """Privacy cost of one planned release.
 
@@ -160,12 +178,13 @@ class Release(PrivateRequest):
 
 @dataclass(frozen=True, eq=False)
 class Perturb(PrivateRequest):
-    """Noisy rows `[rows, dim]`, for a release of one worker that uses only its local data.
+    """Noisy rows `[rows, dim]`, for releases of workers that use only their local data. It sends nothing.
 
     Attributes:
         v: means over the records of the worker, `[rows, dim]`. Rows of other workers do not change.
-        charge: the charge that was passed to `Spend` for this release. It names the worker.
-        radius: upper bound for the norm of the term of any record, `[rows, 1]`.
+        charge: the charge that was passed to `Spend` for this release. It names the worker. If it names none, every
+            worker adds noise to its row, which needs `privacy.trust: local`.
+        radius: upper bound for the norm of the term of any unit, `[rows, 1]`.
     """
 
     v: torch.Tensor

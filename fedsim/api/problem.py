@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast, get_args
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.errors import InputError, Unsupported
+from fedsim.errors import InputError, Unsupported, few
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from fedsim.api.per_record import RecordGradients
 
 Nodes = NDArray[np.int64]
+Goal = Literal["minimum", "equilibrium", "bilevel"]
 NO_LONE_RECORDS = (  # advice for models with batch norm, which cannot train on a single record
     "say batch.kind: full_batches, which leaves out the rest of a pass, with a batch.size of 2 or more, or use group or"
     " layer norm"
@@ -123,6 +125,36 @@ def refuse_undeclared(problem: Problem) -> None:
             )
 
 
+def goal_of(problem: Problem) -> Goal:
+    """Return `problem.goal`. Custom problems of earlier versions may keep other data under this name.
+
+    Raises:
+        InputError: it is an unknown name.
+    """
+    goal: Any = problem.goal
+    if isinstance(goal, str) and goal not in get_args(Goal):
+        raise InputError(f"problem: the goal {goal!r} is not known. Use {', '.join(get_args(Goal))}")
+    return cast("Goal", goal) if isinstance(goal, str) else "minimum"
+
+
+def private_dim(problem: Problem) -> int:
+    """Return the number of last coordinates in which every node has a separate solution."""
+    return problem.local_dim if goal_of(problem) == "equilibrium" else 0
+
+
+def part_of(problem: Problem, name: str) -> slice:
+    """Return the coordinates of x that belong to one of `tensor_names`.
+
+    Raises:
+        InputError: there is no such part.
+    """
+    names, sizes = problem.tensor_names, problem.tensor_sizes
+    if name not in names:
+        raise InputError(f"problem: {problem.kind} has no part {name!r}. Its parts are {few(names)}")
+    place = names.index(name)
+    return slice(sum(sizes[:place]), sum(sizes[: place + 1]))
+
+
 def refuse_step(problem: Problem, step: float, where: str) -> None:
     """Raise an InputError if the step size is too large for the proximal step of a weakly convex `r`.
 
@@ -149,6 +181,9 @@ class Problem(ABC):
         weak_convexity: smallest rho >= 0 for which `r + (rho/2) ||.||^2` is convex. The prox of `r` needs
             `step < 1/rho`.
         kind: registered name of the problem.
+        goal: `minimum`; `equilibrium` of a game or a variational inequality, whose operator `gradient` returns; or
+            `bilevel`, if the `f_i` are the outer functions, and `functions["inner"]` has the inner ones.
+        functions: further functions of the same x on the same nodes, by name. Algorithms reach them by `f.of(name)`.
     """
 
     kind: str = "problem"
@@ -161,10 +196,13 @@ class Problem(ABC):
     notes: tuple[str, ...] = ()  # notes that every reader of the results should know
     intercept: str = ""  # text of `fedsim check` that says whether l2 includes the intercepts
     weak_convexity: float = 0.0
+    goal: Goal = "minimum"
+    functions: Mapping[str, Problem] = MappingProxyType({})
     box: tuple[float, float] | None = None  # lower and upper bound of every coordinate; None: no bounds
     noise: float = 0.0  # standard deviation of the noise that is added to every queried function value
     evaluations: int = 0  # number of calls of the user's program so far, which shows the progress of a long call
     has_gradient: bool = True
+    only_ranks: bool = False  # whether `values` only orders the points of a row, so that there is no loss
     samples_loss: bool = False  # whether `loss` accepts a minibatch after `nodes`, like `gradient`
     common_start: bool = False  # whether `start` is the same on every node
     own_start: bool = False  # whether nodes use `start` as initial model by default
@@ -232,6 +270,19 @@ class Problem(ABC):
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return `f_i(x_i)` over all records of node i as `[rows]`. `x` may be `[1, dim]`, shared by all nodes."""
 
+    def hessian_product(
+        self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None
+    ) -> torch.Tensor:
+        """Return the derivative of `gradient` at `x` in the direction `v`, both `[rows, dim]`, as `[rows, dim]`."""
+        raise Unsupported(
+            f"problem {self.kind!r} has no Hessian products. Define hessian_product, or use fedsim.Formula"
+        )
+
+    @property
+    def has_hessian(self) -> bool:
+        """Whether `hessian_product` is defined."""
+        return type(self).hessian_product is not Problem.hessian_product
+
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return `f_i(points[i, j])`, without noise: `[rows, count]` at `points [rows, count, dim]`."""
         return self.sampled_values(points, nodes, None)
@@ -280,7 +331,7 @@ class Problem(ABC):
         """
         import torch
 
-        if self.L is None:
+        if self.L is None or goal_of(self) == "equilibrium":
             raise Unsupported(f"problem {self.kind!r}: a prox of f_i needs its smoothness L, which is unknown")
         mu = np.zeros(self.n) if self.mu is None else self.mu
         smooth, convex = (torch.from_numpy(bound[nodes]).to(v)[:, None] + 1 / step for bound in (self.L, mu))
@@ -302,7 +353,10 @@ class Problem(ABC):
         return v
 
     def optimum(self) -> torch.Tensor | None:
-        """Return the unique minimiser `[dim]` with an accuracy of 1e-12, or None if it is unknown or not unique."""
+        """Return the unique solution `[dim]` with an accuracy of 1e-12, or None if it is unknown or not unique.
+
+        An equilibrium with personal parameters (`local_dim`) has one row for each node, `[n, dim]`.
+        """
         return None
 
     def start(self, nodes: Nodes) -> torch.Tensor | None:

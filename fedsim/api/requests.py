@@ -49,7 +49,12 @@ class Packet(Protocol):
 class Request:
     """Base class of all requests. `await` passes the request to the engine and returns the result."""
 
-    # Sums can change these options. They are no fields here, because other requests do not have them.
+    # Some requests can change these options. They are no fields here, because the others do not have them.
+    matrix = ""
+    copies = None
+    name = ""
+    weight = None
+    rows = None
     behind = 0
     forward = False
     length = None
@@ -119,6 +124,10 @@ class Gathered:
     nodes: NDArray[np.int64]
     weights: NDArray[np.float64]
 
+    def by_row(self) -> tuple[torch.Tensor, ...]:
+        """Return the values that each row has received, `[received, dim]` each."""
+        return self.values.split((self.offsets[1:] - self.offsets[:-1]).tolist())
+
 
 @dataclass(frozen=True, eq=False)
 class Sum(Request):
@@ -165,21 +174,44 @@ class Mean(Request):
 
 @dataclass(frozen=True, eq=False)
 class Collect(Request):
-    """Result `[1, ...]` of a server function `of` that needs the rows of all nodes.
+    """Shared result `[1, length]` of a server function `of` that needs the rows of all nodes.
 
-    `of` receives the rows in ascending order of node numbers, `[nodes, dim]`. It is called once in every process. The
-    cost is that of a `Sum`: nodes send their rows to the server and receive its result.
+    `of` receives the rows on the CPU, in ascending order of node numbers, `[nodes, dim]`, and returns one vector
+    `[length]`. It is called once in every process. The cost is that of a `Sum`: nodes send their rows to the server and
+    receive its result.
     """
 
-    v: torch.Tensor
+    v: torch.Tensor | Packet
     of: Callable[[torch.Tensor], torch.Tensor]
 
 
 @dataclass(frozen=True, eq=False)
-class Route(Request):
-    """All-to-all communication: send `v [items, dim]` from the rows `source [items]` to the nodes `to [items]`.
+class Serve(Request):
+    """Exchange with a server that has a memory and separate replies. The result is `(reply [rows, length], memory)`.
 
-    The result is `Routed`, ordered by destination, source, and position in the list of the source.
+    Every message counts at its own length. A row of a packet with the length 0 is not sent at all.
+
+    Attributes:
+        v: uploads, as rows `[rows, dim]` or as a `Packet`. With None, the clients send nothing.
+        of: function `(uploads, nodes) -> (replies, memory)` of the server. `nodes` are the participating clients in
+            ascending order, and `uploads` are their rows. `replies` are rows or a packet, with one row for each of
+            these clients or one for all. With None, the server sends nothing. `memory` is any value. It is not sent, so
+            only the server may use it: keep it in `Shared` fields. The function is called once in every process, and
+            must not use the rows of its caller.
+        at: number of a node that is a part of the server, and holds its records. Its messages cost nothing.
+    """
+
+    v: torch.Tensor | Packet | None
+    of: Callable[[Any, NDArray[np.int64]], tuple[torch.Tensor | Packet | None, Any]]
+    at: int | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class Route(Request):
+    """Messages to chosen nodes: send `v [items, dim]` from the rows `source [items]` to the nodes `to [items]`.
+
+    The result is `Routed`, ordered by destination, source, and position in the list of the source. All items between
+    two nodes form one message, which needs an edge. Items that a node sends to itself cost nothing.
     """
 
     v: torch.Tensor
@@ -197,3 +229,12 @@ class Routed:
     values: torch.Tensor
     offsets: NDArray[np.int64]
     source: NDArray[np.int64]
+
+    def by_row(self) -> tuple[torch.Tensor, ...]:
+        """Return the values that each row has received, `[received, dim]` each."""
+        return self.values.split((self.offsets[1:] - self.offsets[:-1]).tolist())
+
+
+ToServer = Sum | Mean | Collect | Serve
+OfRows = Mix | Gather | ToServer
+"""The requests that have one message for each row."""

@@ -27,6 +27,9 @@ Matrix = NDArray[np.float64]
 SETTLED = 2  # number of first rounds that may differ, for example because a method needs past gradients
 TRIED = {SETTLED: 1.0, SETTLED + 1: 1e-5, SETTLED + 7: 1e7}  # rounds that are checked with random values of this size
 TOLERANCE = 1e-9
+# Largest number of vectors. A round that makes one call for each coordinate needs more vectors than there are
+# coordinates, for any number of them.
+WIDEST = 512
 
 
 class Operator(NamedTuple):
@@ -91,6 +94,11 @@ def extract(
             return _extract(algorithm, problem, others, common_start, width)
         except _TooNarrow:
             width *= 2
+            if width > WIDEST:
+                raise Unsupported(
+                    f"certify: {algorithm.called}: its first rounds use more than {WIDEST} vectors, or a number that"
+                    " grows with the dimension. Certificates need few gradients and messages in a round"
+                ) from None
         except Exception as error:
             where = "" if isinstance(error, Unsupported) else f"one row of unit vectors gives {type(error).__name__}: "
             name = algorithm.called
@@ -208,7 +216,7 @@ class _Tape:
             if self._size is not None:
                 self.given.append(torch.from_numpy(self._size * self._rng.standard_normal((1, self.width))))
             elif len(self.given) < self.width:
-                self.given.append(torch.eye(self.width, dtype=torch.float64)[len(self.given)][None])
+                self.given.append(torch.from_numpy(np.eye(1, self.width, len(self.given))))
             else:
                 raise _TooNarrow
         return torch.cat(self.given[len(self.given) - parts :], dim=1)

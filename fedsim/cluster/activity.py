@@ -35,6 +35,7 @@ class Step(NamedTuple):
 
 
 NOTHING = np.zeros(0, np.int64)
+NO_MESSAGE = -1  # size for a node that waits for the server, or for which the server waits, without a message
 MOST = 1 << 24  # numbers that a process stores
 
 
@@ -86,6 +87,13 @@ class Activity:
         count = self._place(np.array([behind]) if behind else NOTHING)
         self.sent_up(up, sizes, behind)
         self._add(DOWN, self._place(down), count, self._place(np.array([size])))
+
+    def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
+        """Add messages of separate lengths to and from a server. The length 0 means that there is no message."""
+        for kind, sizes in ((UP, up), (DOWN, down)):
+            if sizes is not None:
+                marked = np.where(sizes > 0, sizes, NO_MESSAGE)
+                self._add(kind, self._place(nodes), self._place(NOTHING), self._value(marked))
 
     def sent_up(self, nodes: Ints, sizes: Ints, behind: int = 0) -> None:
         """Add messages of some nodes to a server."""

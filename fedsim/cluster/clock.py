@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.cluster.activity import COMPUTE, DOWN, EXCHANGE, MOST, ROUND, UP, Activity, Ints, Reader, Step
+from fedsim.cluster.activity import COMPUTE, DOWN, EXCHANGE, MOST, NO_MESSAGE, ROUND, UP, Activity, Ints, Reader, Step
 from fedsim.cluster.churn import presence, returns
 from fedsim.cluster.faults import Outages
 from fedsim.cluster.stragglers import factors, finished
@@ -104,7 +104,7 @@ class NodeClocks:
             self._exchange(step, watch)
         elif step.kind == UP and len(step.who):
             before, p = self.now[step.who], self.platform
-            ends = share(before + self._way(step.who), step.size, p.upload[step.who], p.server_download)
+            ends = self._arrivals(before, step.who, step.size, p.upload, p.server_download)
             last = self.server + p.deadline if self._waits else math.inf
             self._waits, late = False, ends > last
             self.late[step.who], self.missed = late, self.missed + int(late.sum())
@@ -115,8 +115,8 @@ class NodeClocks:
             if watch:
                 watch("communicating", step.who, before, self.now[step.who])
         elif step.kind == DOWN:
-            self._sum = int(step.size[0]) if len(step.size) else self._sum
-            self._receive(step.who, watch)
+            self._sum = int(step.size.max()) if len(step.size) else self._sum
+            self._receive(step.who, step.size, watch)
             self._inform(step.who)
         elif step.kind == ROUND:
             self._begin_round()
@@ -187,7 +187,7 @@ class NodeClocks:
         p, nodes, gradients = self.platform, step.who, step.count
         late = nodes[~self._informed[nodes]]
         if len(late):
-            self._receive(late, watch)
+            self._receive(late, np.full(len(late), self._sum), watch)
             self._informed[late] = True
         seconds = gradients * p.gradient[nodes] + step.size * p.record[nodes]
         if p.jitter or p.straggling[0]:
@@ -208,13 +208,19 @@ class NodeClocks:
         self.now[nodes] += seconds + wait
         self._gradients[nodes] += gradients
 
-    def _receive(self, nodes: Ints, watch: Watch | None) -> None:
-        """Send the last result of the server to some nodes."""
-        size, p = np.full(len(nodes), self._sum), self.platform
+    def _receive(self, nodes: Ints, sizes: Ints, watch: Watch | None) -> None:
+        """Send messages of the server to some nodes."""
+        p = self.platform
         begun = np.maximum(self.now[nodes], max(self.server, self._known))
-        self.now[nodes] = share(begun + self._way(nodes), size, p.download[nodes], p.server_upload)
+        self.now[nodes] = self._arrivals(begun, nodes, sizes, p.download, p.server_upload)
         if watch:
             watch("communicating", nodes, begun, self.now[nodes])
+
+    def _arrivals(self, begun: Reals, nodes: Ints, sizes: Ints, speeds: Reals, server_speed: float) -> Reals:
+        """Return when messages between nodes and the server arrive. `speeds [n]` are those of the nodes' links."""
+        ends, sent = begun.copy(), sizes != NO_MESSAGE
+        ends[sent] = share(begun[sent] + self._way(nodes[sent]), sizes[sent], speeds[nodes[sent]], server_speed)
+        return ends
 
     def _way(self, nodes: Ints) -> Reals:
         """Return the latency between nodes and the server."""
@@ -333,6 +339,10 @@ class ClusterClock(Feature):
             up, sizes = up[:0], sizes[:0]
         self._has_sent_up = False
         self.activity.summed(up, sizes, down, size, self._run.extends_messages, behind)
+
+    def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
+        self.activity.served(None if self._has_sent_up else up, down, nodes)
+        self._has_sent_up = False
 
     def seconds(self) -> float:
         """Return when the last node is ready; all ranks call this."""

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Collect, Mean, Sum
+from fedsim.api.requests import ToServer
 from fedsim.engine.bounds import TooFewClients
 from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.network.request_rows import lengths
+from fedsim.errors import Unsupported
 
 if TYPE_CHECKING:
     from fedsim.cluster.clock import ClusterClock
@@ -58,7 +59,7 @@ class Deadline(Feature):
         Raises:
             TooFewClients: the algorithm needs more clients than the remaining ones.
         """
-        if self._is_waiting and isinstance(requests[0], Sum | Mean | Collect):
+        if self._is_waiting and isinstance(requests[0], ToServer):
             self._is_waiting = False
             network = self._run.network
             in_time, unfinished = self._clock.in_time(network.nodes, lengths(requests))
@@ -74,6 +75,8 @@ class Deadline(Feature):
 
     def _uncount(self, oracle: BlockOracle, unfinished: NDArray[np.int64]) -> None:
         """Subtract gradients and function values that the late nodes of a block did not finish."""
+        if oracle.counts.hessian_products:
+            raise Unsupported("cluster.deadline: late Hessian products cannot be left out. Remove the deadline")
         values = self._run.features.get("function_values")
         queries = np.zeros(oracle.n, np.int64)
         if values is not None:

@@ -6,6 +6,7 @@ import heapq
 import math
 from collections.abc import Mapping
 from dataclasses import fields, replace
+from inspect import signature
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -80,6 +81,7 @@ class ServerEvents(Runner):
         records = problem.records if sampling is None else np.minimum(problem.records, sampling.size)
         self._seconds, self.unit = platform.gradients(records), unit or platform.unit(records)
         self._weights = problem.scale
+        self._takes_client = len(signature(algorithm.receive).parameters) > 5
         self._presence = presence(platform.churn, layout.n, seed) if platform.churn else None
         self._row = np.full(layout.n, -1)
         self._row[layout.nodes] = np.arange(layout.rows)
@@ -213,7 +215,8 @@ class ServerEvents(Runner):
         if not self._charge(after):
             return False
         staleness, weight = self._server.version - version, float(self._weights[client])
-        self._server = self._algorithm.receive(self._server, given, made, staleness, weight)
+        number = (client,) if self._takes_client else ()
+        self._server = self._algorithm.receive(self._server, given, made, staleness, weight, *number)
         del self._given[client], self._made[client]
         return True
 
@@ -304,12 +307,12 @@ class ServerEvents(Runner):
         for field in fields(self._server):
             value = saved[field.name]
             is_tensor = isinstance(getattr(self._server, field.name), torch.Tensor)
-            setattr(self._server, field.name, torch.from_numpy(value.copy()) if is_tensor else int(value[0]))
+            object.__setattr__(self._server, field.name, torch.from_numpy(value.copy()) if is_tensor else value.item())
         self._trainings = saved["begun"].copy()
         self._given, self._made = {}, {}
         rows = zip(saved["clients"].tolist(), saved["given"], saved["made"], saved["numbers"].tolist(), strict=True)
         for client, given, made, (version, depth, records) in rows:
             self._given[client] = torch.from_numpy(given.copy())[None], version, depth
             self._made[client] = torch.from_numpy(made.copy())[None], records
-        self._totals.restore(dict(zip(self._totals.as_dict(), saved["counts"].tolist(), strict=True)))
+        self._totals.restore(dict(zip(self._totals.as_dict(), saved["counts"].tolist(), strict=False)))
         self.counts.restore(self._totals.as_dict() if self._layout.rank == 0 else Counts().as_dict())

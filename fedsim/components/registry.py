@@ -92,6 +92,9 @@ KINDS: dict[str, dict[str, str]] = {
         "multinomial": f"{_P}.parameters:MultinomialParameters",
         "quadratic": f"{_P}.parameters:QuadraticParameters",
         "consensus": f"{_P}.parameters:ConsensusParameters",
+        "game": f"{_P}.equilibria:GameParameters",
+        "allocation": f"{_P}.equilibria:AllocationParameters",
+        "ridge_tuning": f"{_P}.ridge_tuning:TuningParameters",
         "module": f"{_P}.network:ModuleParameters",
         "synthetic_quadratic": f"{_P}.black_boxes.functions:SyntheticQuadraticParameters",
         "test_function": f"{_P}.black_boxes.functions:TestFunctionParameters",
@@ -131,6 +134,7 @@ BASES = {  # base classes of custom components
     "partition": "fedsim.data.partition:Partition",
     "composite": "fedsim.problems.composite:Term",
     "compressor": "fedsim.compression.compressors:Compressor",
+    "robust": "collections.abc:Callable",
 }
 
 

@@ -15,23 +15,30 @@ from fedsim.compression.compressors import (
     Identity,
     LowPrecision,
     Natural,
+    Quality,
     RandomK,
     Sign,
     TopK,
     Uniform,
     compressed,
+    compressed_by_server,
 )
+from fedsim.compression.packets import Bits, Packed
 
 __all__ = [
     "QSGD",
+    "Bits",
     "Compression",
     "Compressor",
     "Identity",
     "LowPrecision",
     "Natural",
+    "Packed",
+    "Quality",
     "RandomK",
     "Sign",
     "TopK",
     "Uniform",
     "compressed",
+    "compressed_by_server",
 ]

@@ -598,23 +598,24 @@ def compressed(who: Compressor, v: torch.Tensor, rng: Draws, purpose: str, sizes
 
 @dataclass(frozen=True)
 class _ServerDraws:
-    """Random numbers of the server, `[1, count]`, which are the same on every node."""
+    """Random numbers of the server, `[rows, count]`, which are the same on every node."""
 
     rng: Draws
+    rows: int
 
     def uniform(self, purpose: str, count: int) -> torch.Tensor:
-        return torch.from_numpy(self.rng.shared(purpose).random((1, count)))
+        return torch.from_numpy(self.rng.shared(purpose).random((self.rows, count)))
 
     def normal(self, purpose: str, count: int) -> torch.Tensor:
-        return torch.from_numpy(self.rng.shared(purpose).standard_normal((1, count)))
+        return torch.from_numpy(self.rng.shared(purpose).standard_normal((self.rows, count)))
 
     def integers(self, purpose: str, count: int, high: Ints | int) -> torch.Tensor:
-        return torch.from_numpy(self.rng.shared(purpose).integers(0, high, (1, count)))
+        return torch.from_numpy(self.rng.shared(purpose).integers(0, high, (self.rows, count)))
 
     def shared(self, purpose: str) -> np.random.Generator:
         return self.rng.shared(purpose)
 
 
 def compressed_by_server(who: Compressor, v: torch.Tensor, rng: Draws, purpose: str, sizes: Sequence[int] = ()) -> Body:
-    """Return the compressed packet of a value of the server, `v [1, dim]`. See `compressed`."""
-    return compressed(who, v, _ServerDraws(rng), purpose, sizes)
+    """Return the compressed packet of values of the server, `v [rows, dim]`. See `compressed`."""
+    return compressed(who, v, _ServerDraws(rng, len(v)), purpose, sizes)

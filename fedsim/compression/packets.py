@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+
+from fedsim.errors import RunError
 
 Ints = NDArray[np.int64]
 NO_NUMBER = 255  # exponent code for nan
@@ -275,6 +279,70 @@ class WrappedPacket(Body):
 
     def decode(self, body: bytes) -> NDArray:
         return self.packet.decode(body)
+
+
+class Decoded(Body):
+    """Rows `[rows, dim]` that count with given lengths in bytes, `[rows]`. Processes exchange the rows themselves."""
+
+    def __init__(self, dense: torch.Tensor, lengths: Ints) -> None:
+        self.dense, self._lengths = dense, lengths
+
+    def lengths(self) -> Ints:
+        return self._lengths
+
+    def encode(self, row: int) -> bytes:
+        return raw(self.dense[row].detach().cpu())
+
+    def decode(self, body: bytes) -> NDArray:
+        return numbers(body, self.dense.dtype).numpy()
+
+
+class Bits(NamedTuple):
+    """A part of `Packed` that consists of integers from 0 to `2**width - 1`, which cost `width` bits each."""
+
+    values: torch.Tensor
+    width: int
+
+
+Part = torch.Tensor | Bits
+
+
+class Packed(Decoded):
+    """A custom message: the arrays `parts`, `[rows, ...]` each, from which receivers compute `decode(*parts)`.
+
+    A number costs the size of its type, a boolean costs one bit, and each part is rounded up to bytes. A pair
+    `(values, mask)` only contains the values inside the mask, and `decode` gets 0 for the others. If receivers do not
+    know the mask, add it as a part.
+
+    Raises:
+        RunError: the parts or the decoded rows do not have one entry for each row, or integers need more bits.
+    """
+
+    def __init__(self, decode: Callable[..., torch.Tensor], *parts: Part | tuple[Part, torch.Tensor]) -> None:
+        received, lengths = zip(*map(_sent, parts), strict=True)
+        dense = decode(*received)
+        if dense.dim() != 2 or any(len(part) != len(dense) for part in received):
+            raise RunError(
+                f"Packed: got parts {[list(part.shape) for part in received]} that decode to {list(dense.shape)}. Give"
+                " parts [rows, ...] that decode to [rows, length]"
+            )
+        super().__init__(dense, np.sum(lengths, axis=0))
+
+
+def _sent(part: Part | tuple[Part, torch.Tensor]) -> tuple[torch.Tensor, Ints]:
+    """Return what receivers get of a part of `Packed`, and its bytes in each row."""
+    values, mask = (part, None) if isinstance(part, torch.Tensor | Bits) else part
+    if isinstance(values, Bits):
+        values, bits = values
+        if values.is_floating_point() or bool(((values < 0) | (values.long() >> bits > 0)).any()):
+            raise RunError(f"Bits: got numbers that are not integers from 0 to {2**bits - 1}. Use more bits")
+    else:
+        bits = 1 if values.dtype == torch.bool else 8 * values.element_size()
+    counts = np.full(len(values), values.shape[1:].numel())
+    if mask is not None:
+        values = values.masked_fill(~mask, 0)
+        counts = mask.expand_as(values)[..., None].flatten(1).sum(dim=1).cpu().numpy()
+    return values, (bits * counts + 7) // 8
 
 
 def raw(values: torch.Tensor) -> bytes:

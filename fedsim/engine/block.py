@@ -152,6 +152,8 @@ class Block:
         """Count gradients that an algorithm computes itself, with requests in between, evenly for all rows."""
         self.counts.gradients += gradients
         self.counts.samples += samples
-        for told in self.hooks.computed:
+        for told in self.hooks.charged:
+            told()
+        for told in self.hooks.computed if len(self.nodes) else ():
             each = max(1, gradients // len(self.nodes))
             told(self.nodes, each, np.full(len(self.nodes), samples // len(self.nodes)))

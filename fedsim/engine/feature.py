@@ -132,6 +132,9 @@ class Feature:
     def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
         """Record the gradients (or function values) that each of these nodes has computed, and their records."""
 
+    def charged(self) -> None:
+        """Record that the algorithm counts gradients itself (`Oracle.charge`)."""
+
     def exchanged(self, ends: tuple[Ints, Ints], sizes: Ints) -> None:
         """Record messages between nodes. They are already in the counts.
 
@@ -144,6 +147,12 @@ class Feature:
         """Record a sum at the server: nodes `up` send `sizes` bytes, then nodes `down` receive `size` bytes each.
 
         Nodes compute `behind` gradients before they wait for the result.
+        """
+
+    def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
+        """Record an exchange of `nodes` with the server, which has separate messages for each of them.
+
+        `up` and `down` are their bytes, and 0 for a node without a message. None: there is no step in this direction.
         """
 
     def compressed(self, sent: int, dense: int) -> None:
@@ -215,6 +224,10 @@ class Feature:
     def facts(self) -> Mapping[str, Any]:
         """Return entries for `run.json`. Do not communicate here, since a failed rank must be able to write them."""
         return {}
+
+    def notes(self) -> Sequence[str]:
+        """Return notes for readers of the result."""
+        return ()
 
     # The folder of the run
 

@@ -25,8 +25,10 @@ class FeatureCalls:
 
     computing: Called = ()
     computed: Called = ()
+    charged: Called = ()
     exchanged: Called = ()
     summed: Called = ()
+    served: Called = ()
     compressed: Called = ()
     query: Called = ()
 
@@ -47,6 +49,7 @@ class FeatureCalls:
     load: Called = ()
     columns: Called = ()
     facts: Called = ()
+    notes: Called = ()
 
     open: Called = ()
     logs: Called = ()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack
+from copy import copy
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -11,12 +13,24 @@ from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Draws, Sampling
 from fedsim.api.privacy import Clip
-from fedsim.api.problem import Minibatch, Training
+from fedsim.api.problem import Minibatch, Training, goal_of, part_of
 from fedsim.engine.block import Block
 from fedsim.engine.client_function import Work, Worked, train_rows
 from fedsim.engine.clipped_gradients import clipped_means
 from fedsim.engine.sampling import draw
 from fedsim.errors import RunError, Unsupported
+
+
+class _NotDifferentiable(torch.autograd.Function):
+    """Marks a gradient whose derivative autograd does not know. Without it, that derivative would silently be wrong."""
+
+    @staticmethod
+    def forward(ctx: Any, g: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+        return g.clone()
+
+    @staticmethod
+    def backward(ctx: Any, *_: Any) -> NoReturn:
+        raise RunError("autograd cannot differentiate f.gradient. Use f.hessian_product(x, v), which is also counted")
 
 
 class BlockOracle(Block):
@@ -50,6 +64,8 @@ class BlockOracle(Block):
         Raises:
             RunError: x has a wrong shape. Compiled gradients would read beyond its end.
         """
+        if x.requires_grad and torch.is_grad_enabled():
+            return _NotDifferentiable.apply(self.gradient(x.detach(), batch, rng, rows), x)  # pyright: ignore
         if isinstance(batch, Sampling):
             batch = self.sample(batch, rng)
         x = self._one_row_each(x, "gradient")
@@ -101,6 +117,39 @@ class BlockOracle(Block):
             g[chosen] = self._gradient_of(x[chosen], chosen, some)
         return g
 
+    def hessian_product(
+        self, x: torch.Tensor, v: torch.Tensor, batch: Sampling | Minibatch | None = None, rng: Draws | None = None
+    ) -> torch.Tensor:
+        """Return `hess f_i(x_i) v_i`, `[rows, dim]`. On a cluster, a product takes the time of a gradient."""
+        batch = self.sample(batch, rng) if isinstance(batch, Sampling) else batch
+        x, v = (self._one_row_each(rows.detach(), "hessian_product") for rows in (x, v))
+        chosen = np.arange(len(x)) if self.here is None else np.flatnonzero(self.here[self.nodes])
+        self.note(chosen, batch)
+        self.counts.hessian_products += len(chosen)
+        self.counts.samples += int(self.records[chosen].sum()) if batch is None else batch.of(chosen).records
+        products = torch.zeros_like(x)
+        if len(chosen):
+            # A single row could be rounded differently, so it is computed twice.
+            rows = chosen if len(chosen) > 1 or self.problem.rows_alone else chosen.repeat(2)
+            records = None if batch is None else batch.of(rows)
+            products[chosen] = self.problem.hessian_product(x[rows], v[rows], self.nodes[rows], records)[: len(chosen)]
+        return products
+
+    def of(self, name: str) -> BlockOracle:
+        """Return the view of another function of the problem. It shares the counts and the sequence of minibatches."""
+        if name not in self.problem.functions:
+            known = ", ".join(self.problem.functions) or "none"
+            raise Unsupported(f"problem {self.problem.kind!r} has no function {name!r}. Its functions are: {known}")
+        view = copy(self)
+        vars(view).pop("record_gradients", None)
+        view.problem, view.next_draws = self.problem.functions[name], self.next_draws
+        view._view(self.nodes)
+        return view
+
+    def part(self, name: str) -> slice:
+        """Return the coordinates of a named part of x, or of a tensor of a network."""
+        return part_of(self.problem, name)
+
     def clipped(
         self,
         x: torch.Tensor,
@@ -129,8 +178,34 @@ class BlockOracle(Block):
         Raises:
             Spent: the run's budget ended within this call. The values that it allowed are counted and logged.
         """
+        if self.problem.only_ranks:
+            raise Unsupported(f"problem {self.problem.kind!r} only ranks points. Use zo_rank_sgd, or call f.rank")
+        return self._values(points, rows, batch)
+
+    def rank(
+        self,
+        points: torch.Tensor,
+        best: int | None = None,
+        rows: NDArray[np.bool_] | None = None,
+        batch: Minibatch | None = None,
+    ) -> torch.Tensor:
+        """Return the place of each of `points [rows, count, dim]`, int64 `[rows, count]`. It costs `count` queries.
+
+        The place is the number of better points, but at most `best`. Failed evaluations have the last place.
+        """
+        values = self._values(points, rows, batch).nan_to_num(torch.inf)
+        return (values[:, None, :] < values[:, :, None]).sum(dim=2).clamp(max=points.shape[1] if best is None else best)
+
+    def _values(self, points: torch.Tensor, rows: NDArray[np.bool_] | None, batch: Minibatch | None) -> torch.Tensor:
+        if goal_of(self.problem) == "equilibrium":
+            raise Unsupported(
+                f"problem {self.problem.kind!r} asks for an equilibrium, which function values cannot find. Use a"
+                " method with gradients, such as extragradient"
+            )
+        if self.here is not None:
+            rows = self.here if rows is None else rows & self.here
         for answer in self.hooks.query:
-            return answer(self, points, rows, batch)
+            return answer(self, points.cpu(), rows, batch).to(points.device)
         raise Unsupported("function values are a feature of runs, and this oracle belongs to none")
 
     def inside(self, x: torch.Tensor) -> torch.Tensor:
@@ -153,7 +228,7 @@ class BlockOracle(Block):
         v = self._one_row_each(v, "local_prox")
         self.counts.dual_gradients += len(self.nodes)
         self.note(slice(None))
-        steps = torch.as_tensor(step, dtype=v.dtype).expand(len(v), 1).contiguous()
+        steps = torch.as_tensor(step, dtype=v.dtype, device=v.device).expand(len(v), 1).contiguous()
         if len(self.nodes) > 1:
             return self.problem.local_prox(v, steps, self.nodes)
         v, steps = v.expand(2, -1).contiguous(), steps.expand(2, -1).contiguous()

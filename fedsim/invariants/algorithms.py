@@ -76,8 +76,9 @@ class _Play:
             if generators is not None:
                 generators.is_active = False
             network: Any = made._network  # pyright: ignore[reportAttributeAccessIssue]
-            network.answer = _Watched(network.answer).answer
-        x0: Any = getattr(made, "_x0")  # noqa: B009 - as private as the network
+            watch = vars(made)["_watch"] = _Watched(network.answer)
+            network.answer = watch.answer
+        x0: Any = vars(made)["_x0"]
         if self.apart:
             x0.mul_(torch.from_numpy(_sizes(len(self.nodes))[self.nodes]))
         before = x0.clone()
@@ -118,7 +119,7 @@ def check_algorithm(
 ) -> Report:
     """Run an algorithm up to `length` in all ways that must give identical results. See `fedsim.testing.check`."""
     play = _Play(algorithm, problem, topology, seed)
-    report = Report(f"algorithm {getattr(algorithm, 'kind', type(algorithm).__name__)} on {problem.kind}")
+    report = Report(f"algorithm {algorithm.called} on {problem.kind}")
     with generators(1):
         try:
             whole = play.states(length)
@@ -271,7 +272,7 @@ def _resumed(play: _Play, length: int) -> Runner:
 
 def _state(player: Runner) -> State:
     state = {name: np.array(value) for name, value in player.final().items()}
-    watch = getattr(getattr(getattr(player, "_network", None), "answer", None), "__self__", None)
+    watch = vars(player).get("_watch")
     if isinstance(watch, _Watched):
         watch.refuse_modified()
     counts = {f"count of {name}": np.array([value]) for name, value in player.counts.as_dict().items()}
@@ -324,6 +325,8 @@ def _parts(answer: Any) -> list[torch.Tensor | NDArray[Any]]:
     """Return the arrays in the result of a request."""
     if isinstance(answer, torch.Tensor):
         return [answer]
+    if isinstance(answer, tuple):
+        return [part for each in answer for part in _parts(each)]
     return [value for value in getattr(answer, "__dict__", {}).values() if isinstance(value, torch.Tensor | np.ndarray)]
 
 

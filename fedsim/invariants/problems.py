@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Minibatch, Problem, refuse_undeclared
+from fedsim.api.problem import Minibatch, Problem, goal_of, private_dim, refuse_undeclared
 from fedsim.columns import Counts
 from fedsim.engine.features.order import STANDALONE
 from fedsim.engine.oracle import BlockOracle
@@ -115,6 +115,9 @@ class _Subject:
         batch = Minibatch(self.sampled.indices[nodes], self.sampled.weights[nodes])
         return self._oracle(nodes).gradient(self.x[torch.from_numpy(nodes)], batch)
 
+    def hessian_product(self, nodes: NDArray[np.int64]) -> torch.Tensor:
+        return self._oracle(nodes).hessian_product(self.x[nodes], self.y[nodes])
+
     def dual_gradient(self, nodes: NDArray[np.int64]) -> torch.Tensor:
         return self._oracle(nodes).dual_gradient(self.gradients[torch.from_numpy(nodes)])
 
@@ -130,7 +133,11 @@ class _Subject:
         return self.problem.prox(self.x[torch.from_numpy(nodes)], 0.3)
 
     def quantities(self) -> dict[str, Rows]:
-        found: dict[str, Rows] = {"loss": self.loss, "prox": self.prox, "values": self.values}
+        found: dict[str, Rows] = {"loss": self.loss, "prox": self.prox}
+        if goal_of(self.problem) != "equilibrium":
+            found["values"] = self.values
+        if self.problem.has_hessian:
+            found["Hessian product"] = self.hessian_product
         if self.problem.has_gradient:
             found["gradient"] = self.gradient
         if self.sampled is not None:
@@ -226,7 +233,8 @@ def _sizes(rows: torch.Tensor) -> torch.Tensor:
 
 
 def _derivative(s: _Subject) -> str | None:
-    if s.problem.dtype != torch.float64:
+    # The operator of an equilibrium is not a gradient.
+    if s.problem.dtype != torch.float64 or goal_of(s.problem) == "equilibrium":
         return None
     d = s.y / s.y.norm(dim=1, keepdim=True)
     h = 1e-5 * (1 + s.x.norm(dim=1, keepdim=True))
@@ -235,6 +243,16 @@ def _derivative(s: _Subject) -> str | None:
     scale = s.gradients.norm(dim=1) + (ahead - behind).abs()
     _close("the gradient is not that of the loss", (ahead - behind) / (2 * h[:, 0]), expected, 1e-5, scale)
     return "the gradient is that of the loss (central differences)"
+
+
+def _hessian(s: _Subject) -> str | None:
+    if s.problem.dtype != torch.float64 or not s.problem.has_hessian:
+        return None
+    h = 1e-6 * (1 + s.x.norm(dim=1, keepdim=True)) / s.y.norm(dim=1, keepdim=True)
+    change = (s.gradient(s.all, s.x + h * s.y) - s.gradient(s.all, s.x - h * s.y)) / (2 * h)
+    scale = _sizes(change) + 1e-3 * _sizes(s.gradients)
+    _close("hessian_product is not the derivative of the gradient", s.hessian_product(s.all), change, 1e-5, scale)
+    return "the Hessian product is the derivative of the gradient (central differences)"
 
 
 def _all_records(s: _Subject) -> str | None:
@@ -297,14 +315,16 @@ def _refuse_change(step: torch.Tensor, change: torch.Tensor, L: torch.Tensor, mu
 
 def _optimum(s: _Subject) -> str | None:
     best = s.problem.optimum()
-    if best is None:
+    if best is None or goal_of(s.problem) == "bilevel":
         return None
     x = best.expand(s.problem.n, -1).contiguous()
     own = s.problem.gradient(x, s.all)
     step = 1.0 if s.problem.L is None else 1.0 / float(np.mean(s.problem.L))
-    moved = s.problem.prox(best[None] - step * own.mean(dim=0, keepdim=True), step)
+    common = s.problem.dim - private_dim(s.problem)
+    direction = torch.cat([own[:, :common].mean(dim=0).expand(len(x), -1), own[:, common:]], dim=1)
+    moved = s.problem.prox(x - step * direction, step)
     scale = step * float(_sizes(own).max()) + float(best.abs().max())
-    _close("the optimum is not one: a proximal gradient step moves it", moved, best[None], 1e-8, scale)
+    _close("the optimum is not one: a proximal gradient step moves it", moved, x, 1e-8, scale)
     return "the optimum is a fixed point of the proximal gradient step"
 
 
@@ -315,4 +335,4 @@ def _dual(s: _Subject) -> str | None:
     return "the dual gradient is the inverse of the gradient"
 
 
-CLAIMS = (_derivative, _all_records, _compiled, _constants, _optimum, _dual)
+CLAIMS = (_derivative, _hessian, _all_records, _compiled, _constants, _optimum, _dual)

@@ -104,6 +104,7 @@ class MoETraining(Step, SyncAlgorithm):
     """
 
     kind: ClassVar[str] = "moe_training"
+    routes_anywhere: ClassVar[bool] = True
     paper: ClassVar[str] = "Wang et al., arXiv 2408.15664, Algorithm 1"
 
     learning_rate: Positive = 2e-3

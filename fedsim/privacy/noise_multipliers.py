@@ -4,31 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import cast
 
-from fedsim.api.privacy import Privacy
+from fedsim.api.privacy import Planned, Privacy
 from fedsim.errors import InputError, did_you_mean
 from fedsim.privacy.gaussian import mu_of
 from fedsim.privacy.sampled import Events, epsilon_of_events, total_epsilon
-
-
-@dataclass(frozen=True)
-class Planned:
-    """One kind of release in a schedule.
-
-    Attributes:
-        name: `refresh`, `difference`, `local`, `gradient` or `model`.
-        count: number of these releases that include the most exposed unit.
-        share: share of the budget for these releases.
-        rate: probability that a release includes a unit (Poisson sampling).
-    """
-
-    name: str
-    count: int
-    share: float = 1.0
-    rate: float = 1.0
 
 
 def multipliers(privacy: Privacy, plan: Sequence[Planned]) -> dict[str, float]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.api.problem import Minibatch, Nodes, Problem, Training
+from fedsim.api.problem import Minibatch, Nodes, Problem, Training, goal_of
 from fedsim.api.rows import count_nonzeros
 from fedsim.problems.minimiser import minimiser
 
@@ -71,6 +71,8 @@ class Regularised(Problem):
 
     @cached_property
     def _optimum(self) -> torch.Tensor | None:
+        if goal_of(self) != "minimum":
+            return None
         if not self.term.convex or self.largest_L is None or not (self.smallest_mu or 0.0) > 0:
             return None
         return minimiser(self, np.arange(self.n))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from fedsim.api.algorithm import SyncAlgorithm
+from fedsim.api.problem import goal_of
 from fedsim.compression import Compressor
 from fedsim.errors import Diverged
 from fedsim.runtime.start import start_rows
@@ -31,6 +32,9 @@ def drift_note(p: Prepared, player: Runner, observer: Observer) -> list[str]:
     own_metrics = p.algorithm.metrics(p.setting) if isinstance(p.algorithm, SyncAlgorithm) else None
     # Without communication, models are expected to differ.
     if not p.problem.has_gradient or own_metrics is not None or not p.algorithm.communicates:
+        return []
+    # A higher loss only means failure if the method minimises it.
+    if goal_of(p.problem) != "minimum":
         return []
     x = player.outputs()
     mean = observer.mean_of(x)

@@ -9,6 +9,9 @@ samples` it is the mean over all records instead. The optimum x* is that of this
 | `distance` | `(1/n) sum_i ||x_i - x*||^2`; it does not exist if x* is not unique |
 | `loss` | objective at the mean model |
 | `stationarity` | squared norm of the proximal gradient mapping at the mean model, with a step that is recorded |
+
+For an equilibrium, `stationarity` is the squared natural residual. If its nodes have private variables, means over
+nodes leave these out, and every node is compared with its own row of the solution.
 """
 
 from __future__ import annotations
@@ -23,13 +26,13 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import refuse_step
-from fedsim.api.rows import alike, repeated
+from fedsim.api.problem import goal_of, private_dim, refuse_step
+from fedsim.api.rows import alike, repeated, squares
 from fedsim.columns import OVER_NODES, TABLE, column_of
 from fedsim.components.generators import seeded
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.sums import LARGE, total, total_of_equal
-from fedsim.errors import InputError, did_you_mean
+from fedsim.errors import InputError, did_you_mean, few
 from fedsim.parallel.transport import as_bytes
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.minimiser import minimiser
@@ -41,6 +44,9 @@ if TYPE_CHECKING:
 
 BUILT_IN = tuple(c.name for c in TABLE if c.of)
 
+# Metrics that have no meaning for a goal of the problem.
+MEANINGLESS = {"minimum": (), "equilibrium": ("suboptimality",), "bilevel": ("suboptimality", "stationarity")}
+ROUNDING = 1000  # rounding error of an objective, in units of its last place
 MOST_NATS = 700  # the exponential of a larger loss has no float64
 
 
@@ -70,6 +76,10 @@ class Observer:
     ) -> None:
         self._problem, self._layout = problem, layout
         self.optimum, self._count, self._bad = problem.optimum(), layout.n, None
+        self._goal, self._private = goal_of(problem), private_dim(problem)
+        if self.optimum is not None and self._private:
+            self.optimum = self.optimum[layout.nodes]
+        self.notes: list[str] = []  # for readers of the results
         if attack is not None:
             self._leave_out(attack.bad(layout.n))
         extra = problem.metrics() if own is None else own
@@ -78,7 +88,8 @@ class Observer:
         kept = {} if own is not None else problem.own_metrics()
         self.client_metrics = kept
         self._local |= {name: partial(_of_nodes, metric, layout.nodes) for name, metric in kept.items()}
-        default = [m for m in ("distance", "consensus", "loss") if m != "distance" or self.optimum is not None]
+        default = ["consensus"] if self.optimum is None else ["distance", "consensus"]
+        default += [] if problem.only_ranks else ["stationarity" if self._goal == "equilibrium" else "loss"]
         default = default if own is None else []
         default += [f"{name}{of}" for name in kept for of in ("", *(f".{of}" for of in OVER_NODES))]
         families = [name for name in extra if "." not in name]  # Metrics such as `load.3` are only recorded on request.
@@ -98,7 +109,7 @@ class Observer:
         """Leave the Byzantine nodes out of metrics and optimum."""
         self._count, self._bad = int((~bad).sum()), torch.from_numpy(bad[self._layout.nodes])[:, None]
         if self.optimum is not None:
-            self.optimum = minimiser(self._problem, np.flatnonzero(~bad))
+            self.optimum = minimiser(self._problem, np.flatnonzero(~bad)) if self._goal == "minimum" else None
 
     @property
     def facts(self) -> dict[str, float]:
@@ -126,7 +137,7 @@ class Observer:
     def _metric(self, name: str, x: torch.Tensor, mean: torch.Tensor) -> float | None:
         built_in = column_of(name).of
         if built_in is not None:
-            value = built_in(self, x, mean)
+            value = built_in(self, x, self._with_private(mean, x))
             missing = isinstance(self._problem, BlackBox) and math.isnan(value)  # a client could not evaluate the mean
             return None if missing else value
         if name.partition(".")[0] in self._local:
@@ -134,6 +145,12 @@ class Observer:
             return self._local_metric(family, node, x)
         value = self._extra[name](mean)
         return None if value is None else float(value)
+
+    def _with_private(self, mean: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+        """Return the mean `[1, dim]`, or, if nodes have private variables, the mean with those of each row."""
+        if not self._private:
+            return mean
+        return torch.cat([mean[:, : -self._private].expand(len(rows), -1), rows[:, -self._private :]], dim=1)
 
     def _local_metric(self, name: str, node: str, x: torch.Tensor) -> float:
         """Return the mean over nodes of a metric of their own models, that of one node, or one of `OVER_NODES`."""
@@ -164,11 +181,18 @@ class Observer:
         return float(self.mean_of(self._problem.loss(x, self._layout.nodes)[:, None])[0, 0])
 
     def suboptimality(self, mean: torch.Tensor) -> float:
-        """Return the objective at one point minus its minimum. Rounding errors may make it 0."""
+        """Return the objective at one point minus its minimum. A negative rounding error becomes 0."""
         assert self.optimum is not None
         if self._least is None:
             self._least = self.objective(self.optimum[None])
-        return max(0.0, self.objective(mean) - self._least)
+        gap = self.objective(mean) - self._least
+        if not gap < -ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._least), 1.0):
+            return 0.0 if gap < 0 else gap
+        self.notes = [
+            f"suboptimality is negative ({gap:.3g}), so the problem's optimum() is not its minimiser. Correct it, or"
+            ' set goal = "equilibrium" if it is a saddle point'
+        ]
+        return gap
 
     def relative_error(self, x: torch.Tensor) -> float:
         """Return `sqrt(sum_i ||x_i - x*||^2 / (n ||x*||^2))`."""
@@ -183,11 +207,12 @@ class Observer:
 
     def stationarity(self, mean: torch.Tensor) -> float:
         """Return the squared norm of the proximal gradient mapping at one point `[1, dim]`."""
-        g = self.mean_of(self._problem.gradient(mean.expand(self._layout.rows, -1).contiguous(), self._layout.nodes))
+        gradients = self._problem.gradient(mean.expand(self._layout.rows, -1).contiguous(), self._layout.nodes)
+        g = self._with_private(self.mean_of(gradients), gradients)
         assert self._step is not None
         mean = mean[:, : self._problem.dim]
         mapping = (mean - self._problem.prox(mean - self._step * g, self._step)) / self._step
-        return float((mapping**2).sum())
+        return float(self.mean_of(squares(mapping)[:, None]) if self._private else (mapping**2).sum())
 
     def mean_of(self, values: torch.Tensor) -> torch.Tensor:
         """Return the mean over honest nodes `[1, d]`."""
@@ -199,10 +224,12 @@ class Observer:
     def mean_square(self, x: torch.Tensor, point: torch.Tensor) -> float:
         """Return `(1/n) sum_i ||x_i - point||^2`, buffers of models aside."""
         x, point = x[:, : self._problem.dim], point[..., : self._problem.dim]
+        if self._private:
+            return float(self.mean_of(squares(x - point)[:, None]))
         rows = x[:2].contiguous() if alike(x) else x  # The sum of a single row may be rounded differently, so use two.
         parts = rows.tensor_split(max(1, min(rows.nbytes // LARGE, len(rows) // 2)))
-        squares = torch.cat([(part - point).square_().sum(dim=1, keepdim=True) for part in parts])
-        return float(self.mean_of(repeated(squares[:1], len(x)) if alike(x) else squares)[0, 0])
+        by_row = torch.cat([(part - point).square_().sum(dim=1, keepdim=True) for part in parts])
+        return float(self.mean_of(repeated(by_row[:1], len(x)) if alike(x) else by_row)[0, 0])
 
     def _is_of_a_node(self, name: str) -> bool:
         family, _, node = name.partition(".")
@@ -210,8 +237,15 @@ class Observer:
 
     def _refuse_unknown(self) -> None:
         missing = () if {"test_loss", "test_accuracy"} <= self._extra.keys() else ("test_perplexity",)
-        allowed = [name for name in (*BUILT_IN, *self._extra, *self._local) if name not in missing]
+        meaningless = MEANINGLESS[self._goal] + (("relative_error",) if self._private else ())
+        meaningless += ("loss", "suboptimality", "stationarity") if self._problem.only_ranks else ()
+        allowed = [name for name in (*BUILT_IN, *self._extra, *self._local) if name not in (*missing, *meaningless)]
         for name in self.names:
+            if name in meaningless:
+                raise InputError(
+                    f"record.metrics: {name!r} has no meaning for problem {self._problem.kind!r}. Use one of"
+                    f" {few(allowed)}"
+                )
             if name not in allowed and not self._is_of_a_node(name):
                 hint = did_you_mean(name, allowed)
                 if "test_" in name:
@@ -249,4 +283,6 @@ def _expanded(names: Sequence[str], extra: Sequence[str]) -> list[str]:
 
 
 def _default_step(problem: Problem) -> float | None:
-    return None if problem.largest_L is None else 1.0 / problem.largest_L
+    if problem.largest_L is None:
+        return 1.0 if goal_of(problem) == "equilibrium" else None
+    return 1.0 / problem.largest_L

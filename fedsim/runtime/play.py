@@ -121,6 +121,7 @@ def play(
         player.close()
         drifted = drift_note(prepared, player, observer)
         facts["notes"] += [*(journal.divergence_note() if journal else []), *drifted, *player.notes()]
+        facts["notes"] += observer.notes
         facts["diverged"] = bool(drifted)
         facts["status"] = "finished"
     except (KeyboardInterrupt, Stopped):

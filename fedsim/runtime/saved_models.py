@@ -7,7 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import NDArray
 
+from fedsim.api.problem import private_dim
 from fedsim.columns import column_of
 from fedsim.parallel.collectives import gather_rows
 from fedsim.results.client_metrics import write_clients
@@ -51,7 +53,7 @@ class Keeper:
         self._best = self._sign * value
         if self._prepared.layout.rank == 0:
             assert mean is not None
-            write_rows(self._folder / BEST, mean[0].numpy())
+            write_rows(self._folder / BEST, self._common(mean[0].numpy()))
 
     def ended(self, player: Runner) -> None:
         """Write the final models, unless only an app knows them."""
@@ -63,7 +65,7 @@ class Keeper:
         # Under a launcher, every process runs the user's script, which may use the model at its end.
         remember(self._folder, p.problem.module)
         if p.layout.rank == 0:
-            write_mean(self._folder, mean, tensors, fixed)
+            write_mean(self._folder, self._common(mean), tensors, fixed)
         apart = not p.topology.is_server or p.problem.local_dim > 0 or not p.algorithm.communicates
         if apart and not p.scenario.cell and p.layout.n * mean.nbytes <= LARGE:
             rows = gather_rows(models.numpy(), p.layout)
@@ -73,6 +75,10 @@ class Keeper:
         self._keep_clients(player)
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)
+
+    def _common(self, mean: NDArray[Any]) -> NDArray[Any]:
+        """Return the mean model without the private variables of the nodes, whose mean has no meaning."""
+        return mean[: len(mean) - private_dim(self._prepared.problem)]
 
     def _keep_clients(self, player: Runner) -> None:
         """Write the final metrics of each client's model on its own held-out records."""

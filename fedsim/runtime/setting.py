@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.api.problem import goal_of
 from fedsim.errors import InputError
 from fedsim.topology.weights import Weights, WeightSequence
 
@@ -78,8 +79,8 @@ class RunSetting:
 
     @property
     def L(self) -> float | None:
-        """`max_i L_i`, or None if it is unknown."""
-        return self.problem.largest_L
+        """`max_i L_i`, or None if it is unknown, or if the theory of minimisation does not apply."""
+        return self.problem.largest_L if goal_of(self.problem) == "minimum" else None
 
     @property
     def mu(self) -> float | None:
@@ -204,6 +205,15 @@ class RunSetting:
             )
         if name == "gradient" and not self.problem.has_gradient:
             return f"gradients, and problem {kind!r} is a black box; use fzoos, fedzo, fedprox_zo or scaffold_zo"
+        if name == "hessian" and not self.problem.has_hessian:
+            return (
+                f"Hessian products, which problem {kind!r} does not have; quadratic, least_squares, ridge, logistic,"
+                " multinomial, formulas, and networks without dropout and batch norm do"
+            )
+        if name == "values" and self.problem.only_ranks:
+            return f"function values, but problem {kind!r} only ranks points; use zo_rank_sgd"
+        if name == "common start" and not self.common_start:
+            return "one initial model for all nodes; use start: {kind: zeros} or {kind: common_normal}"
         if name == "dual" and not self.has_dual:
             return (
                 f"dual gradients, which problem {kind!r} does not have; least squares of full column rank, ridge and"

@@ -22,10 +22,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.api.privacy import Planned
 from fedsim.errors import InputError
 from fedsim.privacy.bounds import certified_epsilon, separation, simulated_delta
 from fedsim.privacy.ledger import FILE, Ledger, read
-from fedsim.privacy.noise_multipliers import Planned, multipliers
+from fedsim.privacy.noise_multipliers import multipliers
 from fedsim.tools.observer import Noises, Play, Tally
 from fedsim.tools.record_influence import reach_of_own_records
 

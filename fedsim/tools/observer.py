@@ -170,7 +170,7 @@ class Play:
         """Add one release: the value along every canary's sign, divided by the noise."""
         charge, noise = request.charge, self._guard.deviations(request)
         rows, canaries, heard_rows = self._rows, np.ones(self._m, bool), np.arange(len(seen))
-        if isinstance(request, Perturb):
+        if isinstance(request, Perturb) and charge.worker is not None:
             canaries, heard_rows = self._owners == charge.worker, np.flatnonzero(noise)
         elif not self._local:
             rows = np.zeros_like(self._rows)

@@ -2,22 +2,35 @@
 
 The adversary knows the rows of all honest nodes, and its own communication is not counted. Metrics and the optimum that
 they refer to leave these nodes out (`fedsim/runtime/metrics.py`).
+
+A forged packet has the length of the one that it replaces, but any values, even those that its encoding cannot express.
+So the adversary is at least as strong as a real one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Collect, Gather, Mean, Mix, Sum
+from fedsim.api.requests import OfRows, Route, Serve
+from fedsim.components import registry
+from fedsim.compression.packets import Decoded
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.errors import Unsupported
+from fedsim.engine.network.request_rows import dense
+from fedsim.errors import RunError, Unsupported
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
+
+
+def custom_attack(attack: Attack, base: Path) -> Callable[..., torch.Tensor] | None:
+    """Return the function of a custom attack, whose file is in the folder `base`, or None for a built-in one."""
+    return registry.find("adversary", attack.kind, base) if callable(attack.kind) or ":" in attack.kind else None
 
 
 class Adversary(Feature):
@@ -25,8 +38,8 @@ class Adversary(Feature):
 
     name: ClassVar[str] = "adversary"
 
-    def __init__(self, attack: Attack) -> None:
-        self._attack = attack
+    def __init__(self, attack: Attack, base: Path = Path()) -> None:
+        self._attack, self._custom = attack, custom_attack(attack, base)
 
     def join(self, run: Run) -> None:
         self._network = run.network
@@ -34,19 +47,50 @@ class Adversary(Feature):
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Replace the rows of Byzantine nodes in everything that is sent between nodes or to a server."""
-        if not isinstance(requests[0], Mix | Gather | Sum | Mean | Collect):
+        if isinstance(requests[0], Route):
+            return pass_on(self._routed(requests))
+        if not isinstance(requests[0], OfRows):
             return pass_on(requests)
-        if not isinstance(requests[0].v, torch.Tensor):
-            raise Unsupported("adversary: attacks do not support compressed messages. Remove the compression")
-        sent = self.replaced(torch.cat([request.v for request in requests]), self._network.nodes)
-        parts = sent.split([len(request.v) for request in requests])
+        first = requests[0]
+        if first.copies is not None:
+            raise Unsupported(
+                "adversary: attacks do not support compressed messages that update copies. Remove the compression"
+            )
+        if isinstance(first, Serve) and first.at is not None and self._is_bad[first.at]:
+            raise Unsupported(f"adversary.nodes: node {first.at} is a part of the server. List other nodes")
+        values = [dense(request.v) for request in requests]
+        parts: Any = self.replaced(torch.cat(values), self._network.nodes).split([len(v) for v in values])
+        if not isinstance(first.v, torch.Tensor):
+            parts = [Decoded(part, request.v.lengths()) for part, request in zip(parts, requests, strict=True)]
         return pass_on([replace(request, v=part) for request, part in zip(requests, parts, strict=True)])
+
+    def _routed(self, requests: list[Route]) -> list[Route]:
+        """Replace the items of Byzantine nodes. Other attacks than `sign_flip` need one row of every honest node."""
+        if self._attack.kind != "sign_flip":
+            raise Unsupported("adversary.kind: this algorithm sends messages to chosen nodes. Use sign_flip")
+        pairs = zip(requests, self._network.blocks, strict=True)
+        return [replace(r, v=self.replaced(r.v, self._network.nodes[rows][r.source])) for r, rows in pairs]
+
+    def _by_function(self, attack: Callable[..., torch.Tensor], v: torch.Tensor, nodes: NDArray) -> torch.Tensor:
+        """Return the rows of these nodes after a custom attack, which sees the rows of all ranks."""
+        rows, senders = self._network.everyone(v)
+        is_bad = torch.from_numpy(self._is_bad[senders])
+        if not is_bad.any() or is_bad.all():
+            return v
+        forged, shape = attack(rows[~is_bad], rows[is_bad], self._attack.strength), rows[is_bad].shape
+        if not isinstance(forged, torch.Tensor) or forged.shape not in (shape, shape[1:], (1, *shape[1:])):
+            raise RunError(f"adversary.kind: the function must return a tensor {list(shape)}, or one row for all")
+        rows[is_bad] = forged.to(rows)
+        # Absent nodes get any row, because they send nothing.
+        return rows[senders.searchsorted(nodes).clip(max=len(rows) - 1)].to(v.device)
 
     def replaced(self, v: torch.Tensor, nodes: NDArray) -> torch.Tensor:
         """Return the rows that these nodes send instead of `v [rows, dim]`."""
         bad = torch.from_numpy(self._is_bad[nodes])[:, None].to(v.device)
         if self._attack.kind == "sign_flip":
             return torch.where(bad, -self._attack.strength * v, v)
+        if self._custom is not None:
+            return self._by_function(self._custom, v, nodes)
         total = self._network.total
         honest = float(total((~bad).double())[0])
         if not honest:

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Collect, Gather, Mean, Mix, Sum
+from fedsim.api.requests import Collect, Mean, Mix, OfRows, Serve, Sum
 from fedsim.api.rows import alike, repeated
 from fedsim.engine.client_rows import ClientRows, Kept, zeros
 from fedsim.engine.feature import Feature, PassOn, Run
@@ -36,6 +36,7 @@ class _Averaged(Feature):
         self._run = run
         self._sent = run.problem.buffers - run.problem.local_buffers if run.algorithm.communicates else 0
         self._last: list[Any] = []
+        self._extends = True
         self._pass_on: PassOn = run.network.respond
 
     def begin_round(self, k: int) -> None:
@@ -44,13 +45,15 @@ class _Averaged(Feature):
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Remember which nodes take part in an exchange, and with which weights, but not what they send."""
         first = requests[0]
-        if self._sent and isinstance(first, Mix | Gather | Sum | Mean | Collect):
+        if self._sent and isinstance(first, OfRows):
             self._pass_on = pass_on
+            # `Serve` may have no message in one direction, so the clock cannot make its messages longer.
+            self._extends = not isinstance(first, Serve)
             if isinstance(first, Sum | Mean):
                 self._last = [Mean(NOTHING, request.weight, request.rows) for request in requests]
             else:
-                mixing = Mix(NOTHING, "row", rows=getattr(first, "rows", None))
-                self._last = [Mean(NOTHING) if isinstance(first, Collect) else mixing for _ in requests]
+                mixing = Mix(NOTHING, "row", rows=first.rows)
+                self._last = [Mean(NOTHING) if isinstance(first, Collect | Serve) else mixing for _ in requests]
         return pass_on(requests)
 
     def _average(self, oracles: Sequence[BlockOracle]) -> list[torch.Tensor] | None:
@@ -64,7 +67,7 @@ class _Averaged(Feature):
         requests = [replace(request, v=v) for request, v in zip(self._last, sent, strict=True)]
         counts = self._run.counts
         before = counts.as_dict()
-        self._run.extends_messages = True
+        self._run.extends_messages = self._extends
         answers = self._pass_on(requests)
         self._run.extends_messages = False
         bytes_sent = {name: count for name, count in counts.as_dict().items() if name.startswith("bytes")}

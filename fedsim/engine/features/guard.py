@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.privacy import Charge, Perturb, PrivateRequest, Release, Spend, Subsample
 from fedsim.api.requests import Request, Sum
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.bounds import Spent
 from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.features.noise import Noise
@@ -74,6 +75,8 @@ class Guard(Feature):
         self.taps: list[Tap] = []
         self.ledger: Ledger | None = None
         self.seconds = 0.0
+        # The last round in which noise was added to rows, and the requests that have sent data without any noise.
+        self._perturbed, self._is_releasing, self._unprotected = -1, False, set[str]()
         self._spent: set[tuple[int, Charge]] = set()
         if privacy is not None:
             exposure = np.ones(layout.n) if privacy.trust == "local" else self._unit_weights / self._unit_weights.max()
@@ -88,11 +91,14 @@ class Guard(Feature):
 
     def join(self, run: Run) -> None:
         self._network: LocalNetwork = run.network
+        self._run = run
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Return each block's answer to its private request."""
         first = requests[0]
         if not isinstance(first, PrivateRequest):
+            if not self._is_releasing and self._run.round > self._perturbed:
+                self._unprotected.add(type(first).__name__)
             return pass_on(requests)
         if isinstance(first, Spend):
             self._spend(first)
@@ -118,6 +124,8 @@ class Guard(Feature):
         self.seconds += time.perf_counter() - clock
 
     def _entry(self, number: int, charge: Charge) -> Entry:
+        if charge.name not in self.multipliers:
+            raise RunError(f"Spend: the release {charge.name!r} is not planned. Add a Planned of this name to plan()")
         z = self.multipliers[charge.name]
         return Entry(number, charge.name, charge.step, z, charge.rate, charge.worker, self._key)
 
@@ -166,7 +174,9 @@ class Guard(Feature):
         weights = [torch.from_numpy(self._shares[network.nodes[rows]]) for rows in network.blocks]
         # The sum is a request like any other, so the features that follow see it, too.
         sums: list[Request] = [Sum(v, weight=w, rows=first.rows) for v, w in zip(values, weights, strict=True)]
+        self._is_releasing = True
         total = network.answer(sums)[0]
+        self._is_releasing = False
         if trust == "central":
             drawn = self.noise.common_normal(first.charge.name, self._step(first), total.shape[1])
             total = total + (self.deviation(first.charge, first.radius) * torch.from_numpy(drawn)).to(total.dtype)
@@ -195,6 +205,9 @@ class Guard(Feature):
         self._paid(first)
         if self.privacy is None:
             return [r.v for r in requests]
+        if first.charge.worker is None and self.privacy.trust != "local":
+            raise RunError("privacy.trust: every worker adds noise to its own row in this method. Set trust: local")
+        self._perturbed = self._run.round
         v, radius = torch.cat([r.v for r in requests]), torch.cat([r.radius for r in requests])
         whole = Perturb(first.round, v, first.charge, radius)
         drawn = torch.from_numpy(self.noise.normal(first.charge.name, self._step(first), first.v.shape[1]))
@@ -208,7 +221,8 @@ class Guard(Feature):
         """Return the standard deviation of the noise in each row of a `Perturb`, `[rows]`; 0 for other workers."""
         assert self.privacy is not None
         nodes = self._layout.nodes
-        unit = (nodes == charge.worker) / (charge.rate * self._records[nodes])
+        adds_noise = np.full(len(nodes), True) if charge.worker is None else nodes == charge.worker
+        unit = adds_noise / (charge.rate * (1 if self.privacy.unit == "user" else self._records[nodes]))
         return self.multipliers[charge.name] * self.privacy.factor * unit * radius[:, 0].double().numpy()
 
     def _subsample(self, first: Subsample) -> list[Any]:
@@ -242,6 +256,15 @@ class Guard(Feature):
         spent = self.ledger.epsilon_so_far()
         self.seconds += time.perf_counter() - clock
         return {"epsilon": spent, "epsilon_server": math.inf if self.privacy.trust == "central" else spent}
+
+    def notes(self) -> Sequence[str]:
+        if self.privacy is None or not self._unprotected or comes_with_fedsim(self._run.algorithm):
+            return ()
+        names = ", ".join(sorted(self._unprotected))
+        return (
+            f"epsilon only covers Release and Perturb, but the algorithm also sends {names} without noise. If these"
+            " messages depend on records, the run is not differentially private",
+        )
 
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
         """Store the ledger in the run's folder. A resumed run continues the existing ledger.

@@ -13,9 +13,10 @@ from typing import Any, ClassVar
 
 import torch
 
-from fedsim.api.requests import Collect, Mean, Mix
+from fedsim.api.requests import Collect, Mean, Mix, Serve
+from fedsim.compression.packets import WrappedPacket
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.engine.network.request_rows import visible
+from fedsim.engine.network.request_rows import dense, visible
 from fedsim.errors import Unsupported
 
 
@@ -37,8 +38,10 @@ class LocalLayers(Feature):
         first: Any = requests[0]
         v = getattr(first, "v", None)
         # Short rows, such as weights or losses, are neither models nor gradients.
-        if isinstance(v, torch.Tensor) and v.shape[1] < self._dim:
+        if v is not None and not isinstance(v, WrappedPacket) and dense(v).shape[1] < self._dim:
             return pass_on(requests)
+        if isinstance(first, Serve):
+            return self._served(requests, pass_on)
         if not self._is_supported(first):
             raise Unsupported(
                 f"problem.local: this algorithm makes a {type(first).__name__} request, which does not support local"
@@ -46,6 +49,28 @@ class LocalLayers(Feature):
             )
         answers = pass_on([self._shortened(request) for request in requests])
         return [self._completed(answer, visible(request)) for answer, request in zip(answers, requests, strict=True)]
+
+    def _served(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
+        """Answer `Serve`. The server sees zeros in the places of the local numbers, and does not send these."""
+        first = requests[0]
+        widths = []
+
+        def server(uploads: torch.Tensor, nodes: Any) -> tuple[torch.Tensor | None, Any]:
+            replies, memory = first.of(self._padded(uploads, first.v), nodes)
+            widths.append(None if replies is None else _uncompressed(replies).shape[1])
+            return self._cut(replies) if widths[0] == first.v.shape[1] else replies, memory
+
+        answers = pass_on([replace(r, v=self._cut(_uncompressed(r.v)), of=server) for r in requests])
+        if widths[0] != first.v.shape[1]:
+            return answers
+        return [(self._completed(reply, r.v), memory) for (reply, memory), r in zip(answers, requests, strict=True)]
+
+    def _padded(self, answer: torch.Tensor, v: torch.Tensor) -> torch.Tensor:
+        """Return the answer with zeros in the places of the local numbers."""
+        widths = [part.shape[1] for part in self._vectors(v)]
+        answers = answer.split([min(width, self._sent_dim) for width in widths], dim=1)
+        pairs = zip(answers, widths, strict=True)
+        return torch.cat([torch.nn.functional.pad(part, (0, width - part.shape[1])) for part, width in pairs], dim=1)
 
     def _is_supported(self, request: Any) -> bool:
         return isinstance(request, Mean) or (isinstance(request, Mix) and request.matrix != "laplacian")
@@ -55,7 +80,9 @@ class LocalLayers(Feature):
         if isinstance(request.v, torch.Tensor):
             return replace(request, v=self._cut(request.v))
         # The packet only contains numbers that are sent, so it is already short.
-        copies = getattr(request, "copies", None)
+        if not isinstance(request.v, WrappedPacket):
+            _uncompressed(request.v)
+        copies = request.copies
         return replace(request, v=request.v.packet, **({} if copies is None else {"copies": self._cut(copies)}))
 
     def _vectors(self, v: torch.Tensor) -> list[torch.Tensor]:
@@ -89,8 +116,14 @@ class ServerLayers(LocalLayers):
         return replace(shortened, of=lambda rows: self._cut(request.of(self._completed(rows, request.v))[None])[0])
 
     def _completed(self, answer: torch.Tensor, v: torch.Tensor) -> torch.Tensor:
-        """Return the answer with zeros in the places of the local numbers."""
-        widths = [part.shape[1] for part in self._vectors(v)]
-        answers = answer.split([min(width, self._sent_dim) for width in widths], dim=1)
-        pairs = zip(answers, widths, strict=True)
-        return torch.cat([torch.nn.functional.pad(part, (0, width - part.shape[1])) for part, width in pairs], dim=1)
+        return self._padded(answer, v)
+
+
+def _uncompressed(v: Any) -> torch.Tensor:
+    """Return the rows of a message, or raise `Unsupported` if it is a packet, from which nothing can be removed."""
+    if not isinstance(v, torch.Tensor):
+        raise Unsupported(
+            "problem.local: this algorithm encodes whole models, which would send the local layers. Remove them, or"
+            " encode only the numbers before them"
+        )
+    return v

@@ -90,6 +90,11 @@ FEATURES = (
         "fedsim.engine.features.global_generators:GlobalGenerators",
         used=lambda run: not (comes_with_fedsim(run.algorithm) and comes_with_fedsim(run.problem)),
     ),
+    Entry(
+        "uncounted",
+        "fedsim.engine.features.uncounted:UncountedWork",
+        used=lambda run: not comes_with_fedsim(run.algorithm),
+    ),
     Entry("function_values", "fedsim.engine.features.queries:FunctionValues", waits_for="query"),
     Entry("packets", "fedsim.engine.features.packet_costs:PacketStatistics", waits_for="compressed"),
     Entry("pace", "fedsim.engine.features.pace:Pace"),

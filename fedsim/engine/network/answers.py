@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Collect, Gather, Gathered, Mean, Mix, Route, Sum
+from fedsim.api.requests import Collect, Gather, Gathered, Mean, Mix, OfRows, Route, Serve, Sum
 from fedsim.columns import Counts
 from fedsim.engine.feature_calls import NO_HOOKS, FeatureCalls
 from fedsim.engine.network.exchange_plans import Plan, Plans
@@ -28,11 +28,13 @@ from fedsim.engine.network.request_rows import (
     dense,
     describe,
     lengths,
+    lengths_of,
     refuse_disagreement,
     refuse_misfit,
+    served,
     visible,
 )
-from fedsim.engine.network.routes import Routes, rows_at
+from fedsim.engine.network.routes import Routes, refuse_missing_edges, rows_at
 from fedsim.engine.sums import sum_columns, weighted
 from fedsim.engine.sums import total as global_sum
 from fedsim.errors import RunError, Unsupported
@@ -57,6 +59,7 @@ class LocalNetwork:
         nodes: int64, the node of each row, block after block.
         here: bool `[n]` by node number, nodes that participate in this round; None: all of them.
         hooks: the features that receive requests or messages.
+        routes_anywhere: whether `Route` may connect nodes that have no edge.
     """
 
     def __init__(self, layout: Layout, blocks: Sequence[slice], matrices: dict[str, Any], counts: Counts) -> None:
@@ -71,6 +74,7 @@ class LocalNetwork:
         self.nodes = layout.nodes
         self.here: NDArray[np.bool_] | None = None
         self.hooks: FeatureCalls = NO_HOOKS
+        self.routes_anywhere = True
         # Ranks compare the numbers of their requests, which start from 1 in every run.
         layout.transport.request = 0, ""
 
@@ -99,7 +103,10 @@ class LocalNetwork:
         Raises:
             RunError: blocks make different requests, or a request does not fit its block.
         """
-        if isinstance(requests[0], Mix | Gather | Sum | Mean | Collect):
+        # Features act on the messages of nodes, and a download has none.
+        if isinstance(requests[0], Serve) and requests[0].v is None:
+            return self.respond(requests)
+        if isinstance(requests[0], OfRows):
             for request, rows in zip(requests, self._blocks, strict=True):
                 refuse_misfit(request, rows.stop - rows.start, self._layout.n)
         if self.hooks.answer is not None:
@@ -118,16 +125,18 @@ class LocalNetwork:
             self._layout.transport.next_request(describe(first))
         if isinstance(first, Sum | Mean):
             return self._sum(requests, mean=isinstance(first, Mean))
+        if isinstance(first, Serve):
+            return self._serve(requests, first)
         if isinstance(first, Collect):
             return self._collect(requests, first.of)
         if isinstance(first, Mix | Gather | Route) and self._cohort is not None:
-            raise Unsupported(f"{describe(first)}: clients communicate with the server only; use Sum, Mean or Collect")
+            raise Unsupported(f"{describe(first)}: clients communicate with the server only; use Sum, Mean or Serve")
         if isinstance(first, Mix):
             return self._mix(requests, self._plan(first))
         if isinstance(first, Gather):
             return self._gather(requests, self._plans.of("row", first.rows))
         if isinstance(first, Route):
-            return self._routes.answer(requests, self.hooks.exchanged)
+            return self._route(requests)
         raise Unsupported(f"request {type(first).__name__} is not answered by this engine")
 
     def at_round(self, k: int) -> None:
@@ -170,8 +179,7 @@ class LocalNetwork:
         if isinstance(requests[0].v, torch.Tensor):
             return plan.ghosts.send(base + addresses, values[0][0].detach().numpy())
         packets = [r.v for r in requests]
-        # Gather requests have no copies.
-        if getattr(requests[0], "copies", None) is None:
+        if requests[0].copies is None:
             return plan.ghosts.send_packed(packets, self._blocks)
         like = values[0][0].detach().numpy()
         return plan.ghosts.send_copies(requests[0].name, base + addresses, like, packets, self._blocks)
@@ -230,8 +238,37 @@ class LocalNetwork:
         return [total] * len(requests)
 
     def _collect(self, requests: list[Any], of: Callable[[torch.Tensor], torch.Tensor]) -> list[torch.Tensor]:
-        values, nodes = torch.cat([r.v for r in requests]), self.nodes
-        rows = values.cpu()
+        values = torch.cat([dense(r.v) for r in requests])
+        answer = of(self.everyone(values)[0])[None].to(values.device)
+        self._charge_sum(requests, None, None if self.here is None else self.here[self.nodes], answer.nbytes)
+        return [answer] * len(requests)
+
+    def _serve(self, requests: list[Any], first: Serve) -> list[tuple[torch.Tensor | None, Any]]:
+        """Return the replies to each block with the memory of the server, and count every message."""
+        sent = torch.zeros(len(self.nodes), 1) if first.v is None else torch.cat([dense(r.v) for r in requests])
+        uploads, clients = self.everyone(sent)
+        replies, memory = served(first, None if first.v is None else uploads.to(sent.device), clients)
+        present = np.isin(self.nodes, clients)
+        is_remote = self.nodes != first.at
+        up = None if first.v is None else (lengths(requests) * is_remote)[present]
+        answers, down = [None] * len(requests), None
+        if replies is not None:
+            values = dense(replies)
+            # Absent nodes get any row, because the engine discards their new state.
+            place = np.searchsorted(clients, self.nodes).clip(max=len(values) - 1)
+            answers = [values[place[rows]] for rows in self._blocks]
+            down = (lengths_of(replies)[place] * is_remote)[present]
+        sizes = [np.zeros(0, np.int64) if size is None else size for size in (up, down)]
+        self._counts.charge_sum(*(int(np.count_nonzero(s)) for s in sizes), *(int(s.sum()) for s in sizes))
+        for note in self.hooks.served:
+            note(up, down, self.nodes[present])
+        if self._layout.rank == 0:
+            self._counts.exchanges += (up is not None) + (down is not None)
+        return [(answer, memory) for answer in answers]
+
+    def everyone(self, values: torch.Tensor) -> tuple[torch.Tensor, NDArray[np.int64]]:
+        """Return the rows of the participating nodes of all ranks on the CPU, and their ascending numbers, for free."""
+        rows, nodes = values.detach().cpu(), self.nodes
         if self._layout.size > 1:
             gather, array = self._layout.transport.all_gather, np.ascontiguousarray(rows.numpy())
             nodes = np.concatenate([part.view(np.int64) for part in gather(as_bytes(nodes))])
@@ -239,9 +276,14 @@ class LocalNetwork:
             rows = torch.from_numpy(np.concatenate(parts))
         order = np.argsort(nodes)
         order = order if self.here is None else order[self.here[nodes[order]]]
-        answer = of(rows[torch.from_numpy(order)])[None].to(values.device)
-        self._charge_sum(requests, None, None if self.here is None else self.here[self.nodes], answer.nbytes)
-        return [answer] * len(requests)
+        return rows[torch.from_numpy(order)], nodes[order]
+
+    def _route(self, requests: list[Any]) -> list[Any]:
+        if not self.routes_anywhere:
+            if self._plans.change or self.here is not None:
+                raise Unsupported("Route needs a fixed graph. Remove failures and time-varying mixing, or use Gather")
+            refuse_missing_edges(requests, self._blocks, self._layout)
+        return self._routes.answer(requests, self.hooks.exchanged)
 
     def total(self, terms: torch.Tensor) -> torch.Tensor:
         """Return the sum over the rows of all ranks, without counting it. The terms of a cohort are overwritten."""

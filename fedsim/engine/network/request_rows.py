@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Packet, Request
+from fedsim.api.requests import Packet, Request, Serve
 from fedsim.errors import RunError
 
 # A lookup is faster than asking an empty tensor for its NumPy type.
@@ -29,7 +29,7 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
     Raises:
         RunError: the request does not fit. The message contains the actual and the expected shape or type.
     """
-    v, weight, mask = request.v, getattr(request, "weight", None), getattr(request, "rows", None)
+    v, weight, mask = request.v, request.weight, request.rows
     values = v if isinstance(v, torch.Tensor) else getattr(v, "dense", None)
     what = type(request).__name__
     if values is None:
@@ -54,33 +54,57 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
         )
 
 
+def served(
+    request: Serve, uploads: torch.Tensor | None, clients: NDArray[np.int64]
+) -> tuple[torch.Tensor | Packet | None, Any]:
+    """Return the replies and the memory that the function of a server computes.
+
+    Raises:
+        RunError: the node of the server does not participate, or the result of the function does not fit.
+    """
+    if request.at is not None and request.at not in clients:
+        raise RunError(f"Serve: got at={request.at}, but this node does not participate. Include it in every cohort")
+    result: Any = request.of(uploads, clients)
+    if not isinstance(result, tuple) or len(result) != 2:
+        raise RunError(f"Serve: the server returned {type(result).__name__}. Return a pair (replies, memory)")
+    values = None if result[0] is None else dense(result[0])
+    if values is not None and (values.dim() != 2 or len(values) not in (1, len(clients))):
+        raise RunError(
+            f"Serve: got replies of shape {tuple(values.shape)}. Return [1, length] for all clients, or one row for"
+            f" each, [{len(clients)}, length]"
+        )
+    return result
+
+
 def visible(request: Any) -> torch.Tensor:
     """Return the rows that neighbours receive: those of the request, or the public copies that its packet updates."""
-    copies = getattr(request, "copies", None)
-    return dense(request.v) if copies is None else copies
+    return dense(request.v) if request.copies is None else request.copies
 
 
 def lengths(requests: list[Any]) -> NDArray[np.int64]:
     """Return the bytes that each row takes in a message, int64 `[rows]`."""
-    sent = [r.v for r in requests]
-    sizes = [np.full(len(v), v[:1].nbytes) if isinstance(v, torch.Tensor) else v.lengths() for v in sent]
-    return np.concatenate(sizes).astype(np.int64)
+    return np.concatenate([lengths_of(request.v) for request in requests]).astype(np.int64)
+
+
+def lengths_of(v: torch.Tensor | Packet) -> NDArray[np.int64]:
+    """Return the bytes that each row of a tensor or a packet takes in a message, `[rows]`."""
+    return np.full(len(v), v[:1].nbytes) if isinstance(v, torch.Tensor) else v.lengths()
 
 
 def describe(request: Request) -> str:
     """Describe the kind of a request. All blocks and ranks must make the same kind of request at the same time."""
-    v, matrix = getattr(request, "v", None), getattr(request, "matrix", "")
+    v, matrix = getattr(request, "v", None), request.matrix
     parts = [f"{type(request).__name__}{f'[{matrix}]' if matrix else ''}"]
     if v is not None:
         packed = "" if isinstance(v, torch.Tensor) else " packed"
         parts.append(f"of {tuple(dense(v).shape[1:])} {str(dense(v).dtype).removeprefix('torch.')}{packed}")
-    if getattr(request, "copies", None) is not None:
-        parts.append(f"onto copies {getattr(request, 'name', '')!r}")
-    if getattr(request, "weight", None) is not None:
+    if request.copies is not None:
+        parts.append(f"onto copies {request.name!r}")
+    if request.weight is not None:
         parts.append("with weights")
     if request.behind:
         parts.append(f"behind {request.behind} gradients")
-    mask = getattr(request, "rows", None)
+    mask = request.rows
     if mask is not None:
         parts.append(f"over {int(np.count_nonzero(mask))} nodes (mask {zlib.crc32(np.packbits(mask).tobytes()):08x})")
     return " ".join(parts)

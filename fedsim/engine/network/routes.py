@@ -17,6 +17,7 @@ from fedsim.engine.network.halo import HEADER, header, refuse_another
 from fedsim.engine.network.row_addresses import addresses_of, copy_rows
 from fedsim.errors import RunError
 from fedsim.parallel.transport import as_bytes
+from fedsim.topology.topology import edge_numbers
 
 if TYPE_CHECKING:
     from fedsim.columns import Counts
@@ -132,6 +133,30 @@ class Routes:
         # Counts are summed over ranks.
         if self._layout.rank == 0:
             self._counts.exchanges += 1
+
+
+def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: Layout) -> None:
+    """Raise a RunError if an item is sent between two nodes that have no edge in this direction."""
+    topology, n = layout.topology, layout.n
+    for request, rows in zip(requests, blocks, strict=True):
+        if not isinstance(request.v, torch.Tensor):
+            raise RunError(f"Route got {type(request.v).__name__}. Give it a tensor, in the type that is sent")
+        to, source = np.asarray(request.to, np.int64), np.asarray(request.source, np.int64)
+        if len(to) != len(source):
+            return  # `Routes` explains this error.
+        _refuse_outside("source", source, rows.stop - rows.start, "rows in its block")
+        _refuse_outside("to", to, n, "nodes")
+        senders = layout.nodes[rows][source]
+        if topology.arcs is not None and topology.one_way:
+            linked = np.isin(senders * n + to, topology.arcs[:, 0] * n + topology.arcs[:, 1])
+        else:
+            linked = edge_numbers(topology.edges, n, senders, to) >= 0 if topology.m else np.zeros(len(to), bool)
+        missing = np.flatnonzero(~linked & (senders != to))
+        if len(missing):
+            raise RunError(
+                f"Route: there is no edge from node {senders[missing[0]]} to node {to[missing[0]]}. Send along the"
+                " edges, with one Route for each step, or use a topology that has this edge, such as complete"
+            )
 
 
 def taken(values: torch.Tensor, order: Ints) -> torch.Tensor:

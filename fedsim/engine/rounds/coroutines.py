@@ -7,7 +7,7 @@ rows at once.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Generator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fedsim.engine.bounds import Spent
@@ -27,7 +27,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork) -> list[Any]:
         Spent: a budget ended, for all blocks at the same point.
         InputError: a method of the user's algorithm is not a coroutine.
     """
-    if blocks and not hasattr(blocks[0], "send"):
+    if blocks and not isinstance(blocks[0], Coroutine | Generator):
         raise InputError(f"{type(blocks[0]).__name__} returned by start or round. Define them by `async def`")
     if len(blocks) == 1:
         return [drive_one(blocks[0], network)]

@@ -69,7 +69,9 @@ class Outputs:
         parts = [algorithm.state_metrics(s, f) for s, f in zip(self._views(blocks), self._oracles, strict=True)]
         means: dict[str, float | None] = {}
         for name in parts[0]:
-            values = [value for part in parts if (value := part[name]) is not None]
+            pairs = zip(parts, self._oracles, strict=True)
+            # A shared quantity has one number for all rows.
+            values = [value.reshape(-1).expand(len(f.nodes)) for part, f in pairs if (value := part[name]) is not None]
             rows = torch.cat(values).cpu().double()[:, None] if values else None
             means[name] = None if rows is None else float(total(rows, layout)[0]) / layout.n
         return means

@@ -87,6 +87,7 @@ class Rounds(Runner):
         )
         parts = layout, self._blocks, matrices, self.counts
         self._network = LocalNetwork(*parts) if links is None else DeviceNetwork(*parts, x0.device, links)
+        self._network.routes_anywhere = algorithm.routes_anywhere
         nodes = [layout.nodes[rows] for rows in self._blocks]
         self._oracles = [BlockOracle(problem, part, self._streams, self.counts) for part in nodes]
         clients = layout, self._network, self._oracles[0], self._streams, x0, block
@@ -247,10 +248,14 @@ class Rounds(Runner):
         self._features.call("close")
 
     def notes(self) -> list[str]:
-        """Return notes for readers of the result. Private runs have none, because they would reveal a secret."""
-        if self._clients is None or not self._clients.idle or not self._algorithm.min_clients:
-            return []
-        return ["no client took part in any round since the run was started or resumed; see algorithm.participants"]
+        """Return notes for readers of the result."""
+        notes = [note for of_feature in self._hooks.notes for note in of_feature()]
+        # Private methods, which need no client, must not reveal that none was sampled.
+        if self._clients is not None and self._clients.idle and self._algorithm.min_clients:
+            notes += [
+                "no client took part in any round since the run was started or resumed; see algorithm.participants"
+            ]
+        return notes
 
     def final(self) -> dict[str, NDArray]:
         """Return the state's fields: rows `[rows, ...]`, shared values `[1, ...]`."""

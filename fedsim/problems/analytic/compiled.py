@@ -6,7 +6,7 @@ Synchronous and asynchronous algorithms therefore get the same numbers, for any 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -41,6 +41,8 @@ LOSS = types.float64(types.int64, _reals, _reals, _ints, _reals)
 """(slot, x, reals, ints, scratch) -> f_i(x) over all records."""
 
 
+Curvature = Callable[[NDArray[np.float64], NDArray[np.float64]], NDArray[np.float64]]
+"""(scores, changes) -> the Hessian of each record's loss in its scores, times their changes, `[records, scores]`."""
 _gradient_at, _loss_at = function_at(GRADIENT), function_at(LOSS)
 
 
@@ -176,6 +178,19 @@ class RecordsProblem(HeldOut, CompiledProblem):
         if self.penalised.all():
             return self.l2 * x
         return self.l2 * x * torch.from_numpy(self.penalties()).to(x)
+
+    def product_of_records(
+        self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None, curved: Curvature
+    ) -> torch.Tensor:
+        """Return Hessian products `[rows, dim]` of a loss that depends on x through the scores `a'X_k`."""
+        d, products = self.features.shape[1], np.empty((len(nodes), self.dim))
+        for row, (node, point, direction) in enumerate(zip(nodes, self._doubles(x), self._doubles(v), strict=True)):
+            a = self.features[self.of(node)]
+            a, weights = (a, 1 / len(a)) if batch is None else (a[batch.indices[row]], batch.weights[row][:, None])
+            # Unlike BLAS, einsum rounds in the same way wherever its arguments are stored.
+            scores, changes = (np.einsum("jd,kd->jk", a, u.reshape(-1, d)) for u in (point, direction))
+            products[row] = np.einsum("jk,jd->kd", weights * curved(scores, changes), a).ravel()
+        return torch.from_numpy(self.scale[nodes, None]) * (torch.from_numpy(products) + self.regular_gradient(v))
 
     def penalties(self) -> NDArray[np.float64]:
         """Return 1 for every coordinate of x that l2 penalises, otherwise 0, `[dim]`."""

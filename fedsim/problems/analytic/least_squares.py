@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Nodes
+from fedsim.api.problem import Minibatch, Nodes
 from fedsim.components.kernels import njit
 from fedsim.data.record_lists import Parts
 from fedsim.data.table import Data
@@ -118,6 +118,11 @@ class LeastSquares(RecordsProblem):
         for places, records in self.stacks(nodes):
             extremes[:, places] = _extreme_eigenvalues(records, penalty)
         return self.scale[nodes] * (2 * extremes + l2)
+
+    def hessian_product(
+        self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None
+    ) -> torch.Tensor:
+        return self.product_of_records(x, v, nodes, batch, lambda _, changes: 2 * changes)
 
     def per_record(self) -> DenseRecords:
         """Return per-record gradients: one output."""

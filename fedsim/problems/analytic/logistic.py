@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Nodes
+from fedsim.api.problem import Minibatch, Nodes
 from fedsim.components.kernels import njit
 from fedsim.data.record_lists import Parts
 from fedsim.data.table import Data
@@ -88,6 +88,11 @@ class Logistic(RecordsProblem):
     def smoothness(self, eigenvalues: NDArray[np.float64], nodes: Nodes) -> NDArray[np.float64]:
         """Return L of these nodes, if `A_i'A_i / m_i` has these largest eigenvalues."""
         return self.scale[nodes] * (eigenvalues / 4 + self.l2)
+
+    def hessian_product(
+        self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None
+    ) -> torch.Tensor:
+        return self.product_of_records(x, v, nodes, batch, lambda s, changes: (1 - np.tanh(s / 2) ** 2) / 4 * changes)
 
     def per_record(self) -> DenseRecords:
         """Return per-record gradients: one output."""

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Nodes
+from fedsim.api.problem import Minibatch, Nodes
 from fedsim.components.kernels import njit
 from fedsim.data.record_lists import Parts
 from fedsim.data.table import Data
@@ -103,6 +103,16 @@ class Multinomial(RecordsProblem):
     def smoothness(self, eigenvalues: NDArray[np.float64], nodes: Nodes) -> NDArray[np.float64]:
         """Return L of these nodes, if `A_i'A_i / m_i` has these largest eigenvalues."""
         return self.scale[nodes] * (eigenvalues / 2 + self.l2)
+
+    def hessian_product(
+        self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None
+    ) -> torch.Tensor:
+        def curved(scores: NDArray[np.float64], changes: NDArray[np.float64]) -> NDArray[np.float64]:
+            p = np.exp(scores - scores.max(axis=1, keepdims=True))
+            p /= p.sum(axis=1, keepdims=True)
+            return p * (changes - (p * changes).sum(axis=1, keepdims=True))
+
+        return self.product_of_records(x, v, nodes, batch, curved)
 
     def per_record(self) -> DenseRecords:
         """Return per-record gradients: one output per class."""

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Nodes
+from fedsim.api.problem import Minibatch, Nodes
 from fedsim.components.kernels import njit
 from fedsim.errors import InputError
 from fedsim.problems.analytic.compiled import GRADIENT, LOSS, CompiledProblem
@@ -87,6 +87,12 @@ class Quadratic(CompiledProblem):
                 f"problem {self.kind}: the curvature of node {node} has the eigenvalue "
                 f"{least[node]:g}. All eigenvalues must be positive"
             )
+
+    def hessian_product(
+        self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None
+    ) -> torch.Tensor:
+        a, directions = self._curvature[nodes], self._doubles(v)
+        return torch.from_numpy(a * directions if self.diagonal else (a * directions[:, None]).sum(axis=2))
 
     def _refuse_unusable(self, curvature: NDArray[np.float64], centre: NDArray[np.float64]) -> None:
         for name, values in (("curvature", curvature), ("centre", centre)):

@@ -6,11 +6,14 @@ import warnings
 from collections.abc import Callable, Sequence
 from copy import copy, deepcopy
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch.autograd.functional import vhp
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedsim.api.per_record import ModuleRecords
 from fedsim.api.problem import Matrix, Minibatch, Nodes, Problem, Training
@@ -267,6 +270,23 @@ class ModuleProblem(HeldOut):
         value = self._rows.losses(x.to(self._device), *self._inputs(nodes, batch), buffers.to(self._device)).cpu()
         penalised = x if self._penalised is None else x * self._penalised
         return self._scale[nodes] * (value + 0.5 * self.l2 * (penalised * x).sum(dim=1).cpu() if self.l2 else value)
+
+    @property
+    def has_hessian(self) -> bool:
+        return not self.trains
+
+    def hessian_product(
+        self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None
+    ) -> torch.Tensor:
+        if self.trains:
+            raise Unsupported("problem.model: Hessian products need a model without dropout and running statistics")
+        rows = []
+        # The fused kernels of attention have no second derivative.
+        with sdpa_kernel(SDPBackend.MATH):
+            for point, direction, places, weights in zip(x, v, *self._inputs(nodes, batch), strict=True):
+                loss = partial(self._rows.weighted, a=self._a[places], b=self._b[places], weights=weights)
+                rows.append(vhp(loss, point.to(self._device, copy=True), direction.to(self._device, copy=True))[1])
+        return self._scale[nodes][:, None].to(x.device) * (torch.stack(rows).to(x.device) + self.regular_gradient(v))
 
     def regular_gradient(self, x: torch.Tensor) -> torch.Tensor:
         return self.l2 * x if self._penalised is None else self.l2 * x * self._penalised.to(x)

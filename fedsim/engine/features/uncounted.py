@@ -1,0 +1,78 @@
+"""Detects custom algorithms that compute past the oracle, so that the costs of their runs are too small."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
+
+from fedsim.engine.feature import Feature, Run
+
+if TYPE_CHECKING:
+    from fedsim.api.problem import Problem
+
+COSTLY = ("gradient", "hessian_product", "dual_gradient", "local_prox", "loss", "values")
+ADVICE = "Call the oracle `f` instead, or count the work by f.charge(gradients, samples)"
+
+
+class UncountedWork(Feature):
+    """Watches the methods of the problem while the algorithm runs, and notes calls that the oracle has not made."""
+
+    name: ClassVar[str] = "uncounted"
+
+    def join(self, run: Run) -> None:
+        self._run = run
+        self._calls = np.zeros(len(COSTLY), np.int64)
+        self._has_charged = False
+        self._notes: list[str] = []
+
+    def charged(self) -> None:
+        self._has_charged = True
+
+    @contextmanager
+    def advancing(self) -> Iterator[None]:
+        # A problem with a composite term passes all calls on to its smooth part.
+        problem = vars(self._run.problem).get("smooth", self._run.problem)
+        others = problem.functions.values() if isinstance(problem.functions, Mapping) else ()
+        with ExitStack() as watches:
+            for watched in (problem, *others):
+                watches.enter_context(self._watching(watched))
+            yield
+
+    @contextmanager
+    def _watching(self, problem: Problem) -> Iterator[None]:
+        """Hide the methods of the class behind attributes of the object, unless it has such attributes itself."""
+        attributes = getattr(problem, "__dict__", {})
+        methods = {name: getattr(type(problem), name, None) for name in COSTLY if name not in attributes}
+        watched = [name for name, method in methods.items() if callable(method)]
+        attributes |= {name: self._watcher(COSTLY.index(name), getattr(problem, name)) for name in watched}
+        try:
+            yield
+        finally:
+            for name in watched:
+                del attributes[name]
+
+    def _watcher(self, number: int, method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any, **named: Any) -> Any:
+            # If the oracle has not made the call, the nearest caller in the engine is the loop over the coroutines.
+            frame = sys._getframe(1)
+            while frame.f_back is not None and not frame.f_globals.get("__name__", "").startswith("fedsim.engine."):
+                frame = frame.f_back
+            self._calls[number] += frame.f_globals.get("__name__") == "fedsim.engine.rounds.coroutines"
+            return method(*arguments, **named)
+
+        return call
+
+    def columns(self) -> Mapping[str, float]:
+        """Record nothing, but combine the observations of all ranks, which `notes` must not do."""
+        *calls, charges = self._run.total(np.append(self._calls, self._has_charged))
+        names = [f"problem.{name}" for name, count in zip(COSTLY, calls, strict=True) if count and not charges]
+        text = f"the algorithm calls {', '.join(names)} past the oracle, so this work is neither counted nor timed"
+        self._notes = [f"{text}. {ADVICE}"] if names else []
+        return {}
+
+    def notes(self) -> Sequence[str]:
+        return self._notes

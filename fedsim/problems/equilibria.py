@@ -1,0 +1,94 @@
+"""Equilibria with known solutions: a quadratic game, and resource allocation with a coupled constraint."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedsim.api.ranges import Count, Finite, NonNegativeFloat
+from fedsim.problems.parameters import Parameters
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    from fedsim.api.problem import Problem
+
+
+def waves(phase: float, *shape: int) -> NDArray[np.float64]:
+    """Return `w[i, j, k] = sin(phase + (i + 1)(j + 2)(k + 3))`: irregular numbers that any program can reproduce."""
+    i, j, k = np.indices(shape)
+    return np.sin(phase + (i + 1) * (j + 2) * (k + 3))
+
+
+@dataclass(frozen=True)
+class GameParameters(Parameters):
+    """Quadratic game: minimum over x and maximum over y of `f_i = (l2/2)(x'x - y'y) + x'A_i y + b_i'x - c_i'y`.
+
+    With `w(i, j, k) = sin(phase + (i + 1)(j + 2)(k + 3))`, the coefficients are `A_i = I + w(i, j, k) / 2`,
+    `b_ij = w(i, j, dim)` and `c_ij = w(i, j, dim + 1)`.
+
+    Attributes:
+        dim: length of x and of y.
+        l2: weight of the squares. With 0, the game is bilinear.
+        phase: number that selects the coefficients.
+    """
+
+    dim: Count = 3
+    l2: NonNegativeFloat = 0.1
+    phase: Finite = 0.0
+
+    def problem(self, n: int, seed: int, base: Path) -> Problem:
+        """Return the problem for n nodes."""
+        import torch
+
+        from fedsim.problems.formula import Formula
+
+        d, l2, w = self.dim, self.l2, torch.from_numpy(waves(self.phase, n, self.dim, self.dim + 2))
+        eye = torch.eye(d, dtype=w.dtype)
+        a, b, c = eye + w[..., :d] / 2, w[..., d], w[..., d + 1]
+        operator = torch.cat([torch.cat([l2 * eye, a.mean(0)], 1), torch.cat([-a.mean(0).T, l2 * eye], 1)])
+        solution = torch.linalg.solve(operator, -torch.cat([b.mean(0), c.mean(0)]))
+
+        def value(i: int, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+            return l2 / 2 * (x @ x - y @ y) + x @ a[i] @ y + b[i] @ x - c[i] @ y
+
+        game = Formula(value, n, {"x": d, "y": d}, maximised=["y"], solution=solution)
+        game.kind = "game"
+        return game
+
+
+@dataclass(frozen=True)
+class AllocationParameters(Parameters):
+    """Resource allocation: minimise the costs `sum_j a_ij x_ij^2 / 2` of all nodes, subject to `sum_i x_i = sum_i d_i`.
+
+    The problem is the equilibrium of the Lagrangian `f_i = sum_j a_ij x_ij^2 / 2 + y'(x_i - d_i)`, with a shared price
+    y and private amounts x_i. With w as in `game`, `a_ij = 2 + w(i, j, 0)` and `d_ij = 1 + w(i, j, 1)`.
+
+    Attributes:
+        dim: number of resources, which is the length of y and of each x_i.
+        phase: number that selects the coefficients.
+    """
+
+    dim: Count = 2
+    phase: Finite = 0.0
+
+    def problem(self, n: int, seed: int, base: Path) -> Problem:
+        """Return the problem for n nodes."""
+        import torch
+
+        from fedsim.problems.formula import Formula
+
+        w = torch.from_numpy(waves(self.phase, n, self.dim, 2))
+        a, demand = 2 + w[..., 0], 1 + w[..., 1]
+        price = -demand.sum(0) / (1 / a).sum(0)
+
+        def value(i: int, y: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+            return a[i] @ x**2 / 2 + y @ (x - demand[i])
+
+        parts, solution = {"y": self.dim, "x": self.dim}, torch.cat([price.expand_as(a), -price / a], 1)
+        allocation = Formula(value, n, parts, maximised=["y"], private=True, solution=solution)
+        allocation.kind = "allocation"
+        return allocation
