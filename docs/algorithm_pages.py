@@ -119,7 +119,8 @@ def _group_of(kind: str, cls: type) -> str:
         return "Mixtures of experts"
     if kind.endswith("_gossip") or kind == "allreduce_sgd":
         return "Averages, and a baseline"
-    return "Without gradients" if cls.__module__.rpartition(".")[2] in ("fzoos", "fedzo") else "Federated learning"
+    on_values = cls.__module__.rpartition(".")[2] in ("fzoos", "fedzo", "cbo", "zo_rank_sgd", "decomfl")
+    return "Without gradients" if on_values else "Federated learning"
 
 
 def scenarios(kind: str) -> list[str]:

@@ -6,6 +6,51 @@ the round before, `x^+` that of the next round, and `\hat x` a public copy that 
 """
 
 FORMULAS: dict[str, list[str]] = {
+    "fednl": [
+        r"""\begin{aligned}
+D_i &= \nabla^2 f_i(x) - H_i, \quad l_i = \Vert D_i \Vert_F, \quad S_i = \mathrm{rank}_r(D_i) \\
+x^+ &= x - (H + \bar l I)^{-1} \bar g, \quad H_i^+ = H_i + S_i, \quad H^+ = H + \bar S
+\end{aligned}""",
+    ],
+    "dane": [
+        r"""x^+ = \frac1n \sum_i \arg\min_u f_i(u) - (g_i - \eta \bar g)^\top u + \frac{\mu}{2} \Vert u - x \Vert^2,
+\quad g_i = \nabla f_i(x)""",
+    ],
+    "fltrust": [
+        r"""t_i = \max(0, \cos(g_i, g_0)), \quad
+x^+ = x + \alpha \frac{\Vert g_0 \Vert}{\sum_i t_i} \sum_i t_i \frac{g_i}{\Vert g_i \Vert}""",
+    ],
+    "sign_sgd": [
+        r"""m_i^+ = \beta m_i + (1 - \beta) g_i, \quad x^+ = x - \eta\,\mathrm{sign} \sum_i \mathrm{sign}(m_i^+)""",
+    ],
+    "extragradient": [r"""z^+ = W P(z - \eta F(P(z - \eta F(z))))"""],
+    "fednest": [
+        r"""\begin{aligned}
+T \text{ times, } \tau \text{ steps:}\quad & y_i \leftarrow y_i
+- \beta (\nabla_y g_i(y_i) - \nabla_y g_i(y) + \nabla_y g(y)) \\
+& p = \frac1l \sum_{j=0}^{N-1} (I - \nabla^2_{yy} g / l)^j \nabla_y f, \quad
+h = \frac1n \sum_i (\nabla_x f_i - \nabla^2_{xy} g_i\,p) \\
+\tau \text{ steps:}\quad & x_i \leftarrow x_i - \alpha (\nabla_x f_i(x_i) - \nabla_x f_i(x) + h)
+\end{aligned}""",
+    ],
+    "dual_diffusion": [
+        r"""\begin{aligned}
+x_i^+ &= x_i - \text{primal}\,\nabla_x f_i(x_i, y_i) \\
+\psi^+ &= y + \text{dual}\,\nabla_y f(x^+, y), \quad y^+ = \tfrac12 (I + W)(y + \psi^+ - \psi)
+\end{aligned}""",
+    ],
+    "cbo": [
+        r"""c = \frac{\sum_j e^{-\alpha f(x_j)} x_j}{\sum_j e^{-\alpha f(x_j)}}, \quad
+x_i^+ = x_i + (\sigma \sqrt{dt}\,\xi - \text{drift}\,dt)(x_i - c)""",
+    ],
+    "zo_rank_sgd": [
+        r"""g_i = \frac{1}{\text{pairs}} \sum_{\text{pairs}} (\xi_\text{worse} - \xi_\text{better}), \quad
+x^+ = x - \eta \bar g""",
+    ],
+    "median_sgd": [r"""m^+ = m + \mathrm{clip}(g - m, \tau), \quad x^+ = x - \eta m^+"""],
+    "decomfl": [
+        r"""s_p = \frac{f_i(x + \mu z_p) - f_i(x)}{\mu}, \quad x \leftarrow x - \frac{\eta}{P} \sum_p s_p z_p""",
+    ],
     "dadao": [
         r"""\begin{aligned}
 dx &= \eta (\tilde x - x)\,dt, & dy &= \alpha (\tilde y - y)\,dt, \\

@@ -67,6 +67,7 @@ SECTIONS = {
 # Headings of keys that some kinds of a section have in common, by the first of these keys.
 COMMON = {
     ("problem", "data"): "Problems with records",
+    ("problem", "weights"): "Weights of nodes",
     ("problem", "dim"): "Custom functions and commands",
     ("data", "file"): "Data from files",
     ("data", "label"): "Tables",

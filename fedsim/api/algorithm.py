@@ -176,6 +176,7 @@ class Setting(Protocol):
         "mixing" is a doubly stochastic matrix, "row" a row-stochastic and "column" a column-stochastic one. "fixed
         mixing" is a matrix that is the same in every round, and "symmetric mixing" is also symmetric. "gradient",
         "hessian" and "values" are calls that the problem must answer, and "common start" is one initial model for all.
+        "no local layers" and "no statistics" exclude `problem.local` and batch norm.
         """
         ...
 

@@ -212,6 +212,12 @@ class RunSetting:
             )
         if name == "values" and self.problem.only_ranks:
             return f"function values, but problem {kind!r} only ranks points; use zo_rank_sgd"
+        if name == "sampled values" and not self.problem.samples_loss:
+            return f"values on a part of the records for its batch, which problem {kind!r} does not have; remove batch"
+        if name == "no local layers" and self.problem.local_dim:
+            return "a model that is sent as a whole; remove problem.local"
+        if name == "no statistics" and self.problem.buffers:
+            return "a model without running statistics (batch norm); use group or layer norm"
         if name == "common start" and not self.common_start:
             return "one initial model for all nodes; use start: {kind: zeros} or {kind: common_normal}"
         if name == "dual" and not self.has_dual:

@@ -15,10 +15,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Collect, Mean, Mix, OfRows, Serve, Sum
+from fedsim.api.requests import Collect, Mean, Mix, OfRows, Route, Serve, Sum
 from fedsim.api.rows import alike, repeated
 from fedsim.engine.client_rows import ClientRows, Kept, zeros
 from fedsim.engine.feature import Feature, PassOn, Run
+from fedsim.errors import Unsupported
 
 if TYPE_CHECKING:
     from fedsim.engine.cohort import Cohort
@@ -45,6 +46,8 @@ class _Averaged(Feature):
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Remember which nodes take part in an exchange, and with which weights, but not what they send."""
         first = requests[0]
+        if self._sent and isinstance(first, Route):
+            raise Unsupported("problem.model: Route cannot average running statistics. Use group or layer norm")
         if self._sent and isinstance(first, OfRows):
             self._pass_on = pass_on
             # `Serve` may have no message in one direction, so the clock cannot make its messages longer.

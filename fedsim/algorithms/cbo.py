@@ -1,0 +1,87 @@
+"""Consensus-based optimisation: particles that drift towards their weighted mean."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar, Self
+
+import torch
+
+from fedsim import Collect, Gather, Rows, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.ranges import NonNegativeFloat, Positive
+
+
+@dataclass
+class State:
+    """The model of each node."""
+
+    x: Rows
+
+
+@dataclass(frozen=True)
+class CBO(SyncAlgorithm):
+    """Consensus-based optimisation: every node is a particle, which drifts towards the good ones and explores by noise.
+
+    Use it to search for the global minimum of a function with many local ones. It needs only function values, and all
+    nodes should have the same function. With normal random numbers xi, each coordinate moves by
+
+        c = sum_j exp(-alpha f(x_j)) x_j / sum_j exp(-alpha f(x_j))
+        x_i = x_i + (sigma sqrt(dt) xi - drift dt) (x_i - c)
+
+    Particles at a common point would never move. If all nodes start from one, fedsim therefore scatters them: uniformly
+    over the box of the problem, or, without a box, by standard normal numbers.
+
+    Attributes:
+        alpha: how strongly the consensus point c prefers particles with small values.
+        dt: length of a time step.
+        sigma: strength of the noise.
+        drift: speed towards the consensus point.
+        graph: compute c from each node and its neighbours, instead of from all nodes at a server.
+
+    Reference: Riedl, Klock, Geldhauser & Fornasier, *Gradient is All You Need?*, arXiv 2306.09778, with anisotropic
+    noise.
+
+    Checked against an independent NumPy program. With a server and the same noise, it agrees with CBXpy 1.0.4.
+    """
+
+    kind: ClassVar[str] = "cbo"
+    paper: ClassVar[str] = "Riedl et al., arXiv 2306.09778"
+    provenance: ClassVar[Provenance] = "reconstruction"
+    needs: ClassVar[tuple[str, ...]] = ("values", "no local layers", "no statistics")
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
+
+    alpha: Positive
+    dt: Positive
+    sigma: NonNegativeFloat
+    drift: Positive = 1.0
+    graph: bool = False
+    _scatters: bool = field(default=False, init=False, repr=False)
+    _box: tuple[float, float] | None = field(default=None, init=False, repr=False)
+
+    def resolve(self, setting: Setting) -> Self:
+        setting.require(self.called, *(("edges", "row") if self.graph else ()))
+        return super().resolve(setting).derived(_scatters=setting.common_start, _box=setting.problem.box)
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        if not self._scatters:
+            return State(x0)
+        if self._box is None:
+            return State(x0 + rng.normal("scatter", x0.shape[1]).to(x0))
+        low, high = self._box
+        return State(f.inside(low + (high - low) * rng.uniform("scatter", x0.shape[1]).to(x0)))
+
+    def consensus(self, particles: torch.Tensor) -> torch.Tensor:
+        """Return the weighted mean of particles, whose last column has their values. Failed ones have no weight."""
+        weights = torch.softmax(-self.alpha * particles[:, -1].nan_to_num(torch.inf), dim=0)
+        return (weights[:, None] * particles[:, :-1]).sum(dim=0)
+
+    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        sent = torch.cat([s.x, f.query(s.x[:, None]).to(s.x)], dim=1)
+        if self.graph:
+            groups = zip(sent, (await Gather(sent)).by_row(), strict=True)
+            centre = torch.stack([self.consensus(torch.cat([row[None], others])) for row, others in groups])
+        else:
+            centre = await Collect(sent, self.consensus)
+        noise = self.sigma * self.dt**0.5 * rng.normal("particles", s.x.shape[1]).to(s.x)
+        return State(s.x + (noise - self.drift * self.dt) * (s.x - centre))

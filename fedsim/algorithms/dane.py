@@ -1,0 +1,58 @@
+"""DANE: every client solves a corrected local problem exactly."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import torch
+
+from fedsim import Mean, Rows, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance
+from fedsim.api.ranges import Positive
+
+
+@dataclass
+class State:
+    """The model of each node."""
+
+    x: Rows
+
+
+@dataclass(frozen=True)
+class DANE(SyncAlgorithm):
+    """Distributed approximate Newton method: clients solve their local problems, corrected by the mean gradient.
+
+    Use it for convex problems whose clients have similar data. It then needs very few rounds:
+
+        x = mean_i argmin_u f_i(u) - (g_i - eta mean g)'u + (mu/2) |u - x|^2,   g_i = grad f_i(x)
+
+    A round has two means. The local problems are solved to machine precision, and count as `dual_gradients`.
+
+    Attributes:
+        mu: weight of the proximal term. Increase it if the clients' data differ.
+        eta: weight of the mean gradient.
+
+    Reference: Shamir, Srebro & Zhang, *Communication-Efficient Distributed Optimization using an Approximate
+    Newton-type Method*, ICML 2014.
+
+    Checked against an independent NumPy program, and by reading the code of Li, Cen, Chen & Chi for Network-DANE,
+    which has the same local problem with eta = 1.
+    """
+
+    kind: ClassVar[str] = "dane"
+    paper: ClassVar[str] = "Shamir, Srebro & Zhang, ICML 2014"
+    provenance: ClassVar[Provenance] = "reconstruction"
+    needs: ClassVar[tuple[str, ...]] = ("gradient", "L")
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
+
+    mu: Positive
+    eta: Positive = 1.0
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        return State(x0)
+
+    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        g = f.gradient(s.x)
+        solved = f.local_prox(s.x + (g - self.eta * await Mean(g)) / self.mu, 1 / self.mu)
+        return State((await Mean(solved)).expand_as(solved).contiguous())

@@ -1,0 +1,100 @@
+"""DeComFL: federated learning whose messages do not depend on the size of the model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim import InputError, Mean, Sampling, Serve, Shared, StepSize, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.ranges import Count, Positive
+from fedsim.compression import Packed
+
+
+@dataclass
+class State:
+    """The model that every client can rebuild, and how many rounds each client has missed, `[1, n]`."""
+
+    x: Shared
+    missed: Shared
+
+
+@dataclass(frozen=True)
+class DeComFL(SyncAlgorithm):
+    """Federated learning without gradients, in which clients send only the slopes along shared random directions.
+
+    Use it for large models on slow links: a client sends and receives `K P` numbers in a round, for any model. In each
+    of K local steps, it computes P slopes along normal directions z, which all nodes know:
+
+        s_p = (f_i(x + mu z_p) - f_i(x)) / mu,   x = x - (eta / P) sum_p s_p z_p
+
+    All nodes then repeat the steps from the old model with the mean slopes. A client that has missed rounds first
+    downloads their slopes.
+
+    Attributes:
+        eta: step size, a number or a schedule.
+        mu: distance of the forward differences.
+        local_steps: number K of local steps in a round.
+        directions: number P of directions in a step.
+        participants: number of clients that are sampled in each round, by default all.
+        batch: sampling of the records on which the loss of a network or a formula is evaluated. By default, all.
+
+    Reference: Li, Ying, Liu, Dong & Yang, *Achieving Dimension-Free Communication in Federated Learning via
+    Zeroth-Order Optimization*, ICLR 2025.
+
+    Checked against an independent NumPy program, whose estimator agrees with the authors' code. Their server also sends
+    the seeds of the directions, whereas shared random numbers are free here.
+    """
+
+    kind: ClassVar[str] = "decomfl"
+    paper: ClassVar[str] = "Li et al., ICLR 2025"
+    provenance: ClassVar[Provenance] = "reconstruction"
+    needs: ClassVar[tuple[str, ...]] = ("common start", "values", "no local layers", "no statistics")
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
+
+    eta: StepSize
+    mu: Positive
+    local_steps: Count = 1
+    directions: Count = 1
+    participants: Count | None = None
+    batch: Sampling | None = None
+
+    def resolve(self, setting: Setting) -> Self:
+        if (self.participants or 0) > setting.n:
+            raise InputError(f"algorithm.participants: got {self.participants} for {setting.n} clients. Use fewer")
+        setting.require(self.called, *(["sampled values"] if self.batch else []))
+        return super().resolve(setting)
+
+    async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64]:
+        return rng.shared("clients").permutation(n)[: self.participants]
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        return State(x0[:1], torch.zeros(1, f.n, dtype=torch.int64))
+
+    def step(self, x: torch.Tensor, slopes: torch.Tensor, z: torch.Tensor, f: Oracle) -> torch.Tensor:
+        """Return the models after one step with `slopes [rows, P]` along the directions `z [P, dim]`."""
+        return f.inside(x - self.eta * sum(slopes[:, p, None] * z[p] for p in range(len(z))) / len(z))
+
+    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        clients = np.arange(f.n) if f.cohort is None else f.cohort
+        owed = s.missed[0, clients, None].cpu() * (self.local_steps * self.directions)
+        if owed.any():
+            # Old slopes lead to the model that the state already has, so only their number matters.
+            mask = torch.arange(int(owed.max())) < owed
+            await Serve(None, lambda *_: (Packed(lambda slopes: slopes, (mask.to(s.x.dtype), mask)), None))
+        shape = self.local_steps, self.directions, s.x.shape[1]
+        directions = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
+        x, slopes = s.x.expand(len(f.nodes), -1), []
+        for z in directions:
+            values = f.query(torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1), batch=f.sample(self.batch, rng))
+            slopes.append(((values[:, 1:] - values[:, :1]) / self.mu).nan_to_num(0.0).to(x))
+            x = self.step(x, slopes[-1], z, f)
+        x, means, missed = s.x, await Mean(torch.cat(slopes, dim=1)), s.missed + 1
+        for mean, z in zip(means.split(self.directions, dim=1), directions, strict=True):
+            x = self.step(x, mean, z, f)
+        missed[0, clients] = 0
+        return State(x, missed)

@@ -1,0 +1,72 @@
+"""Dual diffusion: private variables that one constraint couples."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+import torch
+
+from fedsim import InputError, Mix, Rows, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.ranges import Positive
+from fedsim.api.traits import Traits
+
+
+@dataclass
+class State:
+    """The multiplier and the private variable of each node, side by side, and its last step of the multiplier."""
+
+    x: Rows
+    psi: Rows
+
+
+@dataclass(frozen=True)
+class DualDiffusion(SyncAlgorithm):
+    """Gradient steps in the private variables, and exact diffusion of the multiplier of the constraint between them.
+
+    Use it for resource allocation, and for vertical learning, in which nodes have different features of the same
+    records. The problem is a Lagrangian with a shared part y and a private part x, such as `allocation`:
+
+        x_i = x_i - primal grad_x f_i(x_i, y_i)
+        psi+ = y + dual grad_y f(x, y),   y = (I + W)/2 (y + psi+ - psi)
+
+    Nodes send only the multiplier.
+
+    Attributes:
+        primal: step size of the private variables.
+        dual: step size of the multiplier.
+
+    Reference: Alghunaim, Yan & Sayed, *A Multi-Agent Primal-Dual Strategy for Composite Optimization over Distributed
+    Features*, EUSIPCO 2020.
+
+    Checked against an independent NumPy program only. The paper takes a proximal step on the coupling term, which is a
+    part of `f_i` here.
+    """
+
+    kind: ClassVar[str] = "dual_diffusion"
+    paper: ClassVar[str] = "Alghunaim, Yan & Sayed, EUSIPCO 2020"
+    provenance: ClassVar[Provenance] = "reconstruction"
+    needs: ClassVar[tuple[str, ...]] = ("mixing", "symmetric mixing")
+    goals: ClassVar[tuple[str, ...]] = ("equilibrium",)
+    traits: ClassVar[Traits | None] = Traits("length of y", exact=True, assumes="strongly convex, coupled constraint")
+
+    primal: Positive
+    dual: Positive
+
+    def resolve(self, setting: Setting) -> Self:
+        if setting.problem.tensor_names != ["y", "x"] or not setting.problem.local_dim:
+            raise InputError("problem: dual_diffusion needs a shared part y and a private part x. See allocation")
+        return super().resolve(setting)
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        return State(x0, x0[:, f.part("y")])
+
+    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        x, y, z = f.part("x"), f.part("y"), s.x.clone()
+        z[:, x] -= self.primal * f.gradient(s.x)[:, x]
+        # The operator has the negative gradient of a maximised part.
+        psi = z[:, y] - self.dual * f.gradient(z)[:, y]
+        corrected = z[:, y] + psi - s.psi
+        z[:, y] = (corrected + await Mix(corrected)) / 2
+        return State(z, psi)

@@ -1,0 +1,96 @@
+"""FedNest: federated bilevel optimisation with a Neumann series for the inverse Hessian."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+import torch
+
+from fedsim import InputError, Mean, Sampling, Shared, StepSize, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.ranges import Count, Positive
+
+
+@dataclass
+class State:
+    """The outer and the inner variable of the server, side by side."""
+
+    x: Shared
+
+
+@dataclass(frozen=True)
+class FedNest(SyncAlgorithm):
+    """Federated bilevel optimisation, with local steps that correct the drift of the clients at both levels.
+
+    Use it to minimise an outer function f over x, where y minimises the function `inner`, g, as in `ridge_tuning`.
+    Functions without an index are means over the clients. A round has these steps, and means of x and y after theirs:
+
+        T times, tau steps:   y_i = y_i - beta (grad_y g_i(y_i) - grad_y g_i(y) + grad_y g(y))
+        p = sum_{j<N} (I - hess_yy g / l)^j grad_y f / l,   h = mean_i (grad_x f_i - hess_xy g_i p)
+        tau steps:            x_i = x_i - alpha (grad_x f_i(x_i) - grad_x f_i(x) + h)
+
+    A round has `2 T + N + 2` means, and N Hessian products for each client.
+
+    Attributes:
+        alpha: step size of x, a number or a schedule.
+        beta: step size of y, a number or a schedule.
+        smoothness: upper bound l of the Hessian of g in y.
+        inner_rounds: number T of means of y in a round.
+        local_steps: number tau of local steps before each mean of x or y.
+        terms: number N of terms of the series for the inverse Hessian.
+        batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
+
+    Reference: Tarzanagh, Li, Thrampoulidis & Oymak, *FedNest: Federated Bilevel, Minimax, and Compositional
+    Optimization*, ICML 2022.
+
+    Checked against an independent NumPy program. The paper samples one term of the series, and fedsim uses the whole
+    sum, which is its expectation. The authors' code takes powers of each client's own Hessian. Its p is the same for
+    two terms, and differs by 6 % for three.
+    """
+
+    kind: ClassVar[str] = "fednest"
+    paper: ClassVar[str] = "Tarzanagh et al., ICML 2022"
+    provenance: ClassVar[Provenance] = "reconstruction"
+    needs: ClassVar[tuple[str, ...]] = ("common start",)
+    goals: ClassVar[tuple[str, ...]] = ("bilevel",)
+
+    alpha: StepSize
+    beta: StepSize
+    smoothness: Positive
+    inner_rounds: Count = 1
+    local_steps: Count = 1
+    terms: Count = 5
+    batch: Sampling | None = None
+
+    def resolve(self, setting: Setting) -> Self:
+        if set(setting.problem.tensor_names) != {"x", "y"} or "inner" not in setting.problem.functions:
+            raise InputError("problem: fednest needs the parts x and y, and a function inner. See ridge_tuning")
+        return super().resolve(setting)
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        return State(x0[:1])
+
+    async def descended(
+        self, f: Oracle, z: torch.Tensor, part: slice, direction: torch.Tensor, step: float, rng: Draws
+    ) -> torch.Tensor:
+        """Return the point z after corrected local steps in one part, and their mean."""
+        local, z = z.repeat(len(f.nodes), 1), z.clone()
+        for _ in range(self.local_steps):
+            batch = f.sample(self.batch, rng)
+            local[:, part] -= step * ((f.gradient(local, batch) - f.gradient(z, batch))[:, part] + direction)
+        z[:, part] = await Mean(local[:, part])
+        return z
+
+    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        inner, x, y, z = f.of("inner"), f.part("x"), f.part("y"), s.x
+        for _ in range(self.inner_rounds):
+            z = await self.descended(inner, z, y, await Mean(inner.gradient(z, self.batch, rng)[:, y]), self.beta, rng)
+        direct, term = f.gradient(z, self.batch, rng), torch.zeros_like(z)
+        term[:, y] = await Mean(direct[:, y]) / self.smoothness
+        p = term.clone()
+        for _ in range(self.terms - 1):
+            term[:, y] -= await Mean(inner.hessian_product(z, term, self.batch, rng)[:, y]) / self.smoothness
+            p += term
+        h = await Mean((direct - inner.hessian_product(z, p, self.batch, rng))[:, x])
+        return State(await self.descended(f, z, x, h, self.alpha, rng))

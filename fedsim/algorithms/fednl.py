@@ -1,0 +1,95 @@
+"""FedNL: Newton's method with Hessians that the server learns from corrections of low rank."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, ClassVar, Self
+
+import torch
+
+from fedsim import InputError, Rows, Serve, Shared, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.ranges import Count
+from fedsim.compression import Packed
+
+
+@dataclass
+class State:
+    """The model, the Hessian that each client has learned, and the server's mean of these, flattened."""
+
+    x: Rows
+    learned: Rows
+    mean: Shared
+
+
+def hessians(f: Oracle, x: torch.Tensor) -> torch.Tensor:
+    """Return the Hessians `[rows, dim, dim]`, which cost `dim` products each."""
+    return torch.stack([f.hessian_product(x, unit[None]) for unit in torch.eye(x.shape[1]).to(x)], dim=1)
+
+
+def decoded(g: torch.Tensor, error: torch.Tensor, values: torch.Tensor, vectors: torch.Tensor) -> torch.Tensor:
+    """Return the gradient, the error and the matrix of the eigenpairs, side by side."""
+    terms = (values[:, r, None, None] * u[:, :, None] * u[:, None] for r, u in enumerate(vectors.unbind(2)))
+    return torch.cat([g, error, sum(terms, g.new_zeros(())).flatten(1)], dim=1)
+
+
+@dataclass(frozen=True)
+class FedNL(SyncAlgorithm):
+    """Federated Newton Learn: Newton steps with Hessians that the server learns from corrections of low rank.
+
+    Use it for convex problems with few parameters, if rounds are expensive. Client i sends its gradient g_i, the error
+    l_i of its learned Hessian H_i, and the best correction S_i of rank r as eigenpairs:
+
+        D_i = hess f_i(x) - H_i,   l_i = |D_i|_F,   S_i = rank_r(D_i)
+        x = x - (H + mean l_i I)^-1 mean g_i,   H_i = H_i + S_i,   H = H + mean S_i
+
+    A round sends `2 dim + 1 + r (dim + 1)` numbers for each client. The start uploads the triangles of the Hessians.
+
+    Attributes:
+        rank: rank r of the corrections.
+        spectral: use the spectral norm for l_i, as the authors' code does.
+
+    Reference: Safaryan, Islamov, Qian & Richtárik, *FedNL: Making Newton-Type Methods Applicable to Federated
+    Learning*, ICML 2022, option 2 with alpha = 1.
+
+    Checked against an independent NumPy program, whose losses with `spectral: true` are those of the authors' code.
+    That code counts neither l_i nor the eigenvalues as sent.
+    """
+
+    kind: ClassVar[str] = "fednl"
+    paper: ClassVar[str] = "Safaryan et al., ICML 2022"
+    provenance: ClassVar[Provenance] = "reconstruction"
+    needs: ClassVar[tuple[str, ...]] = ("hessian", "common start", "no local layers")
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
+
+    rank: Count = 1
+    spectral: bool = False
+
+    def resolve(self, setting: Setting) -> Self:
+        if self.rank > setting.dim:
+            raise InputError(f"algorithm.rank: got {self.rank} for {setting.dim} parameters. Use at most {setting.dim}")
+        return super().resolve(setting)
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        h = hessians(f, x0)
+        triangle = Packed(lambda t: (t + t.triu(1).mT).flatten(1), (h, torch.ones_like(h).triu() > 0))
+        _, mean = await Serve(triangle, lambda uploads, _: (None, uploads.mean(dim=0, keepdim=True)))
+        return State(x0, triangle.dense, mean)
+
+    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        d = s.x.shape[1]
+        values, vectors = torch.linalg.eigh((hessians(f, s.x) - s.learned.view(-1, d, d)).nan_to_num())
+        error = torch.linalg.vector_norm(values, torch.inf if self.spectral else 2, dim=1, keepdim=True)
+        top = values.abs().topk(self.rank).indices
+        message = Packed(
+            decoded, f.gradient(s.x), error, values.gather(1, top), vectors.take_along_dim(top[:, None], 2)
+        )
+
+        def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
+            g, shift, correction = uploads.mean(dim=0).split([d, 1, d * d])
+            # A singular matrix gives numbers that are not finite, which end the run with a message.
+            step = torch.linalg.solve_ex(s.mean.view(d, d) + shift * torch.eye(d).to(g), g).result
+            return step[None], s.mean + correction
+
+        step, mean = await Serve(message, server)
+        return State(s.x - step, s.learned + message.dense[:, d + 1 :], mean)

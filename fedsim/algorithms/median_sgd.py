@@ -1,0 +1,73 @@
+"""SGD with an online estimate of the median gradient."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim import Mean, Sampling, Shared, StepSize, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance
+from fedsim.api.ranges import Positive
+
+
+@dataclass
+class State:
+    """The model, and the estimate of the median gradient."""
+
+    x: Shared
+    median: Shared
+
+
+@dataclass(frozen=True)
+class MedianSGD(SyncAlgorithm):
+    """SGD along an estimate of the median gradient, which clipping updates from one gradient in each round.
+
+    Use it if gradients have heavy tails, or if some nodes are corrupted. The clients send their gradients g in turn:
+
+        m = m + clip(g - m, tau),   x = x - eta m
+
+    Clipping by norm estimates the geometric median, and clipping by coordinate the median of every coordinate. With a
+    very large tau, the method is SGD.
+
+    Attributes:
+        eta: step size, a number or a schedule.
+        tau: clipping radius, the largest change of the estimate in a round.
+        by_coordinate: clip every coordinate, instead of the norm.
+        batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
+
+    Reference: Schaipp, Garrigos, Simsekli & Gower, *SGD with Clipping is Secretly Estimating the Median Gradient*,
+    arXiv 2402.12828.
+
+    Checked against an independent NumPy program only. With clipping by norm, it equals `fedavg` with one local step of
+    one client and `robust: {kind: clipping}`, whose radius is `eta tau`.
+    """
+
+    kind: ClassVar[str] = "median_sgd"
+    paper: ClassVar[str] = "Schaipp et al., arXiv 2402.12828"
+    provenance: ClassVar[Provenance] = "reconstruction"
+    needs: ClassVar[tuple[str, ...]] = ("gradient", "common start")
+
+    eta: StepSize
+    tau: Positive
+    by_coordinate: bool = False
+    batch: Sampling | None = None
+
+    @property
+    def aggregates_robustly(self) -> bool:
+        return True
+
+    async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64]:
+        return np.array([k % n])
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        return State(x0[:1], torch.zeros_like(x0[:1]))
+
+    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        gap = await Mean(f.gradient(s.x, self.batch, rng)) - s.median
+        size = gap.abs() if self.by_coordinate else gap.norm()
+        median = s.median + gap * (self.tau / size.clamp(min=self.tau))
+        return State(s.x - self.eta * median, median)

@@ -1,0 +1,41 @@
+"""Nearest-neighbour mixing: a robust rule that prepares the rows for another one."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+
+from fedsim.algorithms.robust import Robust, needed_clients
+from fedsim.api.ranges import Count
+
+
+@dataclass(frozen=True)
+class NearestNeighbours:
+    """Nearest-neighbour mixing: replaces every row by the mean of its n - bad nearest rows, then applies another rule.
+
+    The nearest rows include the row itself. Use it if the data of the clients differ, which weakens the other rules.
+
+    Attributes:
+        bad: largest number of Byzantine clients to tolerate.
+        then: the rule for the mixed rows, such as `{kind: trimmed, bad: 1}`.
+
+    Reference: Allouah, Farhadkhani, Guerraoui, Gupta, Pinot & Stephan, *Fixing by Mixing: A Recipe for Optimal
+    Byzantine ML under Heterogeneity*, AISTATS 2023. Checked against an independent NumPy program, whose mixing agrees
+    with the library ByzFL.
+    """
+
+    bad: Count
+    then: Robust
+    kind: Literal["nearest_neighbours"] = "nearest_neighbours"
+
+    @property
+    def needed(self) -> int:
+        """Smallest number of participating clients."""
+        return max(self.bad + 1, needed_clients(self.then))
+
+    def __call__(self, v: torch.Tensor, last: torch.Tensor | None) -> torch.Tensor:
+        # Sorting puts NaN last, so a client with such values is far from all others.
+        nearest = (((v - row) ** 2).sum(dim=1).argsort(stable=True)[: len(v) - self.bad] for row in v)
+        return self.then(torch.stack([v[rows].mean(dim=0) for rows in nearest]), last)

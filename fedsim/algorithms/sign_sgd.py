@@ -1,0 +1,72 @@
+"""signSGD with a majority vote: one bit for each parameter in both directions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import torch
+
+from fedsim import Rows, Sampling, Serve, StepSize, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance
+from fedsim.api.ranges import Fraction
+from fedsim.compression import Packed
+
+
+@dataclass
+class State:
+    """The model, and the momentum of each client."""
+
+    x: Rows
+    m: Rows
+
+
+def signs(v: torch.Tensor) -> Packed:
+    """Return the signs of rows as a message with one bit for each number. 0 counts as positive."""
+    return Packed(lambda negative: 1 - 2 * negative.to(v.dtype), v < 0)
+
+
+def majority(votes: torch.Tensor, _: Any) -> tuple[Packed, None]:
+    """Return the majority of each coordinate. A forged vote has no more weight than an honest one."""
+    return signs(signs(votes).dense.sum(dim=0, keepdim=True)), None
+
+
+@dataclass(frozen=True)
+class SignSGD(SyncAlgorithm):
+    """Descent along the majority of the clients' signs, with one bit for each parameter in both directions.
+
+    Use it for very slow links, or against a minority of Byzantine clients. It needs similar data on all clients, and a
+    decreasing step size to converge:
+
+        m_i = beta m_i + (1 - beta) g_i,   x = x - eta sign(sum_i sign(m_i))
+
+    A bit cannot express 0, which therefore counts as positive.
+
+    Attributes:
+        eta: step size, a number or a schedule.
+        momentum: factor beta. With a positive value, the method is called Signum.
+        batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
+
+    Reference: Bernstein, Zhao, Azizzadenesheli & Anandkumar, *signSGD with Majority Vote is Communication Efficient and
+    Fault Tolerant*, ICLR 2019.
+
+    Checked against an independent NumPy program, and by reading the authors' code. That code applies weight decay after
+    the vote, whereas `l2` is a part of the gradient here.
+    """
+
+    kind: ClassVar[str] = "sign_sgd"
+    paper: ClassVar[str] = "Bernstein et al., ICLR 2019"
+    provenance: ClassVar[Provenance] = "reconstruction"
+    needs: ClassVar[tuple[str, ...]] = ("gradient", "common start", "no local layers")
+
+    eta: StepSize
+    momentum: Fraction = 0.0
+    batch: Sampling | None = None
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        return State(x0, torch.zeros_like(x0))
+
+    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        m = self.momentum * s.m + (1 - self.momentum) * f.gradient(s.x, self.batch, rng)
+        vote, _ = await Serve(signs(m), majority)
+        return State(s.x - self.eta * vote, m)

@@ -1,0 +1,74 @@
+"""ZO-RankSGD: descent from rankings of points alone."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+import torch
+
+from fedsim import InputError, Mean, Rows, Sampling, StepSize, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.ranges import Count
+
+
+@dataclass
+class State:
+    """The model of each node."""
+
+    x: Rows
+
+
+@dataclass(frozen=True)
+class ZORankSGD(SyncAlgorithm):
+    """Descent without function values: nodes only rank random points near the model.
+
+    Use it if points can be compared, but have no value, as with `problem.kind: ranking`. Each node ranks the best k of
+    the m points `x + mu xi`, with normal directions xi. The server averages the directions of all nodes:
+
+        g_i = mean of (xi_worse - xi_better) over all pairs with a known order,   x = x - eta mean_i g_i
+
+    A ranking counts as m `queries`. The length of g does not shrink near a minimum, so decrease eta and mu.
+
+    Attributes:
+        eta: step size, a number or a schedule.
+        mu: distance of the points from the model, a number or a schedule.
+        m: number of points of a ranking.
+        k: number of best points whose order is known.
+        batch: sampling of the records on which the loss of a network or a formula is evaluated. By default, all.
+
+    Reference: Tang, Rybin & Chang, *Zeroth-Order Optimization Meets Human Feedback: Provable Learning via Ranking
+    Oracles*, ICLR 2024, which has a single node.
+
+    Checked against an independent NumPy program, which lists all pairs. These give the point of rank j the weight
+    `2j - m - 1`. The authors' code has `2j - m - 2`, and adds a line search.
+    """
+
+    kind: ClassVar[str] = "zo_rank_sgd"
+    paper: ClassVar[str] = "Tang, Rybin & Chang, ICLR 2024"
+    provenance: ClassVar[Provenance] = "reconstruction"
+    needs: ClassVar[tuple[str, ...]] = ("common start", "no local layers", "no statistics")
+    goals: ClassVar[tuple[str, ...]] = ("minimum",)
+
+    eta: StepSize
+    mu: StepSize
+    m: Count
+    k: Count
+    batch: Sampling | None = None
+
+    def resolve(self, setting: Setting) -> Self:
+        if self.k > self.m or self.m < 2:
+            raise InputError(f"algorithm.m: got {self.m}, and k = {self.k}. Use at least 2 points, and at least k")
+        setting.require(self.called, *(["sampled values"] if self.batch else []))
+        return super().resolve(setting)
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        return State(x0)
+
+    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        xi = rng.normal("directions", self.m * s.x.shape[1]).view(len(s.x), self.m, -1).to(s.x)
+        places = f.rank(s.x[:, None] + self.mu * xi, best=self.k, batch=f.sample(self.batch, rng))
+        worse = (places[:, :, None] - places[:, None]).sign()
+        weights = worse.sum(dim=2).to(xi) / (worse > 0).sum(dim=(1, 2)).clamp(min=1)[:, None]
+        g = sum((weights[:, j, None] * xi[:, j] for j in range(self.m)), torch.zeros_like(s.x))
+        return State(f.inside(s.x - self.eta * await Mean(g)))

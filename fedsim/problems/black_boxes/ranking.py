@@ -1,0 +1,73 @@
+"""Custom functions that can only rank points, such as the judgement of a person."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedsim.api.problem import Nodes
+from fedsim.components.generators import follow, seeded
+from fedsim.errors import InputError, RunError, Unsupported, quoted
+from fedsim.problems.black_boxes.constraints import own_function
+from fedsim.problems.black_boxes.evaluation import Here
+from fedsim.problems.black_boxes.user_functions import OwnBlackBox, OwnFailures, OwnParameters
+
+
+@dataclass(frozen=True)
+class RankingParameters(OwnParameters):
+    """Custom function `rank(points, node)` that returns the numbers of the best points, starting with the best one.
+
+    The argument is float64 `[count, dim]`, in your units. The function may list all points, or only the best ones.
+    There is no loss, so record the coordinates `x.*`. `workers`, `noise` and `failures` do not apply.
+
+    Attributes:
+        function: `file.py:name` for a file in the scenario's folder, or `package.module:name` for a module that is
+            installed or in this folder.
+    """
+
+    function: str
+
+    def __post_init__(self) -> None:
+        if self.workers > 1 or self.noise or self.failures != OwnFailures():
+            raise InputError("a ranking has no single values. Remove workers, noise and failures")
+
+    def problem(self, n: int, seed: int, base: Path) -> Ranking:
+        """Return the problem. This imports the function."""
+        return Ranking(self, n, base, own_function(self.function, "problem.function", base))
+
+
+class Ranking(OwnBlackBox):
+    """Black box whose value at a point is its place among the points of the same call."""
+
+    kind = "ranking"
+    only_ranks = True
+
+    def __init__(self, p: RankingParameters, n: int, base: Path, rank: Callable[..., Any]) -> None:
+        super().__init__(p, n, base, Here(rank, p.function), {"function": p.function})
+        self._rank = rank
+
+    def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        """Return the places `[rows, count]`. Points that the function does not list share the last one."""
+        inside, count = self.inside(points.double()), points.shape[1]
+        places, seeds = np.full(points.shape[:2], float(count)), self.seeds_of(inside, nodes)
+        with seeded():
+            for row, node in enumerate(nodes.tolist()):
+                follow(seeds[row, 0])
+                answer = self._rank(self.real(inside[row].numpy()), node)
+                order = np.asarray(answer).reshape(-1)
+                if order.dtype.kind not in "iu" or len(np.intersect1d(order, np.arange(count))) < max(len(order), 1):
+                    raise RunError(
+                        f"problem.function: client {node} returned {quoted(answer)}. Return different numbers of"
+                        f" points from 0 to {count - 1}, starting with the best one"
+                    )
+                places[row, order] = np.arange(len(order))
+                self.evaluations += 1
+        return torch.from_numpy(places)
+
+    def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        raise Unsupported("problem 'ranking' has no loss, because its function only ranks points")
