@@ -35,7 +35,7 @@ def features_of(p: Prepared) -> Iterator[Feature]:
     if p.setting.adversary is not None:
         from fedsim.engine.features.adversary import Adversary
 
-        yield Adversary(p.setting.adversary)
+        yield Adversary(p.setting.adversary, p.scenario.base)
     if p.platform is not None:
         from fedsim.cluster.deadline import Deadline
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.algorithms.private import PrivateAlgorithm
-from fedsim.api.algorithm import Algorithm, ServerAlgorithm, SyncAlgorithm
+from fedsim.api.algorithm import Algorithm, ServerAlgorithm, SyncAlgorithm, refuse_other_goal
 from fedsim.components import registry
 from fedsim.engine.features import order
 from fedsim.errors import InputError
@@ -117,7 +117,10 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
     with at("adversary"):
         if "adversary" in sections and not isinstance(algorithm, SyncAlgorithm):
             raise InputError("adversary: attacks need a synchronous algorithm. Remove the section")
+        if "adversary" in sections and ":" in str(sections["adversary"].kind):
+            registry.find("adversary", sections["adversary"].kind, scenario.base)
     with at("algorithm"):
+        refuse_other_goal(problem, algorithm)
         _refuse_no_prox(problem, algorithm, scenario.base)
         virtual = scenario.schedule.get("kind") not in ("live", "cluster")
         _refuse_what_stays(problem, algorithm, sections.get("privacy"), virtual)

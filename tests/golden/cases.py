@@ -166,6 +166,25 @@ CASES: dict[str, Section | list[Section]] = {
     "own_client": _case(SERVER, RIDGE, {"kind": "own_client", "client": CLIENT}),
     "fedasync": _case(SERVER, LOGISTIC, {"kind": "fedasync", **LOCAL}, cluster=CLUSTER),
     "fedbuff": _case(SERVER, LOGISTIC, {"kind": "fedbuff", **LOCAL, "buffer": 3}, cluster=CLUSTER),
+    "fednl": _case(SERVER, SOFTMAX, {"kind": "fednl", "rank": 15}, schedule={"horizon": 2}),
+    "dane": _case(SERVER, RIDGE, {"kind": "dane", "mu": 2.0}),
+    "heterofl": _case(SERVER, NETWORK, {"kind": "heterofl", "eta": 0.1, "rates": [1, 0.5], "participants": 3}),
+    "fltrust": _case(SERVER, SOFTMAX, {"kind": "fltrust", "eta": 0.1, "batch": FEW}, adversary={"nodes": [3]}),
+    "sign_sgd": _case(SERVER, LOGISTIC, {"kind": "sign_sgd", "eta": 0.05, "momentum": 0.5}, adversary={"nodes": [3]}),
+    "hierarchical_fedavg": _case(
+        {"kind": "complete", "n": 5}, RIDGE, {"kind": "hierarchical_fedavg", "eta": 0.05, "group": 2}
+    ),
+    "median_sgd": _case(SERVER, RIDGE, {"kind": "median_sgd", "eta": 0.05, "tau": 0.5, "batch": FEW}),
+    "fednest": _case(
+        SERVER,
+        {"kind": "ridge_tuning", "data": NUMBERS},
+        {"kind": "fednest", "alpha": 0.1, "beta": 0.05, "smoothness": 10, "terms": 2},
+    ),
+    "extragradient": _case(RING, {"kind": "game"}, {"kind": "extragradient", "eta": 0.1}),
+    "dual_diffusion": _case(RING, {"kind": "allocation"}, {"kind": "dual_diffusion", "primal": 0.3, "dual": 0.5}),
+    "cbo": _case(SERVER, BLACK_BOX, {"kind": "cbo", "alpha": 5, "dt": 0.1, "sigma": 1}),
+    "zo_rank_sgd": _case(SERVER, BLACK_BOX, {"kind": "zo_rank_sgd", "eta": 0.05, "mu": 0.01, "m": 4, "k": 2}),
+    "decomfl": _case(SERVER, LOGISTIC, {"kind": "decomfl", "eta": 0.05, "mu": 0.01, "participants": 2}),
     "diff2_gd": _case(SERVER, LOGISTIC, {"kind": "diff2_gd", **CORRECTED}, privacy=PRIVATE),
     "diff2_bvr_l_sgd": _case(
         SERVER,

@@ -89,9 +89,22 @@ PARAMETERS: dict[str, dict] = {
     "dp_fedavg": {"eta": 0.05, "local_steps": 3, "clip_model": 0.5, "client_rate": 0.5},
     **{kind: {"eta": 0.01} for kind in (*STEPS, *BASELINES, "choco_sgd", "beer")},
     "clipped_gossip": {"eta": 0.01, "radius": 0.1},
+    **{kind: {"eta": 0.01} for kind in ("fltrust", "sign_sgd", "extragradient")},
+    "dane": {"mu": 30.0},
+    "heterofl": {"eta": 0.05, "rates": [1.0, 0.5], "participants": 3},
+    "hierarchical_fedavg": {"eta": 0.01, "group": 2},
+    "median_sgd": {"eta": 0.01, "tau": 0.5},
+    "fednest": {"alpha": 0.1, "beta": 0.05, "smoothness": 10.0, "terms": 2},
+    "dual_diffusion": {"primal": 0.3, "dual": 0.5},
+    "cbo": {"alpha": 0.1, "dt": 0.1, "sigma": 1.0, "graph": True},
+    "zo_rank_sgd": {"eta": 0.05, "mu": 0.01, "m": 4, "k": 2},
+    "decomfl": {"eta": 0.01, "mu": 0.01, "directions": 2, "participants": 3},
 }
 # What an algorithm is played on where it is not made for every problem.
 PLAYED_ON: dict[str, dict] = {
+    **dict.fromkeys(("heterofl", "zo_rank_sgd", "decomfl"), PROBLEMS["softplus network"]),
+    "fednest": {"kind": "ridge_tuning", "data": NUMBERS},
+    "dual_diffusion": {"kind": "allocation"},
     "router_replay": {"kind": "router_scores", "tokens": 47, "fresh": True, "layers": 2},
     "moe_training": {"kind": "byte_language", "sequence": 9, "validation": 2, "moe_num_experts": 10, "d_model": 12},
 }
@@ -101,7 +114,16 @@ def _made(kind: str):
     return registry.find("algorithm", kind, Path())(**PARAMETERS.get(kind, {}))
 
 
-LONG = ("fzoos", "moe_training", "fedzo", "scaffold_zo", "fedprox_zo", "adom_plus")  # with the slow proofs
+LONG = (
+    "fzoos",
+    "moe_training",
+    "fedzo",
+    "scaffold_zo",
+    "fedprox_zo",
+    "adom_plus",
+    "fednest",
+    "heterofl",
+)  # with the slow proofs
 
 
 @pytest.mark.parametrize(
@@ -119,7 +141,12 @@ WAYS = (Sampling(3), Sampling(3, "epoch"), Sampling(3, "poisson"))
 @pytest.mark.parametrize(
     ("kind", "sampling"),
     [
-        pytest.param(kind, way, id=f"{kind}-{way.kind}", marks=pytest.mark.slow if (turn + i) % len(WAYS) else [])
+        pytest.param(
+            kind,
+            way,
+            id=f"{kind}-{way.kind}",
+            marks=pytest.mark.slow if (turn + i) % len(WAYS) or kind in PLAYED_ON else [],
+        )
         for turn, kind in enumerate(
             k for k in registry.kinds("algorithm") if hasattr(_made(k), "batch") and k not in ON_VALUES
         )
@@ -130,7 +157,7 @@ def test_every_algorithm_keeps_the_laws_with_minibatches(kind, sampling):
     """The same with records drawn for every gradient, by each way of drawing; quick tests take these in turn."""
     made = _made(kind).derived(batch=sampling)
     network = build(PROBLEMS["softplus network"], 5, 1, Path()) if isinstance(made, OnValues) else None
-    testing.check(made, network)
+    testing.check(made, build(PLAYED_ON[kind], 5, 1, Path()) if kind in PLAYED_ON else network)
 
 
 @pytest.mark.parametrize("name", PROBLEMS)

@@ -28,18 +28,15 @@ if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
 
 
-def custom_attack(attack: Attack, base: Path) -> Callable[..., torch.Tensor] | None:
-    """Return the function of a custom attack, whose file is in the folder `base`, or None for a built-in one."""
-    return registry.find("adversary", attack.kind, base) if callable(attack.kind) or ":" in attack.kind else None
-
-
 class Adversary(Feature):
-    """Carries out an attack."""
+    """Carries out an attack. The file of a custom one is in the folder `base`."""
 
     name: ClassVar[str] = "adversary"
 
     def __init__(self, attack: Attack, base: Path = Path()) -> None:
-        self._attack, self._custom = attack, custom_attack(attack, base)
+        self._attack = attack
+        is_custom = callable(attack.kind) or ":" in attack.kind
+        self._custom = registry.find("adversary", attack.kind, base) if is_custom else None
 
     def join(self, run: Run) -> None:
         self._network = run.network
