@@ -14,6 +14,7 @@ import fedsim
 # of single records.
 WITHOUT_NETWORKS = {"dadao", "continuized", "msda", "adom_plus", "admm", "moe_training", "router_replay"}
 WITHOUT_NETWORKS |= {"diff2_gd", "diff2_bvr_l_sgd", "dp_gd", "dp_sgd", "dp_srm"}
+WITHOUT_NETWORKS |= {"dane", "fednest", "dual_diffusion"}
 DATA = {"kind": "synthetic_classification", "samples": 12, "dim": 6, "classes": 3}
 UNEQUAL = {"kind": "dirichlet", "alpha": 1, "min_size": 4}
 MLP = {"kind": "module", "model": "mlp", "hidden": [4, 4], "data": DATA, "partition": UNEQUAL}
