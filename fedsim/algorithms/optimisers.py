@@ -327,7 +327,9 @@ def _missing(beta: float, k: Number, like: torch.Tensor) -> float | torch.Tensor
     """
     if isinstance(k, int):
         return 1.0 - beta ** (k + 1)
-    return torch.tensor([[1.0 - beta ** (count + 1)] for count in k[:, 0].tolist()], dtype=torch.float64).to(like)
+    return torch.tensor([1.0 - beta ** (count + 1) for count in k[:, 0].tolist()], dtype=torch.float64)[:, None].to(
+        like
+    )
 
 
 def _missing_of(options: Adam | Muon, k: Number, like: torch.Tensor) -> tuple[Step, Step]:

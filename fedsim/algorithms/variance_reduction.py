@@ -73,6 +73,11 @@ class SAGA(_Estimator):
             raise InputError(f"algorithm.batch: saga samples records with replacement. Remove kind: {batch.kind}")
         if not setting.records.all():
             raise InputError("algorithm.estimator: saga needs records, and this problem has none. Remove it")
+        if not setting.problem.trains_on_one:
+            raise InputError(
+                "algorithm.estimator: saga needs gradients of single records, on which batch norm cannot train. Use"
+                " svrg or sarah with a batch, or group or layer norm"
+            )
         return with_fields(self, _longest=int(setting.records.max()))
 
     def start(self, f: Oracle, x: torch.Tensor) -> Memory:

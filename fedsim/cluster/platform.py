@@ -89,6 +89,11 @@ class Platform:
 
     def unit(self, records: Ints) -> float:
         """Return the seconds in which a node computes one gradient, on average over the nodes."""
+        if not self.gradients(records).all():
+            raise InputError(
+                "cluster.compute.sample_seconds: the problem has no records, so its gradients would take no time. Use"
+                " gradient_seconds instead"
+            )
         usual = math.exp(self.jitter**2 / 2) * (1 + self.straggling[0] * (self.straggling[1] - 1))
         return float(usual / np.mean(1 / self.gradients(records)))
 

@@ -28,7 +28,6 @@ from numba.core import caching
 
 from fedsim.files import locked, user
 
-
 _held: set[tuple[int, str]] = set()  # the locks of this process, by thread and name
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any, Literal, get_type_hints
@@ -146,7 +147,7 @@ def refuse_divergence(states: Sequence[Any], nodes: Sequence[Ints], number: int)
                     f"{type(state).__name__}.{name} is {type(value).__name__} after round {number}. To return a tensor,"
                     f" {such}"
                 )
-            if is_rows and isinstance(value, torch.Tensor) and (value.dim() == 0 or len(value) != len(own)):
+            if is_rows and isinstance(value, torch.Tensor) and (value.dim() == 0 or value.shape[0] != len(own)):
                 raise RunError(
                     f"{type(state).__name__}.{name} has shape {tuple(value.shape)} after round {number}."
                     f" Return one row for each of the {len(own)} nodes of this block"
@@ -163,7 +164,7 @@ def refuse_divergence(states: Sequence[Any], nodes: Sequence[Ints], number: int)
 
 def _finite(value: torch.Tensor) -> bool:
     """Return whether all numbers are finite. Their sum shows it quickly, unless it overflows."""
-    return bool(value.sum().isfinite()) or bool(value.isfinite().all())
+    return math.isfinite(value.sum().item()) or bool(value.isfinite().all())
 
 
 def whole(values: Sequence[Any]) -> NDArray | Kept:

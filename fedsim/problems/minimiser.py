@@ -16,15 +16,15 @@ TOLERANCE, MOST = 1e-15, 200_000
 
 
 def minimiser(problem: Problem, nodes: Nodes) -> torch.Tensor | None:
-    """Return the minimiser `[dim]` of the mean of these nodes' `f_i` plus r. L and mu > 0 must be known.
+    """Return the minimiser `[dim]` of the mean of these nodes' `f_i` plus r, or None without L and mu > 0.
 
     The iteration stops when x no longer changes in double precision. The result is None if this needs too many steps,
     or if it never happens because the user has specified a too small L.
     """
     import torch
 
-    assert problem.L is not None
-    assert problem.mu is not None
+    if problem.L is None or problem.mu is None or not problem.has_gradient:
+        return None
     L, mu = float(problem.L[nodes].mean()), float(problem.mu[nodes].mean())
     if mu <= 0:
         return None

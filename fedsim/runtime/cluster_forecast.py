@@ -16,6 +16,7 @@ from fedsim.cluster.forecast import by_round, forecast
 from fedsim.cluster.server import ServerEvents
 from fedsim.engine.rounds.pooled import PooledRounds
 from fedsim.engine.rounds.run import Rounds
+from fedsim.problems.regularised import Regularised
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
@@ -64,6 +65,8 @@ def on_cluster(p: Prepared) -> dict[str, Any]:
 
 def without_gradients(problem: Problem) -> Problem:
     """Return a copy of the problem that returns arbitrary numbers of the right shape instead of gradients."""
+    if isinstance(problem, Regularised):
+        return Regularised(without_gradients(problem.smooth), problem.term)
     twin: Any = copy(problem)
 
     @cache

@@ -15,6 +15,7 @@ from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.privacy.joint_spending import refuse_mixtures
 from fedsim.runtime.cluster_forecast import cluster_lines, on_cluster
 from fedsim.runtime.rank_costs import as_lines, spread
+from fedsim.runtime.rehearsal import rehearse
 from fedsim.runtime.run_json import guarantee_of, provenance
 from fedsim.runtime.runners import node_rates_of
 from fedsim.scenario.load import Study, load_study
@@ -58,6 +59,7 @@ def check(
 
 def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[str, Any]:
     """Return the facts of one prepared run as plain data."""
+    rehearse(p)
     s = p.setting
     guarantee = guarantee_of(p)
     facts: dict[str, Any] = {

@@ -32,7 +32,7 @@ def refusal(scenario):
             with named(scenario):
                 fedsim.check(copy.deepcopy(scenario))
             _REFUSALS[key] = None
-        except fedsim.InputError as error:
+        except fedsim.FedsimError as error:
             _REFUSALS[key] = str(error)
     return _REFUSALS[key]
 
@@ -60,7 +60,7 @@ def accepted(draft, folder):
     """Return the draft without the changes that fedsim rejects, or None. `run` must reject what `check` rejects."""
     changes = list(draft.changes)
     while message := refusal(scenario := Draft(draft.plain, changes).scenario()):
-        with named(scenario), contextlib.suppress(fedsim.InputError):
+        with named(scenario), contextlib.suppress(fedsim.FedsimError):
             with contextlib.suppress(fedsim.Diverged):
                 run(scenario, folder)
             raise AssertionError(f"run accepts what check rejects: {message}")

@@ -1,0 +1,61 @@
+"""Runs the first round of a small scenario without saving anything, so that `check` rejects what `run` would reject.
+
+Some combinations only fail when a method makes its first request or asks for its first gradient. No list of rules can
+know this for custom methods.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from copy import copy
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from fedsim.api.algorithm import DynamicsAlgorithm
+from fedsim.errors import Diverged
+from fedsim.problems.black_boxes.base import BlackBox
+from fedsim.problems.regularised import Regularised
+from fedsim.runtime.start import start_rows
+
+if TYPE_CHECKING:
+    from fedsim.api.problem import Problem
+    from fedsim.runtime.prepared import Prepared
+
+# Larger runs are not rehearsed, because a check should take seconds. These are nodes, and numbers that a round reads.
+MOST_NODES, MOST_NUMBERS = 2_000, 10**8
+
+
+class _Queried(BaseException):
+    """The method has asked for a value of a black box, which may be expensive."""
+
+
+def rehearse(p: Prepared) -> None:
+    """Raise the error with which the run would end in its first round, or at its first gradient."""
+    numbers = max(int(p.problem.records.sum()), 100 * p.topology.n) * p.problem.dim
+    if not p.kind.has_models or p.topology.n > MOST_NODES or numbers > MOST_NUMBERS:
+        return
+    p = replace(p, problem=_without_queries(p.problem))
+    with suppress(Diverged, _Queried):
+        if p.kind.in_rounds:
+            runner = p.player()
+            runner.start()
+            runner.advance(1)
+        elif not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks:
+            # Starting the events would compile their loop, so only one gradient is tried.
+            x = start_rows(p.scenario, p.problem, p.layout)[[0, 0]]
+            p.problem.gradient(x, p.layout.nodes[[0, 0]])
+
+
+def _without_queries(problem: Problem) -> Problem:
+    """Return the problem, or a copy of a black box that ends the rehearsal instead of evaluating its function."""
+    if isinstance(problem, Regularised):
+        return Regularised(_without_queries(problem.smooth), problem.term)
+    if not isinstance(problem, BlackBox):
+        return problem
+
+    def end(*_: Any) -> NoReturn:
+        raise _Queried
+
+    twin: Any = copy(problem)
+    twin.answers = twin.values = end
+    return twin
