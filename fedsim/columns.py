@@ -7,7 +7,7 @@ problem or an algorithm defines need no entry. Small values of such a metric are
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from functools import cache
 from typing import Any, Literal
@@ -207,6 +207,13 @@ def count_of(name: str) -> str | None:
     """Return the name of the count in `COUNT_per_node`, or None. Such columns are computed from the recorded count."""
     count = name.removesuffix("_per_node")
     return count if count != name and count in COUNTS else None
+
+
+def has_reached(row: Mapping[str, Any], n: int, budget: tuple[str, float]) -> bool:
+    """Return whether the observation of a run with `n` nodes has reached a cost, which may be a count per node."""
+    cost, amount = budget
+    count = count_of(cost)
+    return (row.get(count, 0) / n if count else row.get(recorded_as(cost), 0)) >= amount
 
 
 @cache

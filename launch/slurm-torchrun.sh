@@ -10,7 +10,22 @@ export OMP_NUM_THREADS=1
 [[ -z "${SLURM_CPUS_PER_TASK:-}" ]] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK # otherwise, srun uses one core
 processes=${SLURM_GPUS_ON_NODE:-${SLURM_CPUS_PER_TASK:?give sbatch --cpus-per-task or --gpus-per-node}}
 hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
-[[ "${1:-}" == resume ]] || set -- run "$@" # `resume FOLDER` instead of a scenario continues a run
+if [[ "${1:-}" != resume ]]; then # `resume FOLDER` instead of a scenario continues a run
+  set -- run "$@"
+  # After a preemption or a failed host, Slurm starts this script again. The run then continues in its folder.
+  if ((${SLURM_RESTART_COUNT:-0})); then
+    folder='' options=() before=''
+    for word in "$@"; do
+      case "$before $word" in
+        "--folder "* | *" --folder="*) folder=${word#--folder=} ;;
+        "--hook "* | *" --hook" | *" --hook="* | *" --json" | *" --no-progress" | *" --no-plot") options+=("$word") ;;
+      esac
+      before=$word
+    done
+    : "${folder:?this job was requeued, but has no --folder. Submit it again with: resume runs/NAME}"
+    [[ ! -e $folder/run.json && ! -e $folder/study.json ]] || set -- resume "$folder" "${options[@]}"
+  fi
+fi
 # After SIGTERM, processes have 60 seconds to save a checkpoint (default: 30). Older versions of torch ignore this.
 export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=60
 set -x

@@ -91,7 +91,11 @@ def flower(
 def sweep(
     scenario: ScenarioFile,
     values: Annotated[
-        list[str] | None, typer.Argument(help="Axes: KEY=a,b,c or KEY=log:a,b,n; a single KEY=VALUE overrides.")
+        list[str] | None,
+        typer.Argument(
+            help="Axes: KEY=a,b,c or KEY=log:a,b,n; for a search also KEY=uniform:a,b, log_uniform:a,b or integers:a,b."
+            " A single KEY=VALUE overrides."
+        ),
     ] = None,
     short: Short = False,
     folder: Annotated[
@@ -99,28 +103,52 @@ def sweep(
     ] = None,
     cell: Annotated[int | None, typer.Option(help="Run only this cell of the grid (for array jobs).")] = None,
     cells: Annotated[bool, typer.Option("--cells", help="Print the numbers of the cells and exit.")] = False,
+    on: Annotated[str, typer.Option(help="Where the runs are simulated: local or slurm.")] = "local",
+    slurm: Annotated[
+        list[str] | None, typer.Option(metavar="KEY=VALUE", help="An option of sbatch, such as time=120 (default 60).")
+    ] = None,
+    jobs: Annotated[int | None, typer.Option(min=1, help="Largest number of Slurm jobs at once (default 100).")] = None,
     hook: Hooks = None,
     as_json: Json = False,
     no_progress: NoProgress = False,
     no_plot: NoPlot = False,
 ) -> None:
-    """Run all variants for every point of a grid, in parallel. Runs that have already finished are kept."""
+    """Run all variants for every point of a grid or a search, in parallel. Runs that have already finished are kept."""
     from fedsim.cli.progress import cells_shown
+    from fedsim.errors import InputError
     from fedsim.runtime.user_hooks import hooks
     from fedsim.scenario.grid import from_command_line
     from fedsim.scenario.load import load_study
     from fedsim.scenario.overrides import parsed
     from fedsim.study import sweep as sweeping
+    from fedsim.study.executors import slurm_executor
 
+    if on not in ("local", "slurm"):
+        raise InputError(f"--on: got {on}. Use local or slurm; for other executors, call fedsim.sweep in Python")
+    if on == "local" and (slurm or jobs):
+        raise InputError(f"{'--slurm' if slurm else '--jobs'}: this option is for a cluster. Add --on slurm")
     texts, axes = from_command_line(values or ())
     overrides = parsed(texts) | {f"sweep.{key}": given for key, given in axes.items()}
     if cells:
         numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
         print(to_json(numbered) if as_json else "\n".join(f"{k} {a}-{b}" for k, (a, b) in numbered.items()))
         return
+    executor = None
+    if on == "slurm":
+        root = folder or Path("runs", load_study(scenario, overrides=overrides, short=short).name)
+        executor = slurm_executor(slurm or (), root / "slurm")
     shown = cells_shown(not (no_progress or as_json), silent=as_json)
     with summarised(as_json and cell is None), hooks(hook or ()), shown as progress:
-        result = sweeping.sweep(scenario, overrides=overrides, short=short, folder=folder, cell=cell, progress=progress)
+        result = sweeping.sweep(
+            scenario,
+            overrides=overrides,
+            short=short,
+            folder=folder,
+            cell=cell,
+            progress=progress,
+            executor=executor,
+            jobs=jobs,
+        )
     if not leads():
         return
     if cell is not None:
@@ -131,6 +159,9 @@ def sweep(
 
 def resume(
     folder: Annotated[Path, typer.Argument(help="The folder of an interrupted run or study.")],
+    horizon: Annotated[
+        list[str] | None, typer.Argument(metavar="[schedule.horizon=N]", help="Extend finished runs to this horizon.")
+    ] = None,
     trust: Annotated[
         bool, typer.Option("--trust", help="Run the code that a copied folder, or another user's folder, refers to.")
     ] = False,
@@ -152,7 +183,7 @@ def resume(
             f"{printable(named_code)}\nDo you trust this folder, and want to continue?", err=True
         )
     with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
-        result = fedsim.study.run.resume(folder, progress=progress, trust=trust)
+        result = fedsim.study.run.resume(folder, progress=progress, trust=trust, overrides=horizon or ())
     if not leads():
         return
     print_result(result, as_json, pictures=not no_plot)

@@ -20,7 +20,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
-from dataclasses import dataclass, field, fields, is_dataclass, make_dataclass
+from dataclasses import dataclass, field, fields, is_dataclass, make_dataclass, replace
 from functools import cache, partial
 from inspect import signature
 from pathlib import Path
@@ -152,6 +152,37 @@ def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
     if not keys:
         return {}
     return vars(make(make_dataclass("Keys", keys, frozen=True), {name: given[name] for name, _ in keys}, at=at))
+
+
+def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -> Any:
+    """Return a copy of a Python object with other values of its dotted keys, which are checked as in a scenario.
+
+    Raises:
+        InputError: as `build`.
+    """
+    cls = type(component)
+    if not is_dataclass(cls):
+        raise refusal([(at, f"{cls.__name__} has no keys that a sweep can change. Sweep over a list of objects")])
+    names = dict(zip(_keys(cls), (one.name for one in fields(cls) if one.init), strict=True))
+    hints, values = get_type_hints(cls, include_extras=True), {}
+    for key in dict.fromkeys(dotted.partition(".")[0] for dotted in changes):
+        if key not in names:
+            raise refusal([((*at, key), f"unknown key{did_you_mean(key, names)}; known: {', '.join(names)}")])
+        name = names[key]
+        inner = {dotted.partition(".")[2]: v for dotted, v in changes.items() if dotted.startswith(f"{key}.")}
+        checked = make_dataclass("Keys", [(name, hints[name])], frozen=True)
+        value = getattr(component, name)
+        if key in changes:
+            value = vars(make(checked, {key: changes[key]}, base, at))[name]
+        if inner and (value is None or "kind" in inner):
+            value = vars(make(checked, {key: inner}, base, at))[name]
+        elif inner:
+            value = with_keys(value, inner, base, (*at, key))
+        values[name] = value
+    try:
+        return replace(component, **values)
+    except ValueError as error:
+        raise refusal([(at, str(error))]) from error
 
 
 @cache

@@ -142,7 +142,7 @@ class MoETraining(Step, SyncAlgorithm):
                 f" ({self.learning_rate:g}), and the schedule ({setting.rounds} steps) must outlast warmup"
                 f" ({self.warmup})"
             )
-        return self.derived(_problem=problem, _steps=setting.rounds)
+        return self.derived(_problem=problem, _steps=0 if end is None else setting.rounds)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         return rules.notes(self, self._problem.p.score_func)

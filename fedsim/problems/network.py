@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -114,6 +115,7 @@ class Network(ProblemSpec):
         seed: int | None = None,
         missing: Missing = "refuse",
     ) -> None:
+        self._call = {name: value for name, value in locals().items() if name != "self"}
         if not isinstance(arguments, Mapping | None):
             raise InputError(
                 f"Network.arguments: got {quoted(arguments)}. Give a dictionary of arguments for the model"
@@ -133,6 +135,22 @@ class Network(ProblemSpec):
         self._missing: Missing = missing
         self._partition = Iid() if partition is None else factory.build("partition", partition)
         self._composite = None if composite is None else factory.build("composite", composite)
+
+    def with_keys(self, changes: Mapping[str, Any]) -> Network:
+        """Return a copy with other arguments, for the cells of a sweep. Keys may be dotted, as in `arguments.width`.
+
+        Raises:
+            InputError: there is no such argument, or its value is invalid.
+        """
+        call = dict(self._call)
+        for key, value in changes.items():
+            name, _, inner = key.partition(".")
+            if name not in call or (inner and not isinstance(call[name], Mapping | None)):
+                raise InputError(f"problem.{key}: unknown key{did_you_mean(name, call)}; known: {', '.join(call)}")
+            call[name] = {**(call[name] or {}), inner: value} if inner else value
+        twin = copy.copy(self)
+        Network.__init__(twin, **call)
+        return twin
 
     def problem(self, n: int, seed: int, base: Path, weights: str = "uniform") -> Problem:
         train, test, label = self._records

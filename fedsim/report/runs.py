@@ -33,7 +33,7 @@ def not_finished(runs: list[Result], caption: str = "Runs that did not finish") 
     rows = [
         [run.variant, text_of(run.facts.get("seed")), run.outcome, run.facts.get("error") or _observed(run)]
         for run in runs
-        if run.status != "finished"
+        if run.status not in ("finished", "pruned")
     ]
     if not rows:
         return None

@@ -31,7 +31,7 @@ def axes(study: StudyResult) -> Table | None:
     for variant, own in swept.items():
         # Runs of a variant without axes have no entry `of`, and that of a study without variants is None.
         runs = [run for run in study.runs if run.facts.get("of", run.variant) in (variant, None)]
-        cells = math.prod(len(values) for values in own.values())
+        cells = len({repr(run.facts.get("cell")) for run in runs})
         rows.append([variant, *(text_of(own.get(key)) for key in keys), str(cells), outcomes(runs) or "none"])
     return Table("The grid", ["variant", *keys, "cells", "runs"], rows)
 
@@ -112,7 +112,9 @@ def sensitivity(study: StudyResult, metric: str | None, highest: bool | None = N
     return [picture for picture in found if picture]
 
 
-def _numbers(values: Sequence[Any]) -> bool:
+def _numbers(values: Sequence[Any] | dict[str, Any]) -> bool:
+    if isinstance(values, dict):  # the range of a search
+        return True
     return len(values) > 1 and all(isinstance(v, int | float) and not isinstance(v, bool) for v in values)
 
 

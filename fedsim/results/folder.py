@@ -110,13 +110,17 @@ class RunFolder:
         # Both checkpoints have the same parameters, of which there may be one for each client.
         older = [{name: fact for name, fact in one.items() if name != "parameters"} for one in last]
         kept = [{**facts, "file": name, "sha256": sha256, "grown": grown}, *older]
-        text = json.dumps(_in_words({**kept[0], "before": kept[1:]}), allow_nan=False)
-        write_whole(root / MANIFEST, text + "\n")
+        self.write_manifest(kept)
         self._resumed = []
         for old in root.glob("state-*"):
             if old.name not in [one["file"] for one in kept]:
                 patiently(old.unlink)
         growing_arrays.remove_others(root, [one.get("grown", {}) for one in kept])
+
+    def write_manifest(self, checkpoints: Sequence[Mapping[str, Any]]) -> None:
+        """Write the facts of the valid checkpoints, the newest first."""
+        text = json.dumps(_in_words({**checkpoints[0], "before": checkpoints[1:]}), allow_nan=False)
+        write_whole(self.path / CHECKPOINT / MANIFEST, text + "\n")
 
     def remove_checkpoints(self) -> None:
         """Remove all checkpoints, the manifest first."""

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 STUDY = "study.json"
 TUNING = "tuning"  # folder of the tuning runs in the folder of a tuned study
+ENDED = ("finished", "failed", "pruned")  # statuses of runs that nobody needs to wait for
 
 
 @dataclass(frozen=True)
@@ -96,7 +97,8 @@ class Result(_Folder):
     def status(self) -> str:
         """`"finished"`, `"running"`, `"interrupted"`, `"failed"`, or `"killed"` if a study's run was killed twice.
 
-        If the process of an active run on this host no longer exists, the run counts as interrupted.
+        A run of a study is `"waiting"` before its start, and `"pruned"` if the halving of a search has stopped it. If
+        the process of an active run on this host no longer exists, the run counts as interrupted.
         """
         said = self.facts["status"]
         here = self.facts.get("machine", {}).get("host") == platform.node()
@@ -240,8 +242,8 @@ class StudyResult(_Folder):
             states = [run.status for run in self.runs]
         else:
             tuning = self.tuning.runs if self.tuning else []
-            states = [*(run.status for run in tuning if run.status not in ("finished", "failed")), "waiting"]
-        return next((s for s in states if s != "finished"), "finished")
+            states = [*(run.status for run in tuning if run.status not in ENDED), "waiting"]
+        return next((s for s in states if s not in ("finished", "pruned")), "finished")
 
     @property
     def digest(self) -> str | None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.columns import CLOCKS, COUNTS, ENORMOUS, column_of, recorded_as
+from fedsim.columns import CLOCKS, COUNTS, ENORMOUS, column_of, has_reached, recorded_as
 from fedsim.errors import Diverged, FedsimError, InputError, RunError, Stopped
 from fedsim.files import memory, whole
 from fedsim.parallel.collectives import (
@@ -60,6 +60,7 @@ def play(
     progress: Progress | None = None,
     again: bool = False,
     started_with: str | None = None,
+    until: tuple[str, float] | None = None,
 ) -> Result:
     """Simulate one run, and write its results into `folder`. All ranks of a job compute, and rank 0 writes.
 
@@ -70,6 +71,7 @@ def play(
         progress: called after every observation.
         again: whether to resume the run from its last checkpoint.
         started_with: for a resumed run, the version of fedsim that started it.
+        until: a cost and its amount. At the first observation that has reached it, the run saves its state and waits.
     """
     observer, layout, player = observer_of(prepared), prepared.layout, prepared.player()
     moved = layout.transport.moved  # bytes that earlier runs have sent
@@ -110,7 +112,7 @@ def play(
             handle_signals() as stopping,
             naming_the_compressor(prepared),
         ):
-            facts["stopped_by"] = running.to_the_end(done, stopping)
+            facts["stopped_by"] = running.to_the_end(done, stopping, until)
         facts["totals"] = reduce_counts(player.counts.as_dict(), layout)
         _write_logs(folder, player, layout, finished=True)
         facts["digest"] = final_digest(prepared, player)
@@ -124,6 +126,8 @@ def play(
         facts["notes"] += observer.notes
         facts["diverged"] = bool(drifted)
         facts["status"] = "finished"
+    except _Paused:
+        facts["status"] = "waiting"
     except (KeyboardInterrupt, Stopped):
         facts["status"] = "interrupted"
         raise
@@ -149,6 +153,10 @@ def play(
     return Result(folder)
 
 
+class _Paused(Stopped):
+    """All ranks have paused the run at the budget that the caller has set."""
+
+
 @dataclass
 class _Running:
     """An active run. All ranks take the same decisions. `wall` is the time in seconds, without observations."""
@@ -163,7 +171,7 @@ class _Running:
     wall: float
     checkpoints: Checkpoints
 
-    def to_the_end(self, done: int, stopping: GracefulShutdown) -> str:
+    def to_the_end(self, done: int, stopping: GracefulShutdown, until: tuple[str, float] | None) -> str:
         """Continue the run after its first `done` observations, and return the reason why it ended."""
         player, layout, scenario = self.player, self.prepared.layout, self.prepared.scenario
         conditions = scenario.stop or {}
@@ -171,14 +179,20 @@ class _Running:
         stopping.is_due = self.checkpoints.is_due
         for target in _targets(float(scenario.record.get("every", 1.0)), horizon, done):
             self._play_to(target, stopping, float(conditions.get("seconds", math.inf)))
+            # The final state allows a longer horizon. A longer run may lack the last observation, so save before it.
+            if target == horizon <= player.now and scenario.checkpoint is not None:
+                self._checkpoint()
             row = self._observe(min(target, player.now))
             if self.progress and layout.rank == 0:
                 self.progress(scenario.folder, target, math.inf if player.ends_alone else horizon, row)
             reason = _fulfilled(conditions, row) or player.reason or _spent(conditions, player)
             if reason:
                 return reason
-            if target >= self.checkpoints.next:
+            pauses = until is not None and target < horizon and has_reached(row, layout.n, until)
+            if pauses or target >= self.checkpoints.next:
                 self._checkpoint()
+            if pauses:
+                raise _Paused
         return "horizon"
 
     def _play_to(self, target: float, stopping: GracefulShutdown, seconds: float) -> None:

@@ -1,24 +1,53 @@
-"""The axes of a sweep, and the cells of their grid."""
+"""The axes of a sweep: lists of values with the cells of their grid, and ranges for a search."""
 
 from __future__ import annotations
 
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from fedsim.components.parse import read_value
 from fedsim.errors import InputError, quoted
 
-Axes = dict[str, tuple[Any, ...]]
-Cell = dict[str, Any]
 MOST = 10_000  # values of a logarithmic range
+RANGES = ("uniform", "log_uniform", "integers")
+PREFIXES = tuple(f"{kind}:" for kind in ("log", *RANGES))  # of axes on the command line
+EDGE = 0.05  # share of a range at each of its ends in which a selected value is marked
+
+
+@dataclass(frozen=True)
+class Range:
+    """An interval from which a search samples values, including both ends. `kind` is one of `RANGES`."""
+
+    kind: str
+    low: float
+    high: float
+
+    def at(self, share: float) -> float:
+        """Return the value at a share of the interval, from 0 to 1."""
+        if self.kind == "log_uniform":
+            return self.rounded(self.low * (self.high / self.low) ** share)
+        return self.rounded(self.low + share * (self.high - self.low))
+
+    def rounded(self, value: float) -> float:
+        """Return a value with three digits, or with more if the interval is narrow, so that a paper can state it."""
+        if self.kind == "integers":
+            return round(value)
+        digits = 3 + max(0, math.floor(math.log10(max(abs(self.low), abs(self.high)) / (self.high - self.low))))
+        return min(max(float(f"{value:.{digits}g}"), self.low), self.high)
+
+
+Axes = dict[str, tuple[Any, ...] | Range]
+Cell = dict[str, Any]
 
 
 def axes_of(section: Mapping[str, Any]) -> Axes:
     """Return the values of every swept key, in the order of the scenario.
 
     They are given as a list, or as `{log: [a, b, n]}` for n values from a to b with equal ratios, including both ends.
+    A search also has ranges, such as `{log_uniform: [a, b]}`.
 
     Raises:
         InputError: the values of a key are neither, or empty, or contain duplicates, or are not a valid range.
@@ -26,24 +55,45 @@ def axes_of(section: Mapping[str, Any]) -> Axes:
     return {str(key): _values(str(key), given) for key, given in section.items()}
 
 
-def count_cells(axes: Axes) -> int:
+def as_written(axes: Axes) -> dict[str, Any]:
+    """Return the axes as plain data, for `study.json`."""
+    return {key: {axis.kind: [axis.low, axis.high]} if isinstance(axis, Range) else axis for key, axis in axes.items()}
+
+
+def count_values(axis: tuple[Any, ...] | Range) -> float:
+    """Return the number of values of an axis, which is infinite for a range of real numbers."""
+    if isinstance(axis, Range):
+        return int(axis.high - axis.low) + 1 if axis.kind == "integers" else math.inf
+    return len(axis)
+
+
+def count_cells(axes: Axes) -> float:
     """Return the number of cells of the grid. Without axes, it is 1."""
-    return math.prod(map(len, axes.values()))
+    return math.prod(map(count_values, axes.values()))
 
 
-def cells_of(variant: str | None, axes: Axes) -> Iterator[tuple[Cell, str | None]]:
-    """Yield every cell of the grid with its title for tables and figures. The last axis changes fastest.
+def cells_of(variant: str | None, axes: Axes, cells: Sequence[Cell] | None = None) -> Iterator[tuple[Cell, str | None]]:
+    """Yield cells with their titles for tables and figures: by default those of the grid, the last axis fastest.
 
     A title contains the variant and the values that differ between cells.
     """
-    short = [key.rpartition(".")[2] for key in axes if len(axes[key]) > 1]
-    titles = []
-    for key, values in axes.items():
-        name = key.rpartition(".")[2]
-        name = name if short.count(name) == 1 else key
-        titles.append([f"{name}={text}" for text in _distinct(values)] if len(values) > 1 else [""])
-    for point, texts in zip(itertools.product(*axes.values()), itertools.product(*titles), strict=True):
-        yield dict(zip(axes, point, strict=True)), ", ".join(filter(None, (variant, *texts))) or None
+    lists = {key: axis for key, axis in axes.items() if not isinstance(axis, Range)}
+    shown = [key for key, axis in axes.items() if count_values(axis) > 1]
+    short = [key.rpartition(".")[2] for key in shown]
+    names = {key: name if short.count(name) == 1 else key for key, name in zip(shown, short, strict=True)}
+    texts = {key: dict(zip(map(_hashable, values), _distinct(values), strict=True)) for key, values in lists.items()}
+    grid = (dict(zip(axes, point, strict=True)) for point in itertools.product(*lists.values()))
+    for cell in grid if cells is None else cells:
+        values = {key: texts[key][_hashable(cell[key])] if key in lists else written(cell[key]) for key in shown}
+        parts = [f"{names[key]}={text}" for key, text in values.items()]
+        yield cell, ", ".join(filter(None, (variant, *parts))) or None
+
+
+def probes(axes: Axes) -> list[Cell]:
+    """Return cells with which a search is checked before it starts: the middle and ends of ranges, and all choices."""
+    values = {key: [*map(a.at, (0.5, 0, 1))] if isinstance(a, Range) else a for key, a in axes.items()}
+    count = max(map(len, values.values()), default=1)
+    return [{key: own[k % len(own)] for key, own in values.items()} for k in range(count)]
 
 
 def _distinct(values: tuple[Any, ...]) -> list[str]:
@@ -66,8 +116,14 @@ def edges(cell: Cell, axes: Axes) -> list[str]:
     """Describe the edges of the grid at which a cell is. The true optimum may be outside of the grid."""
     found = []
     for key, value in cell.items():
-        numbers = sorted(v for v in axes[key] if isinstance(v, int | float) and not isinstance(v, bool))
-        if len(numbers) < max(2, len(axes[key])):
+        axis = axes[key]
+        if isinstance(axis, Range):
+            if not axis.at(EDGE) < value < axis.at(1 - EDGE):
+                end, bound = ("lower", axis.low) if value <= axis.at(EDGE) else ("upper", axis.high)
+                found.append(f"{key} near its {end} end {written(bound)}")
+            continue
+        numbers = sorted(v for v in axis if isinstance(v, int | float) and not isinstance(v, bool))
+        if len(numbers) < max(2, len(axis)):
             continue
         if value in (numbers[0], numbers[-1]):
             found.append(f"{key} at its {'lower' if value == numbers[0] else 'upper'} end {written(value)}")
@@ -75,9 +131,10 @@ def edges(cell: Cell, axes: Axes) -> list[str]:
 
 
 def read_axis(text: str) -> Any:
-    """Return the values of an axis on the command line: `a,b,c` (with commas outside of brackets) or `log:a,b,n`."""
-    if text.startswith("log:"):
-        return {"log": [read_value(part) for part in text[4:].split(",")]}
+    """Return the values of an axis on the command line: `a,b,c`, `log:a,b,n`, or a range such as `uniform:a,b`."""
+    if text.startswith(PREFIXES):
+        kind, _, numbers = text.partition(":")
+        return {kind: [read_value(part) for part in numbers.split(",")]}
     parts = _split(text)
     values = [read_value(part) for part in parts]
     return values[0] if len(parts) == 1 and isinstance(values[0], list | dict) else values
@@ -100,7 +157,7 @@ def from_command_line(texts: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
     overrides, axes = [], {}
     for text in texts:
         key, _, value = text.partition("=")
-        is_axis = value.startswith("log:") or len(_split(value)) > 1
+        is_axis = value.startswith(PREFIXES) or len(_split(value)) > 1
         if is_axis and not key.startswith("report."):
             axes[key] = read_axis(value)
         else:
@@ -108,9 +165,9 @@ def from_command_line(texts: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
     return overrides, axes
 
 
-def _values(key: str, given: Any) -> tuple[Any, ...]:
+def _values(key: str, given: Any) -> tuple[Any, ...] | Range:
     if isinstance(given, Mapping):
-        return _log_range(key, given)
+        return _range(key, given) if given.keys() & RANGES else _log_range(key, given)
     if not isinstance(given, list):
         raise InputError(f"{key}: got {quoted(given)}. Give a list of values, or log: [a, b, n]")
     if not given:
@@ -127,11 +184,24 @@ def _hashable(value: Any) -> Any:
     return tuple(map(_hashable, value)) if isinstance(value, list) else value
 
 
+def _range(key: str, given: Mapping[str, Any]) -> Range:
+    kind, ends = next(iter(given.items()))
+    numbers = [end for end in ends if type(end) in (int, float)] if isinstance(ends, list) else []
+    if len(given) > 1 or numbers != ends or len(numbers) != 2 or not -math.inf < numbers[0] < numbers[1] < math.inf:
+        raise InputError(f"{key}: got {dict(given)}. Give a lower and a higher number, as in uniform: [0, 0.9]")
+    if kind == "log_uniform" and numbers[0] <= 0:
+        raise InputError(f"{key}: got log_uniform: {ends}. Give numbers above 0, or use uniform")
+    if kind == "integers" and any(end % 1 for end in numbers):
+        raise InputError(f"{key}: got integers: {ends}. Give whole numbers, or use uniform")
+    return Range(kind, *map(int if kind == "integers" else float, numbers))
+
+
 def _log_range(key: str, given: Mapping[str, Any]) -> tuple[float, ...]:
     found = given.get("log") if set(given) == {"log"} else None
     parts: list[Any] = found if isinstance(found, list) else []
     if len(parts) != 3 or not all(isinstance(p, int | float) and not isinstance(p, bool) for p in parts):
-        raise InputError(f"{key}: got {dict(given)}. Give three numbers, as in log: [a, b, n]")
+        hint = "" if "log" in given else f", or for a search one of {', '.join(RANGES)}"
+        raise InputError(f"{key}: got {dict(given)}. Give three numbers, as in log: [a, b, n]{hint}")
     first, last, count = parts
     if not (0 < first < math.inf and 0 < last < math.inf and first != last and count in range(2, MOST + 1)):
         raise InputError(f"{key}: got log: {parts}. Give two different numbers above 0, and a count from 2 to {MOST:,}")

@@ -15,14 +15,14 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.columns import CONDITIONS, count_of
+from fedsim.columns import CLOCKS, CONDITIONS, count_of
 from fedsim.components.factory import make
 from fedsim.components.parse import read_yaml
 from fedsim.errors import InputError, did_you_mean, printable, quoted
 from fedsim.scenario.apps import with_app
-from fedsim.scenario.grid import axes_of, cells_of, count_cells
+from fedsim.scenario.grid import Range, axes_of, cells_of, count_cells, count_values, probes
 from fedsim.scenario.overrides import KEYS, OF_STUDY, apply, known_sections, plain, read_overrides
-from fedsim.scenario.provided_objects import ProvidedObjects, objects_in
+from fedsim.scenario.provided_objects import Provided, ProvidedObjects, objects_in
 from fedsim.scenario.reported import Part, for_each_value, reported_keys
 from fedsim.scenario.run_folders import with_folders
 from fedsim.scenario.scenario import SECTIONS, Scenario, named_files, own_code
@@ -43,7 +43,7 @@ from fedsim.scenario.validate import (
 from fedsim.scenario.weighting import default_weights, weighs_samples, with_weights
 
 if TYPE_CHECKING:
-    from fedsim.scenario.grid import Axes
+    from fedsim.scenario.grid import Axes, Cell
     from fedsim.scenario.selection import Select
 
 NO_AXES = ("name", "claim", "seed", "seeds", "variants", "sweep", "report", "select", "short")
@@ -62,7 +62,8 @@ class Study:
         name: name of the study.
         runs: all runs whose results are reported. With `select`, only those of the selected cells are computed.
         claim: the sentence that the study shall show.
-        tuning: with `select`, the runs that the cells are selected by.
+        tuning: with `select`, the runs that the cells are selected by. Before a search has proposed its cells, these
+            and `runs` have examples from the ranges.
         select: how cells are selected, if the scenario says so.
         axes: the swept values of each variant.
         source: the arguments with which `load_study(**source)` returns the same study.
@@ -87,6 +88,7 @@ def load_study(
     overrides: Sequence[str] | Mapping[str, Any] = (),
     short: bool = False,
     base: str | Path | None = None,
+    cells: Mapping[str | None, Sequence[Cell]] | None = None,
 ) -> Study:
     """Read and check a scenario. Overrides apply in this order: variant, `short` block, `overrides`.
 
@@ -96,6 +98,7 @@ def load_study(
         overrides: texts such as `"algorithm.gamma=0.1"`, or a dictionary of dotted keys with values or objects.
         short: whether to apply the scenario's `short` block.
         base: folder for relative file names (default: the folder of the scenario).
+        cells: the cells that a search has proposed for each variant.
 
     Raises:
         InputError: one report of all errors, each with file, line and key.
@@ -129,7 +132,7 @@ def load_study(
     reader = _Reader(title, base, errors, weights, content.get("algorithm"))
     plans = [reader.plan(part) for part in parts]
     _refuse_long_study(plans, errors)
-    grids = [reader.grid(plan) for plan in plans]
+    grids = [reader.grid(plan, cells[plan.part.variant] if cells else None) for plan in plans]
     reader.refuse_unfair(grids)
     errors.raise_if_any()
     sweep = any(part.merged.get("sweep") is not None for part in parts)
@@ -170,7 +173,12 @@ class _Plan:
     @property
     def count(self) -> int:
         """The number of reported runs, or of tuning runs if there are more."""
-        return (count_cells(self.axes) if self.axes else 1) * max(len(self.seeds), len(self.tuning_seeds))
+        return self.cells * max(len(self.seeds), len(self.tuning_seeds))
+
+    @property
+    def cells(self) -> int:
+        """The number of cells."""
+        return self.select.cells_of(self.axes) if self.select else int(count_cells(self.axes))
 
 
 @dataclass(frozen=True)
@@ -200,15 +208,22 @@ class _Reader:
         """Return the plan for the runs of a variant."""
         errors = replace(self.errors, origin=part.origin)
         axes, select = _axes(part.merged, errors), _select(part.merged, errors)
+        ranges = [key for key, axis in axes.items() if isinstance(axis, Range)]
+        if ranges and not (select and select.trials):
+            if select or part.merged.get("select") is None:  # Otherwise, the errors of `select` have been reported.
+                text = "is a range, which needs a search. Set select.trials, or list the values of a grid"
+                errors.add(("sweep", ranges[0]), text)
+            axes = {}
         seeds = _seeds(part.merged, errors)
         return _Plan(part, errors, axes, select, seeds, self._tuning_seeds(select, seeds))
 
-    def grid(self, plan: _Plan) -> _Grid:
+    def grid(self, plan: _Plan, proposed: Sequence[Cell] | None) -> _Grid:
         """Return a variant's runs: cells times seeds, and those for tuning."""
         part, select, runs, tuning = plan.part, plan.select, [], []
         variant = part.variant
         methods = [method for _, method in cells_of(part.method, {} if select else plan.axes)] if part.value else []
-        for k, (cell, title) in enumerate(cells_of(variant, plan.axes) if plan.axes else [({}, variant or None)]):
+        cells = (proposed or probes(plan.axes)) if select and select.trials else None
+        for k, (cell, title) in enumerate(cells_of(variant, plan.axes, cells)):
             merged = dict(part.merged)
             # A swept kind removes the other keys of its section, so the reported ones are set again.
             has_new_kind = any(key.endswith((".kind", ".file")) for key in cell)
@@ -218,6 +233,7 @@ class _Reader:
                 method = methods[0 if select else k] or self.name
                 first = replace(first, reported_as={"method": method, "value": part.value})
             tuned = replace(first, sections=self._up_to_budget(first, select, errors)) if select else first
+            _refuse_late_halving(tuned, select, errors)
             runs += [_seeded(first, merged, seed, variant if select else title) for seed in plan.seeds]
             tuning += [_seeded(tuned, merged, seed, title) for seed in plan.tuning_seeds]
         return _Grid(variant, plan.axes, select, runs, tuning)
@@ -231,10 +247,10 @@ class _Reader:
             self.errors.add(("variants",), "select applies to all variants. Give it once, outside of the variants")
         if select is None:
             return
-        if not any(grid.axes for grid in grids):
+        if not any(grid.axes for grid in grids) and not self.errors.found:
             self.errors.add(("select",), "there are no cells to select from. Add a sweep section")
         try:
-            refuse_unequal(select, {grid.variant: count_cells(grid.axes) for grid in grids})
+            refuse_unequal(select, {grid.variant: select.cells_of(grid.axes) for grid in grids})
         except InputError as error:
             self.errors.add(("select",), str(error))
 
@@ -311,6 +327,7 @@ class _Reader:
             base=self.base,
             claim=_text("claim", merged.get("claim", ""), errors),
             provided=provided,
+            given={key: merged[key] for key in provided.names},
             sources=dict(sorted(pair for one in checked.values() for pair in one.code.items())),
             named_files=tuple(name for one in checked.values() for name in one.files),
             origin=errors.origin,
@@ -322,8 +339,10 @@ class _Reader:
         """Return the Python objects that replace sections."""
         with errors.collecting():
             return objects_in(merged, self.base)
-        # The errors of the algorithm have been reported.
-        return objects_in({**merged, "algorithm": None}, self.base)
+        # The errors of the algorithm and of swept keys have been reported.
+        unchanged = {key: v.original if isinstance(v, Provided) else v for key, v in merged.items()}
+        is_section = isinstance(merged.get("algorithm"), Mapping)
+        return objects_in(unchanged | ({"algorithm": None} if is_section else {}), self.base)
 
     def _section(
         self, key: str, section: Mapping[str, Any], errors: ValidationErrors, extra: Any = None
@@ -352,6 +371,17 @@ class _Reader:
             values = dict(section)
             component = None if key == "stop" else check_named(key, section, self.base, errors)
         return CheckedSection(values, component, own_code(values, self.base), (*named_files(values, self.base),))
+
+
+def _refuse_late_halving(run: Scenario, select: Select | None, errors: ValidationErrors) -> None:
+    """Add an error if a tuning run ends before the last budget of `halving`, or depends on real time."""
+    stop = run.stop or {}
+    if select and select.trials and "seconds" in stop:
+        errors.add(("stop", "seconds"), "a search with this limit cannot be repeated. Use a count, or cluster_seconds")
+    for cost, amount in select.budgets[-1:] if select else ():
+        horizon = (run.schedule or {}).get("horizon") if cost in CLOCKS else None
+        for end in (end for end in (horizon, stop.get(cost)) if isinstance(end, int | float) and end <= amount):
+            errors.add(("select", "halving"), f"got {amount:g}, but runs end at {cost} = {end:g}. Use lower budgets")
 
 
 def _dropped(before: Any, now: Mapping[str, Any] | None) -> dict[str, Any]:
@@ -487,10 +517,12 @@ def _refuse_long_study(plans: Sequence[_Plan], errors: ValidationErrors) -> None
     count = sum(plan.count for plan in plans)
     if count <= MOST_RUNS:
         return
-    longest = max(plans, key=lambda plan: count_cells(plan.axes))
+    longest = max(plans, key=lambda plan: plan.cells)
+    is_search = longest.select and longest.select.trials
+    sizes = [longest.cells] if is_search else map(count_values, longest.axes.values())
     seeds = max(len(longest.seeds), len(longest.tuning_seeds))
     factors = {
-        "sweep": f"{' x '.join(f'{len(values):,}' for values in longest.axes.values())} cells" if longest.axes else "",
+        "sweep": f"{' x '.join(f'{size:,}' for size in sizes)} cells" if longest.axes else "",
         "seeds": f"{seeds:,} seeds" if seeds > 1 else "",
         "variants": f"{len(plans):,} variants" if len(plans) > 1 else "",
     }

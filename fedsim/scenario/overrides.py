@@ -6,6 +6,7 @@ import copy
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from inspect import isclass, isfunction
 from pathlib import Path
 from typing import Any
 
@@ -22,15 +23,19 @@ GRIDS = ("sweep", "report")  # sections whose keys are dotted themselves, and wh
 KEYS = ("name", "claim", "seed", "data_seed", *SECTIONS, "seeds", "variants", *GRIDS, "select", "short")
 
 
-def override(content: dict[str, Any], key: str, value: Any) -> None:
+def override(content: dict[str, Any], key: str, value: Any, in_objects: bool = False) -> None:
     """Set a dotted key. A new value of `X.kind`, or of a `file` that replaces a kind, removes the other keys of X.
 
-    The sections on its path are copied first, because variants and cells share their unchanged sections.
+    The sections on its path are copied first, because variants and cells share their unchanged sections. Only the
+    cells of a sweep change keys `in_objects`, since `resume` could not tell that a run had a changed object.
 
     Raises:
         InputError: a part of the path is not a section.
     """
     *path, last = key.split(".")
+    if in_objects and path and isinstance(section := content.get(path[0]), Provided):
+        content[path[0]] = section.with_key(key.partition(".")[2], value)
+        return
     place = content
     for part in path:
         inner = place.get(part)
@@ -119,10 +124,18 @@ def _plain_entry(key: str, value: Any) -> Any:
 
 def _plain_axis(key: str, values: Any) -> Any:
     if isinstance(values, list | tuple):
-        return [provided(key, value) or plain(value) for value in values]
+        return [_titled(provided(key, value) or plain(value), k) for k, value in enumerate(values, 1)]
     if isinstance(values, Mapping):
         return {str(name): provided(key, value) or plain(value) for name, value in values.items()}
     return provided(key, values) or plain(values)
+
+
+def _titled(value: Any, number: int) -> Any:
+    """Give an object on an axis a short name that is the same in every process, such as `Network 2`."""
+    if not isinstance(value, Provided) or value.title:
+        return value
+    name = value.value.__name__ if isfunction(value.value) or isclass(value.value) else type(value.value).__name__
+    return replace(value, title=f"{name} {number}")
 
 
 def apply(
@@ -139,7 +152,7 @@ def apply(
                 merged[path[0]] = {**axes, key.partition(".")[2]: value}
             continue
         try:
-            override(merged, key, value)
+            override(merged, key, value, in_objects=where == ("sweep",))
         except InputError as error:
             errors.add((*where, key), str(error))
             continue

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.components.factory import build, described_in
+from fedsim.components.factory import build, described_in, with_keys
 from fedsim.errors import InputError
+from fedsim.scenario.fingerprint import fingerprint
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
@@ -20,15 +22,39 @@ PLAIN = Mapping, str, int, float, list, tuple, type(None)  # types that values f
 
 @dataclass(frozen=True, eq=False)
 class Provided:
-    """A Python object among plain data. Copies of the data share it."""
+    """A Python object among plain data. Copies of the data share it.
+
+    Attributes:
+        value: the object.
+        title: its name in tables, if it is one of the values of a swept key.
+        changes: values of its keys that the cell of a sweep sets, by dotted key.
+        source: with `changes`, the unchanged object.
+    """
 
     value: Any
+    title: str = ""
+    changes: Mapping[str, Any] = field(default_factory=dict)
+    source: Provided | None = None
+
+    @property
+    def original(self) -> Provided:
+        """The object as the script has passed it."""
+        return self.source or self
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """The hash of the object's content, as it was before the first run."""
+        return fingerprint(self.value)
+
+    def with_key(self, key: str, value: Any) -> Provided:
+        """Return the object with a changed key. The change is checked and applied by `objects_in`."""
+        return Provided(self.value, self.title, {**self.changes, key: value}, self.original)
 
     def __deepcopy__(self, memo: Any) -> Provided:
         return self
 
     def __repr__(self) -> str:
-        return repr(self.value)
+        return self.title or repr(self.value)
 
 
 @dataclass(frozen=True, eq=False)
@@ -49,15 +75,33 @@ def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
     """Return the objects among the sections of a run. Sections that contain functions or arrays are built here, too.
 
     Raises:
-        InputError: the algorithm cannot be built.
+        InputError: the algorithm cannot be built, or an object does not accept the keys of a cell.
     """
-    given = {name: sections[name].value for name in _READY if isinstance(sections.get(name), Provided)}
+    given = {name: _changed(name, sections[name], base) for name in _READY if isinstance(sections.get(name), Provided)}
     algorithm, problem = sections.get("algorithm"), sections.get("problem")
     if isinstance(algorithm, Mapping) and any(isinstance(value, Provided) for value in algorithm.values()):
         given["algorithm"] = build("algorithm", _values(algorithm), base)
     if isinstance(problem, Mapping) and isinstance(problem.get("data"), Provided):
         given["problem"] = _on_arrays(_values(problem))
     return ProvidedObjects(**given)
+
+
+def _changed(name: str, given: Provided, base: Path) -> Any:
+    """Return an object, or a copy with the keys that a cell sets."""
+    if not given.changes:
+        return given.value
+    from fedsim.problems.network import Network
+
+    if isinstance(given.value, Network):
+        return given.value.with_keys(_values(given.changes))
+    return with_keys(given.value, _values(given.changes), base, (name,))
+
+
+def content_of(value: Any) -> Any:
+    """Return sections as plain data, in which hashes stand for Python objects."""
+    if isinstance(value, Provided):
+        return [value.original.fingerprint, content_of(value.changes)]
+    return {key: content_of(inner) for key, inner in value.items()} if isinstance(value, Mapping) else value
 
 
 def _values(section: Mapping[str, Any]) -> dict[str, Any]:

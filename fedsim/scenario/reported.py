@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
-from fedsim.scenario.grid import axes_of, written
+from fedsim.scenario.grid import RANGES, axes_of, written
 from fedsim.scenario.overrides import apply
 from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.selection import MOST_RUNS
@@ -115,11 +115,14 @@ def _labelled(key: str, given: Any) -> dict[str, Any]:
     Raises:
         InputError: it is none of these.
     """
+    if isinstance(given, Mapping) and any(isinstance(given.get(kind), list) for kind in RANGES):
+        raise InputError(f"{key}: got {quoted(given)}, a range for a search. List the values, or move it to sweep")
     if isinstance(given, Mapping) and "log" not in given:
         if not given:
             raise InputError(f"{key}: got no values. Give at least one")
         return {printable(str(name)): value for name, value in given.items()}
     (values,) = axes_of({key: given}).values()
+    assert isinstance(values, tuple)
     leaves = [dict(_leaves(key.rpartition(".")[2], value)) for value in values]
     names = dict.fromkeys(name for own in leaves for name in own)
     differing = [name for name in names if len({repr(own.get(name)) for own in leaves}) > 1] or [*names]

@@ -15,7 +15,7 @@ from fedsim.components import registry
 from fedsim.engine.features.order import FEATURES
 from fedsim.files import sha256_of
 from fedsim.scenario.apps import code_of_app
-from fedsim.scenario.provided_objects import ProvidedObjects
+from fedsim.scenario.provided_objects import ProvidedObjects, content_of
 from fedsim.scenario.validate import Origin
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ class Scenario:
         of: in a sweep, the variant to which this cell belongs.
         cell: in a sweep, the values of the swept keys.
         provided: Python objects that replace sections.
+        given: these sections as the script has passed them.
         sources: hashes of the custom code that the sections refer to.
         named_files: the files that the sections refer to.
         origin: position of each key in the scenario.
@@ -70,6 +71,7 @@ class Scenario:
     of: str | None = None
     cell: Mapping[str, Any] = field(default_factory=dict)
     provided: ProvidedObjects = field(default_factory=ProvidedObjects)
+    given: Mapping[str, Any] = field(default_factory=dict)
     sources: Mapping[str, str] = field(default_factory=dict)
     named_files: tuple[str, ...] = ()
     origin: Origin = field(default_factory=Origin)
@@ -118,7 +120,7 @@ class Scenario:
         """Return the entries of `run.json` that distinguish this run from the others of its study."""
         cell = {"of": self.of, "cell": dict(self.cell)} if self.cell else {}
         own = {"name": self.name, "variant": self.variant, "seed": self.seed, "base": str(self.base)}
-        objects = {"objects": list(self.objects)} if self.objects else {}
+        objects = {"objects": list(self.objects), "weights": self.weights} if self.objects else {}
         dropped = {"dropped": dict(self.dropped)} if self.dropped else {}
         reported = {"reported_as": dict(self.reported_as)} if self.reported_as else {}
         return {**own, **cell, **objects, **dropped, **reported}
@@ -131,7 +133,8 @@ class Scenario:
     def key(self) -> str:
         """Return the SHA-256 of everything that affects the result files. Runs with equal keys need not be repeated.
 
-        In addition to `digest`, it covers recorded metrics, relevant engine options, used files, and fedsim's version.
+        In addition to `digest`, it covers recorded metrics, relevant engine options, used files, the content of Python
+        objects, and fedsim's version.
         """
         engine = {k: v for k, v in (self.engine or {}).items() if k not in ("transport", "block", "player", "timeout")}
         parts = (
@@ -143,6 +146,7 @@ class Scenario:
             *([self.cluster] if self.cluster else []),
             *([self.keep] if self.keep else []),
             *([code] if (code := self.app_code()) else []),
+            *([content_of(self.given), self.weights] if self.given else []),
         )
         return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()
 

@@ -17,6 +17,7 @@ from fedsim.components import registry
 from fedsim.components.factory import adapter, keys_of
 from fedsim.problems.parameters import NO_ARGUMENTS
 from fedsim.scenario import apps
+from fedsim.scenario.grid import RANGES
 from fedsim.scenario.overrides import KEYS, OF_STUDY
 from fedsim.scenario.sections import PLAIN
 from fedsim.scenario.selection import MOST_RUNS, Select
@@ -57,7 +58,7 @@ def schema() -> dict[str, Any]:
         "sweep": {
             "type": "object",
             "description": "dotted keys and their values: every variant is run for every point of the grid",
-            "additionalProperties": {"anyOf": [{"type": "array", "minItems": 1}, _log_range()]},
+            "additionalProperties": {"anyOf": [{"type": "array", "minItems": 1}, _log_range(), _search_range()]},
         },
         "report": {
             "type": "object",
@@ -99,6 +100,18 @@ def _log_range() -> dict[str, Any]:
         "description": "first value, last value and number of values, with equal ratios",
         "properties": {"log": numbers},
         "required": ["log"],
+        "additionalProperties": False,
+    }
+
+
+def _search_range() -> dict[str, Any]:
+    ends = {"type": "array", "items": {"type": "number"}, "minItems": 2, "maxItems": 2}
+    return {
+        "type": "object",
+        "description": "lowest and highest value of a search (see select.trials)",
+        "properties": dict.fromkeys(RANGES, ends),
+        "minProperties": 1,
+        "maxProperties": 1,
         "additionalProperties": False,
     }
 

@@ -5,17 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Literal
+
+from pydantic import Field
 
 from fedsim.api.ranges import Count, NonNegativeInt, Positive
 from fedsim.columns import CLOCKS, CONDITIONS, COUNTS, column_of
 from fedsim.errors import InputError, did_you_mean, refusal
+from fedsim.scenario.grid import Axes, count_cells
 
 MOST_RUNS = 100_000
 """The largest number of runs of a study: variants times cells times seeds."""
 _TOTALS = tuple(dict.fromkeys((*CLOCKS, *(name for name, c in CONDITIONS.items() if c.kind != "metric"))))
 COSTS_OF_SELECTION = (*_TOTALS, *(f"{count}_per_node" for count in COUNTS))
 KNOWN_COSTS = f"{', '.join(_TOTALS)}, or a count per node, such as communications_per_node"
+OF_SEARCH = ("trials", "generation", "sampler", "halving", "search_seed")
 
 
 @dataclass(frozen=True)
@@ -33,6 +37,13 @@ class Select:
         seeds: the tuning seeds, as a list or a number. They must differ from the seeds of the reported results. For a
             number, fedsim uses the seeds after those.
         unequal: the reason why variants have different numbers of cells. It appears in the report.
+        trials: the number of cells that a search tries for each variant. Optuna proposes them from the ranges and lists
+            in `sweep`. By default, there is no search, and fedsim tries all cells of the grid.
+        generation: the number of cells that a search proposes together. Their runs are independent of each other.
+        sampler: `tpe` proposes cells near the best ones so far, after a first generation of evenly spread cells.
+            `sobol` spreads all cells evenly.
+        halving: budgets at which only the best third of a generation continues, such as `{round: [3, 9]}`.
+        search_seed: seed of the sampler. It is the same for all variants.
     """
 
     seeds: Count | list[NonNegativeInt]
@@ -42,6 +53,11 @@ class Select:
     best: Literal["lowest", "highest"] | None = None
     at: Literal["end"] | dict[str, Positive] = "end"
     unequal: str | None = None
+    trials: Count | None = None
+    generation: Count = 9
+    sampler: Literal["tpe", "sobol"] = "tpe"
+    halving: dict[str, list[Positive]] | None = None
+    search_seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
 
     def __post_init__(self) -> None:
         """Raise an error for keys that cannot be combined, and if `at` or `cost` is not a single cost."""
@@ -57,6 +73,33 @@ class Select:
             raise refusal([(("at",), text)])
         if self.at != "end" and self.at.get("round", 0) % 1:
             raise refusal([(("at", "round"), f"got {self.at['round']:g}. Use a whole number of rounds")])
+        self._check_search()
+
+    def _check_search(self) -> None:
+        if self.trials is None:
+            for key in (key for key in OF_SEARCH if vars(self)[key] != vars(Select)[key]):
+                raise refusal([((key,), "is for a search. Add the number of its cells, such as trials: 36")])
+            return
+        if "seconds" in (self.cost, *(self.halving or ()), *(() if self.at == "end" else self.at)):
+            text = "a search that compares real seconds cannot be repeated. Use a count, or cluster_seconds"
+            raise refusal([(("trials",), text)])
+        if self.halving is None:
+            return
+        if self.to is not None:
+            raise refusal([(("halving",), "does not go with to, which needs whole runs. Remove one of them")])
+        cost, amounts = next(iter(self.halving.items()), ("", []))
+        if len(self.halving) != 1 or cost not in COSTS_OF_SELECTION or not amounts or amounts != sorted({*amounts}):
+            text = f"got {self.halving}. Give one cost with increasing budgets, such as {{round: [3, 9]}}"
+            raise refusal([(("halving",), text)])
+
+    @property
+    def budgets(self) -> list[tuple[str, float]]:
+        """The costs and amounts of `halving`."""
+        return [(cost, amount) for cost, amounts in (self.halving or {}).items() for amount in amounts]
+
+    def cells_of(self, axes: Axes) -> int:
+        """Return the number of cells that are tried on these axes. A search tries no cell twice."""
+        return int(min(count_cells(axes), self.trials or math.inf))
 
     def _check_goal(self) -> None:
         for key in ("metric", "best"):

@@ -10,8 +10,10 @@ its runs after all of them have ended.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,13 +21,16 @@ from fedsim.errors import Diverged, InputError
 from fedsim.files import alone
 from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.privacy.joint_spending import refuse_mixtures
+from fedsim.results.comparison.curves import broke_off
 from fedsim.results.folder import RUN, SCENARIO, from_json, to_json, write_facts
 from fedsim.results.models import trust
-from fedsim.results.result import STUDY, TUNING, Result, StudyResult
+from fedsim.results.result import ENDED, STUDY, TUNING, Result, StudyResult
+from fedsim.scenario.grid import as_written
 from fedsim.study.folder import refuse_results, write_study_digest
-from fedsim.study.pending import State, Waiting, claim, has_ended, simulate_folder, write_pending_run
+from fedsim.study.pending import State, Until, Waiting, claim, has_ended, simulate_folder, write_pending_run
 from fedsim.study.retime import apart_by_cluster, retimed
-from fedsim.study.tuning import Choice, as_facts, choose
+from fedsim.study.search import search
+from fedsim.study.tuning import Choice, as_facts, choose, score_of
 from fedsim.study.variants import refuse_hopeless
 from fedsim.study.worker_pool import KEPT, play_all, should_parallelise
 
@@ -33,6 +38,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
     from fedsim.scenario.load import Study
     from fedsim.scenario.scenario import Scenario
+    from fedsim.study.executors import Workers
 
 Cells = Sequence[tuple["Scenario", Path]]  # runs and their folders
 
@@ -44,6 +50,7 @@ def run_study(
     *,
     cell: int | None = None,
     earlier: Mapping[str, Result] | None = None,
+    workers: Workers | None = None,
 ) -> StudyResult:
     """Simulate all runs of a study that have not ended. After a tuning, also simulate the selected cells.
 
@@ -54,6 +61,7 @@ def run_study(
         cell: simulate only this cell of a sweep, by its number (see `numbered`).
         earlier: finished runs by the names of their folders. If a new run differs from the earlier one only in its
             cluster, fedsim computes new times instead of repeating the run.
+        workers: the executor for the runs of a sweep. By default, they get processes on this machine.
 
     Raises:
         InputError: a variant cannot be run. Nothing was simulated.
@@ -62,6 +70,8 @@ def run_study(
     shared: dict[str, Any] = {}
     refuse_hopeless(study, shared)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
+    if study.select and study.select.trials:
+        return _search(study, root, _Count(progress, study), workers)
     compute_on_root(lambda: _begin(study, root), connected())
     runs = [(run, root / run.folder) for run in study.runs]
     if not study.is_sweep:
@@ -69,10 +79,10 @@ def run_study(
     shared.clear()  # the workers build their own
     tuning = [(run, root / TUNING / run.folder) for run in study.tuning]
     if cell is None:
-        count = _count_for(progress, sum(last - first + 1 for first, last in numbered(study).values()))
-        simulate(tuning or runs, count, in_workers=True)
+        count = _Count(progress, study)
+        simulate(tuning or runs, count, in_workers=True, workers=workers)
         if tuning:
-            simulate(_picked(study, root), count, in_workers=True)
+            simulate(_picked(study, root), count, in_workers=True, workers=workers)
     elif cell < len(tuning):
         simulate([tuning[cell]], report_to(None))
     else:
@@ -81,8 +91,34 @@ def run_study(
     return StudyResult(root)
 
 
+def _search(study: Study, root: Path, count: _Count, workers: Workers | None) -> StudyResult:
+    """Simulate the generations of a search, and then the selected cells."""
+
+    def begin(proposed: Study) -> None:
+        compute_on_root(lambda: _begin(proposed, root), connected())
+
+    def advance(runs: Sequence[Scenario], until: Until | None) -> None:
+        cells = [(run, root / TUNING / run.folder) for run in runs]
+        simulate(cells, count, in_workers=True, workers=workers, until=until)
+
+    study, finalists = search(study, root / TUNING, begin, advance, count)
+    simulate(_picked(study, root, finalists), count, in_workers=True, workers=workers)
+    tuning = [(run, root / TUNING / run.folder) for run in study.tuning]
+    compute_on_root(lambda: _write_digests(root, tuning), connected())
+    return StudyResult(root)
+
+
 def numbered(study: Study) -> dict[str, tuple[int, int]]:
-    """Return the numbers (first, last) of the cells of each stage: `cells`, or `tuning` and then `reporting`."""
+    """Return the numbers (first, last) of the cells of each stage: `cells`, or `tuning` and then `reporting`.
+
+    Raises:
+        InputError: the study is a search.
+    """
+    if study.select and study.select.trials:
+        raise InputError(
+            "select.trials: the cells of a search have no numbers, since they depend on earlier results. Use"
+            " `fedsim sweep --on slurm`, or start the same sweep on several machines"
+        )
     if not study.select:
         return {"cells": (0, len(study.runs) - 1)}
     count = len(study.tuning)
@@ -98,6 +134,8 @@ def simulate(
     in_workers: bool = False,
     shared: dict[str, Any] | None = None,
     earlier: Mapping[str, Result] | None = None,
+    workers: Workers | None = None,
+    until: Until | None = None,
 ) -> list[Exception]:
     """Simulate the runs that have not ended, and wait for those that other commands simulate.
 
@@ -112,6 +150,8 @@ def simulate(
             continues. By default, runs only get separate processes after some of them have taken long.
         shared: cache of the objects that are built from sections, for runs with equal sections.
         earlier: see `run_study`.
+        workers: see `run_study`.
+        until: the budget at which the runs pause.
 
     Returns:
         The errors of runs in this process, except for those that diverged.
@@ -121,7 +161,8 @@ def simulate(
     if earlier:
         cells = [(run, folder) for run, folder in cells if not _follows(run, folder, earlier.get(run.folder))]
     first, others = apart_by_cluster([scenario for scenario, _ in cells])
-    errors = _simulate_each([(run, folders[run.folder]) for run in first], ended, progress, in_workers, shared)
+    how = ended, progress, in_workers, shared, workers, until
+    errors = _simulate_each([(run, folders[run.folder]) for run in first], *how)
     left = []
     for scenario, twin in others:
         folder = folders[scenario.folder]
@@ -129,7 +170,7 @@ def simulate(
             ended(folder)
         else:
             left.append((scenario, folder))
-    return errors + _simulate_each(left, ended, progress, in_workers, shared)
+    return errors + _simulate_each(left, *how)
 
 
 def _follows(scenario: Scenario, folder: Path, source: Result | None) -> bool:
@@ -146,15 +187,22 @@ def _simulate_each(
     progress: Progress | None,
     in_workers: bool,
     shared: dict[str, Any],
+    workers: Workers | None,
+    until: Until | None,
 ) -> list[Exception]:
     """Simulate runs in this process, on all ranks of its job, or in parallel; see `simulate`."""
     transport, errors = connected(), list[Exception]()
-    known = compute_on_root(lambda: {"ended": [has_ended(folder) for _, folder in cells]}, transport)["ended"]
+    known = compute_on_root(lambda: {"ended": [has_ended(folder, until) for _, folder in cells]}, transport)["ended"]
     for (_, folder), is_over in zip(cells, known, strict=True):
         if is_over:
             ended(folder)
     waiting = Waiting(cell for cell, is_over in zip(cells, known, strict=True) if not is_over)
-    # Other processes cannot receive the Python objects of a script, and they do not belong to this job.
+    if workers:
+        for _, folder in waiting:
+            trust(folder)
+        workers.play_all({folder: scenario for scenario, folder in waiting}, until, ended)
+        return errors
+    # Only an executor receives the Python objects of a script. Other processes do not belong to this job.
     may_use_workers = transport.size == 1 and not any(scenario.objects for scenario, _ in cells)
     begun, simulated = time.perf_counter(), 0
     while waiting:
@@ -162,12 +210,12 @@ def _simulate_each(
         if may_use_workers and (in_workers or should_parallelise(seconds, simulated, len(waiting))):
             for _, folder in waiting:
                 trust(folder)
-            play_all([folder for _, folder in waiting], ended)
+            play_all([folder for _, folder in waiting], ended, until)
             break
         if in_workers and len(shared) > KEPT:
             shared.clear()
         scenario, folder = waiting.take()
-        state = simulate_folder(folder, scenario, shared, progress, errors)
+        state = simulate_folder(folder, scenario, shared, progress, errors, until)
         waiting.note((scenario, folder), state)
         simulated += state is State.FREE
         if state is State.ENDED or (state is State.FREE and progress is None):
@@ -208,17 +256,29 @@ def report_to(progress: Progress | None) -> Callable[[Path], None]:
     return ended
 
 
-def _count_for(progress: Progress | None, total: int) -> Callable[[Path], None]:
-    """Return a function that counts the cells that have ended, and those that failed."""
-    count = {"ended": 0, "failed": 0}
+class _Count:
+    """Reports the number of runs of a sweep that have ended and failed, and the best value of a tuning run so far."""
 
-    def ended(folder: Path) -> None:
-        if progress and connected().rank == 0:
-            count["ended"] += 1
-            count["failed"] += Result(folder).status == "failed"
-            progress("cells", count["ended"], total, {"failed": count["failed"]})
+    def __init__(self, progress: Progress | None, study: Study) -> None:
+        self._progress, self._select = progress if connected().rank == 0 else None, study.select
+        self._total = len(study.runs)
+        if study.select:
+            cells = sum(map(study.select.cells_of, study.axes.values()))
+            self._total = cells * len({run.seed for run in study.tuning}) + len({(r.of, r.seed) for r in study.runs})
+        self._ended: dict[Path, bool] = {}  # whether each run has failed
+        self._best = math.inf
 
-    return ended
+    def __call__(self, folder: Path) -> None:
+        run, select = Result(folder), self._select
+        if not self._progress or folder in self._ended or run.status == "waiting":
+            return
+        self._ended[folder] = run.status == "failed"
+        row: dict[str, Any] = {"failed": sum(self._ended.values())}
+        if select and run.status == "finished" and folder.parent.name == TUNING and run.has(select.judged):
+            self._best = min(self._best, score_of(select, [run])[-1])
+        if select and math.isfinite(self._best):
+            row[select.judged] = -self._best if select.highest else self._best
+        self._progress("cells", len(self._ended), self._total, row)
 
 
 def _begin(study: Study, root: Path) -> dict[str, Any]:
@@ -269,18 +329,20 @@ def _has_same_source(study: Study, root: Path) -> bool:
 
 
 def _axes(study: Study) -> dict[str, Any]:
-    return {variant or study.name: axes for variant, axes in study.axes.items()}
+    return {variant or study.name: as_written(axes) for variant, axes in study.axes.items()}
 
 
-def _picked(study: Study, root: Path) -> Cells:
+def _picked(study: Study, root: Path, finalists: Sequence[Scenario] | None = None) -> Cells:
     """Return the runs of the cells that the tuning selects, and save the selection with its reasons.
+
+    After a search, only its `finalists` are compared.
 
     Raises:
         InputError: a tuning cell has not ended.
     """
 
     def pick() -> dict[str, Any]:
-        choices = _choices(study, root)
+        choices = _choices(study, root, finalists)
         cells = {choice.variant: choice.cell for choice in choices}
         numbers = [k for k, run in enumerate(study.runs) if run.cell == cells[run.of or study.name]]
         runs = [study.runs[k] for k in numbers]
@@ -293,16 +355,24 @@ def _picked(study: Study, root: Path) -> Cells:
     return [(study.runs[k], root / study.runs[k].folder) for k in numbers]
 
 
-def _choices(study: Study, root: Path) -> list[Choice]:
+def _choices(study: Study, root: Path, finalists: Sequence[Scenario] | None) -> list[Choice]:
     assert study.select
     runs = [(run, Result(root / TUNING / run.folder)) for run in study.tuning]
-    open_cells = [str(k) for k, (_, result) in enumerate(runs) if result.status not in ("finished", "failed")]
+    compared = {run.folder for run in finalists or study.tuning}
+    open_cells = [
+        str(k) for k, (run, result) in enumerate(runs) if run.folder in compared and result.status not in ENDED
+    ]
     if open_cells:
         raise InputError(f"select: of the tuning, cells {', '.join(open_cells)} have not ended. Run them first")
     groups: dict[str, list[tuple[dict[str, Any], Result]]] = {}
     for run, result in runs:
         groups.setdefault(run.of or study.name, []).append((dict(run.cell), result))
-    return choose(study.select, groups, _axes(study))
+    axes = {variant or study.name: own for variant, own in study.axes.items()}
+    finals = {name: [(cell, run) for cell, run in own if run.folder.name in compared] for name, own in groups.items()}
+    return [
+        replace(choice, cells=study.select.cells_of(axes[name]), failed=sum(broke_off(run) for _, run in groups[name]))
+        for name, choice in zip(groups, choose(study.select, finals, axes), strict=True)
+    ]
 
 
 def _write_digests(root: Path, tuning: Cells) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.privacy.joint_spending import composed
 from fedsim.results.folder import RUN, SCENARIO, WRITTEN, write_facts
 from fedsim.results.ownership import objects_of, resuming
-from fedsim.results.result import STUDY, StudyResult, load
+from fedsim.results.result import ENDED, STUDY, StudyResult, load
 from fedsim.runtime.digest import combined
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def _way_on(root: Path) -> str:
     """Return a hint how to resume an interrupted run in this folder, or how to load finished results."""
     with suppress(InputError):
         found = load(root)
-        if any(run.status not in ("finished", "failed") for run in found.runs):
+        if any(run.status not in ENDED for run in found.runs):
             return f", or resume this run with {resuming(repr(str(root)), objects_of(found))}"
         return f", or none for a numbered one. To load these results, use fedsim.load({str(root)!r})"
     return ""

@@ -11,7 +11,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from enum import IntEnum
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import numpy as np
 
+from fedsim.columns import has_reached
 from fedsim.components.parse import read_yaml
 from fedsim.errors import Diverged, FedsimError, InputError, Stopped
 from fedsim.files import locked, opened
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 # Seconds between two attempts if other commands have locked all remaining runs.
 PAUSE = 0.5
+
+Until = tuple[str, float]
+"""A cost and its amount. A run pauses at the first observation that has reached it."""
 
 
 class State(IntEnum):
@@ -97,6 +101,8 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     scenario = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base).runs[0]
     kept = {"of": facts.get("of"), "cell": facts.get("cell", {}), "dropped": facts.get("dropped", {})}
     kept["reported_as"] = facts.get("reported_as", {})
+    # The default weights depend on all variants of the study. With a problem as object, the scenario lacks them.
+    kept["weights"] = facts.get("weights", scenario.weights)
     scenario = replace(scenario, variant=facts["variant"], **kept)
     written = read_yaml(folder / SCENARIO)[0]
     as_written = replace(scenario, sections={name: written.get(name, own) for name, own in scenario.sections.items()})
@@ -116,23 +122,58 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     return scenario
 
 
-def has_ended(folder: Path) -> bool:
-    """Return whether a run has a final result, so that repeating it would be useless. A killed process has none."""
+def has_ended(folder: Path, until: Until | None = None) -> bool:
+    """Return whether a run has a final result or has reached `until`, so that simulating it would be useless.
+
+    A killed process has no final result.
+    """
     facts = RunFolder(folder).read_run()
-    return facts["status"] == "finished" or bool(facts.get("diverged") or facts.get("refused"))
+    is_final = facts["status"] in ("finished", "pruned") or bool(facts.get("diverged") or facts.get("refused"))
+    return is_final or _was_observed_at(folder, until)
+
+
+def _was_observed_at(folder: Path, until: Until | None) -> bool:
+    run = Result(folder)
+    return (
+        until is not None
+        and "topology" in run.facts
+        and has_reached(run.summary()["last"], run.facts["topology"]["n"], until)
+    )
+
+
+def prune(folder: Path, until: Until) -> None:
+    """Mark a paused run as stopped by halving, and remove its checkpoints."""
+    with _locked(folder) as state:
+        files = RunFolder(folder)
+        if state is State.FREE and (facts := files.read_run())["status"] != "failed":
+            files.write_run({**facts, "status": "pruned", "pruned_at": dict([until])})
+            files.remove_checkpoints()
+
+
+def reopen(folder: Path, until: Until | None) -> None:
+    """Let a pruned run start again if it is needed up to `until` after all, because the search has other settings."""
+    files = RunFolder(folder)
+    facts = files.read_run()
+    if facts["status"] == "pruned" and not _was_observed_at(folder, until):
+        files.write_run({key: value for key, value in facts.items() if key != "pruned_at"} | {"status": "waiting"})
 
 
 @contextmanager
-def claim(folder: Path) -> Iterator[State]:
+def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
     """Lock the folder of a run for this job, if it is free, and yield its state on all ranks."""
-    transport, state = connected(), State.HELD
-    with ExitStack() as stack:
-        if transport.rank == 0:
-            # Lock the scenario, because this file is never replaced. The run itself locks the folder (see `Journal`).
-            file = stack.enter_context((folder / SCENARIO).open("rb"))
-            if locked(file.fileno(), wait=False) and not _is_running(folder):
-                state = State.ENDED if has_ended(folder) else State.FREE
+    transport = connected()
+    with _locked(folder, until) if transport.rank == 0 else nullcontext(State.HELD) as state:
         yield State(int(transport.broadcast(np.array([state], np.uint8))[0]))
+
+
+@contextmanager
+def _locked(folder: Path, until: Until | None = None) -> Iterator[State]:
+    # Lock the scenario, because this file is never replaced. The run itself locks the folder (see `Journal`).
+    with (folder / SCENARIO).open("rb") as file:
+        if locked(file.fileno(), wait=False) and not _is_running(folder):
+            yield State.ENDED if has_ended(folder, until) else State.FREE
+        else:
+            yield State.HELD
 
 
 def _is_running(folder: Path) -> bool:
@@ -150,6 +191,8 @@ def simulate_folder(
     shared: dict[str, Any] | None = None,
     progress: Progress | None = None,
     errors: list[Exception] | None = None,
+    until: Until | None = None,
+    objects: Mapping[str, Any] | None = None,
 ) -> State:
     """Simulate or continue the run of a folder, unless it has ended or another command has locked it.
 
@@ -162,16 +205,18 @@ def simulate_folder(
         shared: cache of the objects that are built from sections, for runs with equal sections.
         progress: called after every observation.
         errors: receives the error of a failed run, unless it diverged.
+        until: the budget at which the run pauses.
+        objects: without `scenario`, the Python objects of the run.
     """
     from fedsim.study.single_run import run_one
 
     results = Exception if connected().size == 1 else (Diverged, InputError)
-    with claim(folder) as state:
+    with claim(folder, until) as state:
         if state is not State.FREE:
             return state
         try:
-            scenario = scenario or replace(read_pending_run(folder), folder=folder.name)
-            run_one(scenario, folder, shared, progress, again=True)
+            scenario = scenario or replace(read_pending_run(folder, objects), folder=folder.name)
+            run_one(scenario, folder, shared, progress, again=True, until=until)
         except Stopped:
             raise
         except InUse:

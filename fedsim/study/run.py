@@ -21,6 +21,7 @@ from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import parsed, plain
 from fedsim.scenario.shipped import located
 from fedsim.study.driver import end_study, report_to, run_study, simulate
+from fedsim.study.extend import extend, finish_swaps, longer_scenario
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.pending import has_ended, read_pending_run
 from fedsim.study.rank_agreement import refuse_disagreement
@@ -155,6 +156,7 @@ def resume(
     progress: Progress | None = None,
     trust: bool = False,
     *,
+    overrides: Sequence[str] | dict[str, Any] = (),
     topology: Topology | Any | None = None,
     problem: Problem | ProblemSpec | None = None,
     algorithm: Algorithm | dict[str, Any] | None = None,
@@ -168,6 +170,8 @@ def resume(
         folder: the folder of the run or study.
         progress: as for `run`.
         trust: whether to run custom code even if the folder was copied or belongs to another user.
+        overrides: a larger `schedule.horizon`, which extends finished runs. The result is that of runs that had this
+            horizon from the start.
         topology: the object that was passed to `run`, if any. Folders do not contain Python objects.
         problem: the same for the problem.
         algorithm: the same for the algorithm.
@@ -182,12 +186,20 @@ def resume(
     compute_on_root(lambda: _refuse_unusable(folder, trust), transport)
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
     given, own = plain({name: value for name, value in given.items() if value is not None}), plain(variants or {})
-    root = Path(folder)
+    root, changes = Path(folder), parsed(overrides)
     waiting: list[tuple[Scenario, Path]] = []
     with attach_folder_to_errors(root, own=False), readable_everywhere(root, transport) as place:
         found, objects = load(place), {}
-        if given or own or any(run.status != "finished" for run in found.runs):
+        _refuse_sweep(found, changes)
+        if given or own or changes or any(run.status != "finished" for run in found.runs):
             objects = needed_again(found, given, own)
+        if changes:
+            longer = [(longer_scenario(run, objects[run.facts.get("variant")], changes), run) for run in found.runs]
+            for scenario, run in longer:
+                if scenario:
+                    name = scenario.folder if isinstance(found, Result) else run.folder.name
+                    extend(replace(scenario, folder=name), root / run.folder.relative_to(place), progress)
+            return Result(root) if isinstance(found, Result) else end_study(root, ())
         if isinstance(found, Result) and found.status == "finished":
             return Result(root)
         swept = None
@@ -207,12 +219,29 @@ def resume(
         return end_study(root, simulate(waiting, report_to(progress), progress))
 
 
+def _refuse_sweep(found: Result | StudyResult, changes: Mapping[str, Any]) -> None:
+    """Check that a sweep can be continued from its folder alone."""
+    if isinstance(found, Result) or "sweep" not in found.facts:
+        return
+    if changes:
+        raise InputError(
+            f"{found.folder}: the runs of a sweep cannot be extended, since the best cell depends on the horizon."
+            " Repeat the sweep with the new value"
+        )
+    if any(run.facts.get("objects") for run in found.cells):
+        raise InputError(
+            f"{found.folder}: this sweep has Python objects, which the folder does not contain. To continue it, repeat"
+            " its call of fedsim.sweep with this folder"
+        )
+
+
 def _refuse_unusable(folder: str | Path, trust: bool) -> dict[str, Any]:
     """Check that a folder can be written to, and that it is trusted if it has `traps`.
 
     If a process was killed while it created the folder, the missing files are added.
     """
     root = Path(folder)
+    finish_swaps(root)
     if (root / RUN).exists():
         refuse_unwritable(root)
         RunFolder(root).finish_pending()

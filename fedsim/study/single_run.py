@@ -25,6 +25,7 @@ def run_one(
     shared: dict[str, Any] | None = None,
     progress: Progress | None = None,
     again: bool = False,
+    until: tuple[str, float] | None = None,
 ) -> Result:
     """Simulate one run.
 
@@ -34,6 +35,7 @@ def run_one(
         shared: cache of the objects that are built from sections, for runs with equal sections.
         progress: called after every observation.
         again: continue from the last checkpoint in the folder, if there is one.
+        until: a cost and its amount, at which the run pauses.
 
     Raises:
         RunError: the run needs more memory than this machine has, or fails otherwise.
@@ -42,7 +44,7 @@ def run_one(
     if again:
         prepared, started = as_started(prepared, folder)
     try:
-        return play(prepared, folder, [*notes(prepared), *started.notes], progress, again, started.version)
+        return play(prepared, folder, [*notes(prepared), *started.notes], progress, again, started.version, until)
     except RunError:
         # The machine lacks something that the start needs, such as space in TMPDIR. `resume` starts the run later.
         if prepared.layout.rank == 0 and not (folder / RUN).exists():

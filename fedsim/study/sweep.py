@@ -1,4 +1,4 @@
-"""Sweeps: a grid over every variant, of which only the cells that have not ended are simulated."""
+"""Sweeps: a grid or a search over every variant, of which only the cells that have not ended are simulated."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from fedsim.results.result import STUDY, StudyResult
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import parsed
 from fedsim.study.driver import numbered, run_study
+from fedsim.study.executors import Executor, Workers
 from fedsim.study.folder import attach_folder_to_errors, refuse_unwritable
 from fedsim.study.rank_agreement import refuse_disagreement
 
@@ -24,13 +25,16 @@ if TYPE_CHECKING:
 
 
 def sweep(
-    scenario: str | PathLike[str] | Mapping[str, Any],
+    scenario: str | PathLike[str] | Mapping[str, Any] | None = None,
     *,
     overrides: Sequence[str] | dict[str, Any] = (),
     short: bool = False,
     folder: str | Path | None = None,
     cell: int | None = None,
     progress: Progress | None = None,
+    executor: Executor | None = None,
+    jobs: int | None = None,
+    **sections: Any,
 ) -> StudyResult:
     """Run all cells of a scenario's `sweep`. With `select`, then run the selected cells on the reporting seeds.
 
@@ -42,12 +46,26 @@ def sweep(
         short: as for `run`.
         folder: folder for the results (default `runs/NAME`). Results of earlier calls in it are reused.
         cell: run only the cell with this number (see `numbered`).
-        progress: function that is called with ("cells", ended, all, {"failed": ...}) after every cell.
+        progress: function that is called with ("cells", ended, all, {"failed": ...}) after every cell. With `select`,
+            the dictionary also has the best value of its metric so far.
+        executor: runs the cells, such as a `ProcessPoolExecutor`, a Dask `Client` or an executor of submitit. Its
+            workers need the same fedsim, and access to the folder. By default, cells run in parallel on this machine,
+            or, if the scenario has Python objects, in this process.
+        jobs: the largest number of tasks that the executor gets at once; they share the runs. By default, every run is
+            a task, and submitit gets at most 100.
+        sections: as for `run`, such as `problem=fedsim.Network(...)` or `sweep={"algorithm.eta": [0.1, 1]}`.
 
     Raises:
         InputError: the input is invalid, and nothing was run.
     """
     prepare_machine()
+    if jobs is not None and executor is None:
+        raise InputError("jobs: this is the number of tasks on an executor. Without one, set FEDSIM_CORES")
+    workers = None if executor is None else Workers(executor, jobs)
+    if scenario is None or isinstance(scenario, Mapping):
+        scenario = {**(scenario or {}), **sections}
+    elif sections:
+        overrides = {**sections, **parsed(overrides)}
     study = load_study(scenario, overrides=overrides, short=short)
     if len(study.runs) > 1 and not study.is_sweep:
         study = load_study(scenario, overrides={**parsed(overrides), "sweep": {}}, short=short)
@@ -56,7 +74,7 @@ def sweep(
         raise InputError(
             "there is nothing to sweep. Give KEY=a,b,c or a sweep section in the scenario, or use `fedsim run`"
         )
-    return run_sweep(study, folder, progress, cell)
+    return run_sweep(study, folder, progress, cell, workers)
 
 
 def run_sweep(
@@ -64,22 +82,17 @@ def run_sweep(
     folder: str | Path | None,
     progress: Progress | None = None,
     cell: int | None = None,
+    workers: Workers | None = None,
 ) -> StudyResult:
     """Simulate the cells of a study that have not ended; see `sweep`."""
-    objects = dict.fromkeys(name for run in (*study.tuning, *study.runs) for name in run.objects)
-    if objects:
-        raise InputError(
-            f"sweep: the cells run in separate processes, which cannot receive the Python objects for"
-            f" {', '.join(objects)}. Use sections that refer to files (kind: file.py:Class for a class, data: {{kind:"
-            " npz, file: ...} for arrays, file: ... for a graph), or variants"
-        )
-    last = max(end for _, end in numbered(study).values())
-    if cell is not None and not 0 <= cell <= last:
+    if cell is not None and not 0 <= cell <= (last := max(end for _, end in numbered(study).values())):
         raise InputError(f"--cell {cell}: there are cells 0 to {last}")
+    if cell is not None and workers:
+        raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
     root = Path(folder or Path("runs") / study.name)
     compute_on_root(lambda: _refuse_unusable(root), connected())
     with attach_folder_to_errors(root, own=not folder):
-        return run_study(study, root, progress, cell=cell)
+        return run_study(study, root, progress, cell=cell, workers=workers)
 
 
 def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:

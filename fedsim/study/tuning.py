@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.columns import MAIN, column_of, recorded_as
-from fedsim.errors import RunError
+from fedsim.errors import InputError, RunError
 from fedsim.results.comparison.choices import default_costs
 from fedsim.results.comparison.curves import LOST, broke_off, cost_to_reach, refuse_missing, rounding_level, trained_by
 from fedsim.scenario.grid import Axes, Cell, edges
-from fedsim.scenario.selection import Select
+from fedsim.scenario.selection import OF_SEARCH, Select
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -64,6 +64,53 @@ def choose(select: Select, runs: Mapping[str, Sequence[tuple[Cell, Result]]], ax
         RunError: no cell of a variant has a finite value, or none was observed within the budget.
     """
     return [_Picker(select, variant, own).choice(axes[variant]) for variant, own in runs.items()]
+
+
+def score_of(select: Select, runs: Sequence[Result]) -> list[float]:
+    """Return numbers by which a search ranks a cell, given its runs. Lower is better, and the first number decides."""
+    value = _median(select, [_point(select, run).get(select.judged, math.nan) for run in runs])
+    if not select.goal:
+        return [value]
+    costs = [_spent(select, run, recorded_as(str(select.cost)), select.goal[1]) for run in runs]
+    return [sum(map(math.isinf, costs)), float(np.median(costs)), value]
+
+
+def score_at(select: Select, runs: Sequence[Result], cost: str, amount: float) -> list[float]:
+    """Return the same for a budget of halving. What a run did after this budget has no effect.
+
+    Raises:
+        InputError: a run was not observed within the budget.
+    """
+
+    def value(run: Result) -> float:
+        if run.metrics.empty:
+            return math.nan
+        for name in (select.judged, column := recorded_as(cost)):
+            refuse_missing("select.halving", [run], name)
+        if broke_off(run) and run.metrics[column].iloc[-1] < amount:
+            return math.nan
+        row = trained_by(run.metrics, column, amount)
+        if row is None:
+            raise InputError(
+                f"select.halving: {run.variant} was not observed in training by {cost} = {amount:g}. Increase the"
+                " budget, or observe more often (record.every)"
+            )
+        return float(run.metrics[select.judged].iloc[row])
+
+    return [_median(select, [*map(value, runs)])]
+
+
+def _median(select: Select, values: Sequence[float]) -> float:
+    signed = [-value if select.highest else value for value in values]
+    return float(np.median([value if math.isfinite(value) else math.inf for value in signed]))
+
+
+def _spent(select: Select, run: Result, cost: str, goal: float) -> float:
+    if broke_off(run):
+        return math.inf
+    refuse_missing("select", [run], cost)
+    reached = cost_to_reach(run.metrics, cost, select.judged, goal)
+    return math.inf if reached is None else reached
 
 
 class _Picker:
@@ -187,15 +234,10 @@ class _Picker:
 
     def _costs(self, cost: str, goals: Sequence[float] | NDArray[np.float64]) -> Values:
         """Return the cost from which on each run stays at its seed's goal or better, or infinity if it never does."""
-
-        def spent(run: Result, goal: float) -> float:
-            if broke_off(run):
-                return math.inf
-            refuse_missing("select", [run], cost)
-            reached = cost_to_reach(run.metrics, cost, self._select.judged, goal)
-            return math.inf if reached is None else reached
-
-        return {name: np.array([*map(spent, own, goals)]) for name, own in self._runs.items()}
+        return {
+            name: np.array([_spent(self._select, run, cost, goal) for run, goal in zip(own, goals, strict=True)])
+            for name, own in self._runs.items()
+        }
 
     def _nothing(self) -> str:
         """Return the reason why no cell can be selected."""
@@ -247,5 +289,6 @@ def as_facts(select: Select, seeds: Sequence[int], choices: Sequence[Choice]) ->
     """Return the entry of the tuning for `study.json`."""
     goal = {"to": "{}={:.12g}".format(*select.goal)} if select.goal else {}
     known = {key: value for key, value in asdict(select).items() if key not in ("to", "cost") or value is not None}
+    known = {key: value for key, value in known.items() if select.trials or key not in OF_SEARCH}
     facts = {"metric": select.judged, "best": "highest" if select.highest else "lowest", "seeds": list(seeds)}
-    return {**known, **goal, **facts, "choices": [asdict(choice) for choice in choices]}
+    return {**known, **goal, **facts, "choices": [dict(vars(choice)) for choice in choices]}

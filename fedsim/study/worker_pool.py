@@ -19,7 +19,7 @@ from fedsim.errors import RunError, Stopped
 from fedsim.parallel.machine import count_from_environment, prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
-from fedsim.study.pending import State, Waiting, claim, simulate_folder
+from fedsim.study.pending import State, Until, Waiting, claim, simulate_folder
 
 LONG = 20.0
 """Seconds of remaining work from which new processes are worth their start, which takes a few seconds each."""
@@ -41,8 +41,8 @@ def should_parallelise(seconds: float, done: int, waiting: int) -> bool:
     return done > 0 and waiting > 1 and free_cores() > 1 and seconds / done * waiting > LONG
 
 
-def play_all(folders: Sequence[Path], ended: Ended | None = None) -> None:
-    """Simulate the pending runs in these folders. The `run.json` of each run contains its outcome.
+def play_all(folders: Sequence[Path], ended: Ended | None = None, until: Until | None = None) -> None:
+    """Simulate the pending runs in these folders, up to `until`. The `run.json` of each run contains its outcome.
 
     If a worker is killed, for example because memory is short, its run is repeated alone after all others. After
     SIGTERM or Ctrl-C, all workers save a checkpoint and exit before this function returns.
@@ -51,8 +51,8 @@ def play_all(folders: Sequence[Path], ended: Ended | None = None) -> None:
         Stopped: this process has received SIGTERM.
         RunError: the workers of some runs were killed twice. The other runs have ended.
     """
-    lost = _play_in_parallel(folders, free_cores(), ended, final=False)
-    lost = _play_in_parallel(lost, 1, ended, final=True)
+    lost = _play_in_parallel(folders, free_cores(), ended, until, final=False)
+    lost = _play_in_parallel(lost, 1, ended, until, final=True)
     if lost:
         raise RunError(
             f"{len(lost)} of {len(folders)} runs were killed twice, the second time while no other run was active"
@@ -61,7 +61,9 @@ def play_all(folders: Sequence[Path], ended: Ended | None = None) -> None:
         )
 
 
-def _play_in_parallel(folders: Sequence[Path], cores: int, ended: Ended | None, final: bool) -> list[Path]:
+def _play_in_parallel(
+    folders: Sequence[Path], cores: int, ended: Ended | None, until: Until | None, final: bool
+) -> list[Path]:
     """Return the folders whose workers were killed. `ended` is only called for them in the `final` attempt."""
     waiting, free, busy, lost = Waiting(folders), list[Worker](), dict[Worker, Path](), list[Path]()
     answers: SimpleQueue[tuple[Worker, State]] = SimpleQueue()
@@ -73,7 +75,7 @@ def _play_in_parallel(folders: Sequence[Path], cores: int, ended: Ended | None, 
             while waiting and free:
                 worker, folder = free.pop(), waiting.take()
                 busy[worker] = folder
-                threading.Thread(target=_ask, args=(worker, folder, answers), daemon=True).start()
+                threading.Thread(target=_ask, args=(worker, folder, until, answers), daemon=True).start()
             try:
                 worker, state = answers.get(timeout=1.0)  # Windows handles Ctrl-C between two waits only
             except Empty:
@@ -109,7 +111,8 @@ def main() -> None:
         if len(shared) > KEPT:
             shared.clear()
         try:
-            state = simulate_folder(Path(json.loads(line)), shared=shared)
+            folder, until = json.loads(line)
+            state = simulate_folder(Path(folder), shared=shared, until=until and tuple(until))
         except Stopped:
             return
         answers.write(b"%d\n" % state)
@@ -163,13 +166,13 @@ def _stop(worker: Worker) -> None:
         worker.stdin.close()
 
 
-def _ask(worker: Worker, folder: Path, answers: SimpleQueue[tuple[Worker, State]]) -> None:
+def _ask(worker: Worker, folder: Path, until: Until | None, answers: SimpleQueue[tuple[Worker, State]]) -> None:
     """Let a worker simulate the run of a folder, and put its answer into the queue. A killed worker does not answer."""
     assert worker.stdin
     assert worker.stdout
     # The worker may have been killed between two runs, or asked to stop.
     with suppress(OSError, ValueError):
-        worker.stdin.write(json.dumps(str(folder)).encode() + b"\n")
+        worker.stdin.write(json.dumps([str(folder), until]).encode() + b"\n")
         worker.stdin.flush()
     answer = worker.stdout.readline()
     if not answer:

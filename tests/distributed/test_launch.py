@@ -139,6 +139,27 @@ def test_torchrun_under_slurm_starts_a_process_per_gpu_or_core(tmp_path, gpus, p
     assert "16 cores: " in said
 
 
+@pytest.mark.parametrize("script", ["slurm-srun.sh", "slurm-torchrun.sh"])
+def test_a_requeued_job_continues_in_its_folder(tmp_path, script):
+    """After a restart, the job resumes with its hooks. It starts anew only if the first attempt has left nothing."""
+    for name, body in (("scontrol", "echo first"), ("srun", 'echo "$@"')):
+        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
+        (tmp_path / name).chmod(0o755)
+    slurm = {"SLURM_JOB_NODELIST": "h", "SLURM_JOB_NUM_NODES": "1", "SLURM_CPUS_PER_TASK": "2", "SLURM_JOB_ID": "4"}
+    environment = {**os.environ, **slurm, "SLURM_RESTART_COUNT": "1", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+
+    def submit(*arguments):
+        line = [LAUNCH / script, "s.yaml", *arguments]
+        return subprocess.run(line, env=environment, cwd=tmp_path, capture_output=True, text=True)
+
+    assert submit("--folder", "out").stdout.endswith(" run s.yaml --folder out\n")
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out" / "run.json").touch()
+    assert submit("seed=1", "--folder", "out", "--hook", "a.py:b").stdout.endswith(" resume out --hook a.py:b\n")
+    assert submit("--folder=out", "--short").stdout.endswith(" resume out\n")
+    assert "requeued, but has no --folder" in submit().stderr
+
+
 def test_torchrun_under_slurm_asks_for_cores_or_gpus(tmp_path):
     """Without either, the script says which option of sbatch is missing."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SLURM_")}

@@ -782,11 +782,9 @@ def test_what_is_no_object_of_the_kind_is_refused(tmp_path, given, message):
 
 
 def test_a_dictionary_may_hold_objects():
-    """What `run` takes is checked as it is; a sweep, whose processes cannot have them, says so."""
+    """What `run` takes is checked as it is."""
     scenario = EVENTS | {"topology": nx.cycle_graph(12), "problem": quadratic()}
     assert fedsim.check(scenario)[0]["topology"]["n"] == 12
-    with pytest.raises(InputError, match=r"Python objects for topology, problem\. Use sections"):
-        fedsim.sweep(scenario | {"sweep": {"schedule.horizon": [1, 2]}})
 
 
 def test_a_folder_that_cannot_be_used_is_refused_before_anything_is_played(tmp_path):

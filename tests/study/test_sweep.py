@@ -44,12 +44,12 @@ TUNED = BASE | {
 def one_worker():
     """A worker takes seconds to import: this process is the one; the tests that are about several ask for them."""
 
-    def play(folders, ended):
+    def play(folders, ended, until):
         if free_cores() > 1:
-            return play_all(folders, ended)
+            return play_all(folders, ended, until)
         shared = {}
         for folder in folders:
-            simulate_folder(folder, shared=shared)
+            simulate_folder(folder, shared=shared, until=until)
             ended(folder)
 
     with pytest.MonkeyPatch.context() as patch:

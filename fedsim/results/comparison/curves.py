@@ -99,8 +99,9 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
         names = reported.get(name) or {"method": name, "value": ""}
         places.setdefault((names["method"], ", ".join(edges)), []).append(names["value"])
     shown = {place: f" ({'; '.join(values)})" if any(values) else "" for place, values in places.items()}
+    space = "range" if result.facts.get("select", {}).get("trials") else "grid"
     return [
-        f"{EDGE} {name}{values}: {edges} of its grid; the best may lie beyond"
+        f"{EDGE} {name}{values}: {edges} of its {space}; the best may lie beyond"
         for (name, edges), values in shown.items()
     ]
 

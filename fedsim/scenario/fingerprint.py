@@ -1,0 +1,111 @@
+"""Hashes the content of Python objects, so that a sweep only reuses runs that had equal objects.
+
+A plain pickle does not serve: it names classes and functions without their code, and the bytes of a tensor contain its
+address. An error on the safe side is harmless, since different hashes of equal objects only repeat a run.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+import site
+import sys
+import sysconfig
+import uuid
+from collections.abc import Iterator
+from functools import cache, cached_property
+from pathlib import Path
+from types import CodeType, FunctionType, MappingProxyType, ModuleType, SimpleNamespace
+from typing import Any
+
+from fedsim.files import sha256_of
+
+# Python derives these attributes of a class from the others, or fills them while the program runs.
+DERIVED = ("_abc_impl", "__dict__", "__weakref__", "__slotnames__", "__dataclass_fields__", "__dataclass_params__")
+
+
+def fingerprint(value: Any) -> str:
+    """Return the SHA-256 of an object's data, and of the code of its classes and functions that are not installed.
+
+    If the object cannot be read, such as an open file, the result is random, and thus equals no other one.
+    """
+    whole = hashlib.sha256()
+    file: Any = SimpleNamespace(write=whole.update)
+    try:
+        _Content(file, protocol=5).dump(value)
+    except (pickle.PicklingError, TypeError, AttributeError, ValueError, RuntimeError):
+        return uuid.uuid4().hex
+    return whole.hexdigest()
+
+
+class _Content(pickle.Pickler):
+    """Writes objects for a hash. The output cannot be loaded."""
+
+    def persistent_id(self, obj: Any) -> Any:
+        # A pickle shows whether two equal texts are one object, and the order of a set differs between processes.
+        if type(obj) is str:
+            return obj.encode(errors="backslashreplace")
+        return sorted(map(fingerprint, obj)) if type(obj) in (set, frozenset) else None
+
+    def reducer_override(self, obj: Any) -> Any:
+        content = _content(obj)
+        # As the state of an object, the content may refer to this object again.
+        return NotImplemented if content is None else (list, (), content)
+
+
+def _content(obj: Any) -> Any:
+    """Return the values that stand for an object, or None if its pickle does."""
+    torch = sys.modules.get("torch")
+    if torch and isinstance(obj, torch.Tensor):
+        data = obj.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+        return str(obj.dtype), tuple(obj.shape), obj.requires_grad, data
+    if isinstance(obj, ModuleType):
+        file = _own_file(obj.__name__)
+        return obj.__name__, file and sha256_of(file)
+    if isinstance(obj, CodeType):
+        return obj.co_code, obj.co_consts, obj.co_names
+    if isinstance(obj, FunctionType):
+        closure = [cell.cell_contents for cell in obj.__closure__ or ()]
+        if _is_installed(obj.__module__):
+            return obj.__module__, obj.__qualname__, [part for part in closure if isinstance(part, FunctionType)]
+        used = {name: obj.__globals__[name] for name in _names(obj.__code__) if name in obj.__globals__}
+        return obj.__code__, obj.__defaults__, obj.__kwdefaults__, closure, used
+    if isinstance(obj, type):
+        if _is_installed(obj.__module__):
+            return None
+        return obj.__qualname__, obj.__bases__, {k: v for k, v in vars(obj).items() if k not in DERIVED}
+    if isinstance(obj, property):
+        return obj.fget, obj.fset
+    if isinstance(obj, staticmethod | classmethod):
+        return (obj.__func__,)
+    if isinstance(obj, cached_property):
+        return (obj.func,)
+    if isinstance(obj, MappingProxyType):
+        return (dict(obj),)
+    if cached := _cached_names(type(obj)):
+        return type(obj), {name: value for name, value in vars(obj).items() if name not in cached}
+    return None
+
+
+def _names(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for inner in code.co_consts:
+        yield from _names(inner) if isinstance(inner, CodeType) else ()
+
+
+@cache
+def _cached_names(cls: type) -> set[str]:
+    """Return the attributes that an object only has after it was used."""
+    return {name for base in cls.__mro__ for name, value in vars(base).items() if isinstance(value, cached_property)}
+
+
+def _is_installed(module: str | None) -> bool:
+    return module is not None and module != "__main__" and module in sys.modules and _own_file(module) is None
+
+
+def _own_file(module: str) -> Path | None:
+    """Return the file of a module, unless it belongs to fedsim, to Python or to an installed package."""
+    file = vars(sys.modules[module]).get("__file__") if module in sys.modules else None
+    installed = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+    is_own = file and module.partition(".")[0] != "fedsim" and not file.startswith(installed)
+    return Path(file) if file and is_own and Path(file).is_file() else None

@@ -1,0 +1,269 @@
+"""Simulates the runs of a sweep on an executor in the style of `concurrent.futures`, such as Dask's or submitit's.
+
+A task only names folders. Results are read from these, and their locks prevent duplicate work. A task can therefore be
+lost or repeated at any time: the next one continues from the last checkpoint.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import platform
+import signal
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+from fedsim import __version__
+from fedsim.errors import InputError, RunError, Stopped
+from fedsim.parallel.collectives import connected
+from fedsim.parallel.machine import prepare
+from fedsim.parallel.signals import stopped_on_sigterm
+from fedsim.results.folder import RUN, RunFolder
+from fedsim.runtime.user_hooks import NAMED
+from fedsim.study.pending import PAUSE, State, Until, claim, has_ended, simulate_folder
+from fedsim.study.worker_pool import KEPT
+
+if TYPE_CHECKING:
+    from fedsim.scenario.scenario import Scenario
+
+# Default number of jobs on submitit. Each of them spends some seconds on imports, and waits in the queue.
+JOBS = 100
+# Runs share global random generators, so the threads of one worker take turns.
+_ONE_AT_A_TIME = threading.Lock()
+_shared: dict[str, Any] = {}  # problems, topologies and rates that a worker keeps for its next tasks
+
+
+class Executor(Protocol):
+    """Anything that calls a function in another process. `submit` returns an object with the method `result()`."""
+
+    def submit(self, function: Callable[..., Any], /, *arguments: Any) -> Any: ...
+
+
+@dataclass(frozen=True)
+class Task:
+    """The runs that a worker tries one after another. It skips those that other workers have taken.
+
+    Attributes:
+        folders: absolute paths of the runs.
+        until: the budget at which runs pause, if any.
+        objects: the pickled Python objects of the runs, by folder.
+        hooks: the hooks that the command has named.
+        version: the version of fedsim that has submitted the task.
+        token: distinguishes repeated tasks, which Dask would otherwise answer from its cache.
+    """
+
+    folders: tuple[str, ...]
+    until: Until | None
+    objects: bytes
+    hooks: str | None
+    version: str
+    token: str
+
+
+@dataclass(frozen=True)
+class Workers:
+    """An executor, and the largest number of tasks that it gets at once. By default, every run is a task."""
+
+    executor: Executor
+    jobs: int | None = None
+
+    def __post_init__(self) -> None:
+        if isinstance(self.executor, ThreadPoolExecutor):
+            raise InputError("executor: threads would share the random generators of runs. Use ProcessPoolExecutor")
+        if not callable(getattr(self.executor, "submit", None)):
+            raise InputError(f"executor: got {type(self.executor).__name__}. Give an object with the method submit")
+        if self.jobs is not None and not (isinstance(self.jobs, int) and self.jobs > 0):
+            raise InputError(f"jobs: got {self.jobs!r}. Use a whole number of at least 1")
+        if connected().size > 1:
+            raise InputError("executor: this process is one of a job of several. Start it without a launcher")
+
+    def play_all(self, runs: Mapping[Path, Scenario], until: Until | None, ended: Callable[[Path], None]) -> None:
+        """Simulate the runs of these folders. Tasks are submitted again as long as that leads to progress.
+
+        Raises:
+            Stopped: this process has received SIGTERM. The tasks have been cancelled.
+            RunError: the executor accepts no task, or two attempts in a row neither ended a run nor saved a checkpoint.
+        """
+        waiting, fruitless = list(runs), 0
+        # An error of an earlier call may have been corrected.
+        for folder in waiting:
+            _change_status(folder, ("failed",), status="waiting")
+
+        def collect() -> None:
+            for folder in [folder for folder in waiting if _is_settled(folder, until)]:
+                waiting.remove(folder)
+                ended(folder)
+
+        with stopped_on_sigterm("stopped by a signal; the tasks on the executor were cancelled"):
+            while waiting:
+                free = [folder for folder in waiting if _is_free(folder)]
+                if not free:
+                    time.sleep(PAUSE)
+                    collect()
+                    continue
+                before = _saved_work(waiting)
+                # Runs that were lost come last, so that one that kills its worker does not hold up the others.
+                free.sort(key=lambda folder: RunFolder(folder).read_run()["status"] != "waiting")
+                errors = _wait_for(self._submit({folder: runs[folder] for folder in free}, until), collect)
+                fruitless = fruitless + 1 if _saved_work(waiting) == before else 0
+                if fruitless == 2:
+                    raise _given_up(waiting, errors)
+
+    def _submit(self, runs: Mapping[Path, Scenario], until: Until | None) -> list[Any]:
+        """Submit one task for each run. If there are too many, every task gets all runs, and starts at another one."""
+        submitit = sys.modules.get("submitit")
+        executor: Any = self.executor
+        has_arrays = submitit is not None and isinstance(executor, submitit.Executor)
+        folders, jobs = list(runs), self.jobs or (JOBS if has_arrays else len(runs))
+        starts = [k * len(folders) // jobs for k in range(jobs)]
+        shares = [[f] for f in folders] if jobs >= len(folders) else [folders[k:] + folders[:k] for k in starts]
+        tasks = [_task({folder: runs[folder] for folder in share}, until) for share in shares]
+        try:
+            with executor.batch() if has_arrays else nullcontext():
+                return [executor.submit(advance, task) for task in tasks]
+        except Exception as error:
+            raise RunError(
+                f"executor: it accepts no tasks ({type(error).__name__}: {str(error).strip()}). Correct this, and"
+                " repeat the sweep, which keeps all results and checkpoints"
+            ) from error
+
+
+def _task(runs: Mapping[Path, Scenario], until: Until | None) -> Task:
+    objects = {
+        str(folder.resolve()): {name: vars(run.provided)[name] for name in run.objects} for folder, run in runs.items()
+    }
+    return Task(tuple(objects), until, _pickled(objects), os.environ.get(NAMED), __version__, uuid.uuid4().hex)
+
+
+def _pickled(objects: Mapping[str, Mapping[str, Any]]) -> bytes:
+    """Return the objects of a script with the code of its classes, which workers cannot import."""
+    if not any(objects.values()):
+        return pickle.dumps(objects)
+    try:
+        import cloudpickle
+
+        return cloudpickle.dumps(objects)
+    except (ImportError, pickle.PicklingError, TypeError) as error:
+        way = "Install cloudpickle" if isinstance(error, ImportError) else "Remove this part"
+        raise InputError(f"executor: the Python objects cannot be sent ({error}). {way}, or use no executor") from error
+
+
+def _wait_for(futures: Sequence[Any], collect: Callable[[], None]) -> list[str]:
+    """Wait for all tasks, and return their errors. Meanwhile, call `collect` regularly."""
+    errors: list[str] = []
+
+    def wait() -> None:
+        for future in futures:
+            try:
+                errors.extend(filter(None, [future.result()]))
+            except BaseException as error:  # Every executor has its own errors for lost workers.
+                errors.append(f"{type(error).__name__}: {str(error).strip()}")
+
+    waiter, seconds = threading.Thread(target=wait, daemon=True), 0.0
+    waiter.start()
+    try:
+        while waiter.is_alive():
+            waiter.join(max(PAUSE, 10 * seconds))  # The disk may be shared with a whole cluster.
+            begun = time.perf_counter()
+            collect()
+            seconds = time.perf_counter() - begun
+    except BaseException:
+        for future in futures:
+            with suppress(Exception):
+                future.cancel()
+        raise
+    collect()
+    return errors
+
+
+def _is_settled(folder: Path, until: Until | None) -> bool:
+    status = RunFolder(folder).read_run()["status"]
+    return status == "failed" or (status != "running" and has_ended(folder, until))
+
+
+def _is_free(folder: Path) -> bool:
+    """Return whether no process simulates a run. If its worker was lost, correct its status."""
+    return _change_status(folder, ("running",), status="interrupted")
+
+
+def _change_status(folder: Path, statuses: Sequence[str], **facts: Any) -> bool:
+    """Change the facts of a run that is free and has one of these statuses. Return whether it is free."""
+    with claim(folder) as state:
+        files = RunFolder(folder)
+        if state is State.FREE and (before := files.read_run())["status"] in statuses:
+            files.write_run({**before, **facts})
+        return state is State.FREE
+
+
+def _saved_work(folders: Sequence[Path]) -> dict[Path, float]:
+    """Return the seconds of computation in the last checkpoint of each run."""
+    return {f: max((saved["wall_seconds"] for saved in RunFolder(f).checkpoints()), default=0.0) for f in folders}
+
+
+def _given_up(folders: Sequence[Path], errors: Sequence[str]) -> RunError:
+    reason = errors[0] if errors else "its time ended before the first checkpoint"
+    for folder in folders:
+        _change_status(folder, ("running", "interrupted"), status="killed", error=f"its task was lost ({reason})")
+    return RunError(
+        f"{len(folders)} runs made no progress in two attempts, such as {folders[0].name}: {reason}\nThe others have"
+        " ended. Repeat the sweep to try these again"
+    )
+
+
+def advance(task: Task) -> str:
+    """Simulate the runs of a task in this worker. Return the reason if this worker is unsuitable, or an empty text."""
+    if task.version != __version__:
+        return f"a worker on {platform.node()} has fedsim {__version__}. Install {task.version} there"
+    if not Path(task.folders[0], RUN).exists():
+        return f"a worker on {platform.node()} cannot read {task.folders[0]}. Choose a folder on a shared disk"
+    with _ONE_AT_A_TIME, suppress(Stopped), stopped_on_sigterm("stopped"):
+        _set_up(task)
+        prepare()
+        for name, objects in pickle.loads(task.objects).items():
+            if len(_shared) > KEPT:
+                _shared.clear()
+            if RunFolder(Path(name)).read_run()["status"] != "failed":
+                # The cache knows objects by their address, which a later task may use again.
+                simulate_folder(Path(name), shared={} if objects else _shared, until=task.until, objects=objects)
+    return ""
+
+
+def _set_up(task: Task) -> None:
+    """Name the hooks of the task. In a job of submitit, save a checkpoint when it announces the time limit."""
+    if "SUBMITIT_EXECUTOR" in os.environ and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGUSR2, lambda *_: signal.raise_signal(signal.SIGTERM))
+    if task.hooks:
+        os.environ[NAMED] = task.hooks
+    else:
+        os.environ.pop(NAMED, None)
+
+
+def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
+    """Return an executor that submits Slurm jobs with these options of `sbatch`, each as `KEY=VALUE` or `KEY`.
+
+    Raises:
+        InputError: submitit or Slurm is not installed.
+    """
+    try:
+        import submitit
+    except ImportError:
+        raise InputError("--on slurm: this needs submitit. Install fedsim with the extra `slurm`") from None
+    try:
+        executor = submitit.SlurmExecutor(logs)
+    except RuntimeError:
+        raise InputError("--on slurm: srun was not found. Start the command on a login node of the cluster") from None
+    pairs = [setting.partition("=") for setting in settings]
+    options: dict[str, Any] = {key.replace("_", "-"): value if equals else True for key, equals, value in pairs}
+    # submitit sets these options itself, and passes on all others.
+    own = {"job-name": "fedsim", "time": 60, "signal-delay-s": 90}
+    own = {key.replace("-", "_"): options.pop(key, default) for key, default in own.items()}
+    executor.update_parameters(**own, additional_parameters=options)
+    return executor

@@ -1,0 +1,154 @@
+"""Extends finished runs to a longer horizon, with the result of runs that had this horizon from the start.
+
+The longer run is made in a copy of the folder, which replaces the original when it has finished. An error or a kill
+therefore leaves the finished run as it was.
+"""
+
+from __future__ import annotations
+
+import math
+import shutil
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedsim.errors import InputError
+from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.results.corrections import corrections_of
+from fedsim.results.folder import CHECKPOINT, RUN, SCENARIO, RunFolder, from_json, to_json
+from fedsim.results.models import trust
+from fedsim.results.result import Result
+from fedsim.runtime.build import prepare
+from fedsim.runtime.parameters import parameters_of
+from fedsim.scenario.fingerprint import fingerprint
+from fedsim.scenario.load import load_study
+from fedsim.study.pending import read_pending_run
+from fedsim.study.single_run import run_one
+
+if TYPE_CHECKING:
+    from fedsim.runtime.play import Progress
+    from fedsim.scenario.scenario import Scenario
+
+HORIZON = "schedule.horizon"
+LONGER, SHORTER = ".longer", ".shorter"  # endings of the copy, and of the original while it is replaced
+ANEW = "Start a new run with this horizon"
+
+
+def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[str, Any]) -> Scenario | None:
+    """Return the scenario of a finished run with a new horizon, or None if the run already has this horizon.
+
+    Raises:
+        InputError: the first part of the longer run would differ from the finished one. The message says why.
+    """
+    if others := [key for key in overrides if key != HORIZON]:
+        raise InputError(f"{others[0]}: a resumed run can only change {HORIZON}. Start a new run with this value")
+    short = read_pending_run(run.folder, objects)
+    study = load_study(run.folder / SCENARIO, overrides={**objects, **overrides}, base=run.base)
+    kept = {"variant": short.variant, "dropped": short.dropped, "reported_as": short.reported_as}
+    long = replace(study.runs[0], **kept, weights=short.weights)
+    before, now = short.schedule["horizon"], long.schedule["horizon"]
+    if now == before:
+        return None
+    if now < before:
+        raise InputError(f"{HORIZON}: got {now:g}, but the run has the horizon {before:g}. Give a larger one")
+    if reason := _obstacle(run, short):
+        raise InputError(f"{run.folder}: {reason}")
+    _refuse_other_parameters(run, short, long)
+    return long
+
+
+def _obstacle(run: Result, scenario: Scenario) -> str:
+    if scenario.cell:
+        return "the folders of a sweep are named by their content, with the horizon. Repeat the sweep with the new one"
+    if run.status != "finished":
+        return f"this run is {run.outcome}, and only finished runs can be extended. Resume it first, or start a new run"
+    if scenario.privacy is not None:
+        return f"the noise of a private run depends on its horizon. {ANEW}"
+    if scenario.schedule.get("kind") == "live":
+        return f"a run on real clocks cannot be repeated. {ANEW}"
+    if "app" in (scenario.problem or {}):
+        return "a Flower app decides itself how many rounds it runs. Start it again with another configuration"
+    if run.facts["stopped_by"] != "horizon":
+        return f"this run has ended before its horizon ({run.facts['stopped_by']}). Start a new run without this limit"
+    if corrections_of(run.folder, run.facts):
+        return f"fedsim has corrected the results of such runs since version {run.facts['versions']['fedsim']}. {ANEW}"
+    return ""
+
+
+def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> None:
+    """Check that the algorithm has the same derived parameters and step sizes with both horizons."""
+    shared: dict[str, Any] = {}
+    before, now = prepare(short, shared), prepare(long, shared)
+    old, new = before.algorithm, now.algorithm
+    # In an asynchronous run, some nodes have computed more gradients than the horizon says.
+    steps = range(math.ceil((short if before.kind.in_rounds else long).schedule["horizon"]))
+    for name, value in old._changing.items():
+        if any(value(k) != new._changing[name](k) for k in steps):
+            raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {ANEW}")
+    for name, value in vars(old).items():
+        other = vars(new).get(name)
+        is_equal = (
+            name in ("_changing", "_rounds_planned") or value is other or fingerprint(value) == fingerprint(other)
+        )
+        if not is_equal:
+            raise InputError(f"algorithm.{name.lstrip('_')}: {old.called} derives it from the horizon. {ANEW}")
+    recorded = run.facts.get("parameters", {})
+    for name, value in from_json(to_json(parameters_of(old))).items():
+        if name != "class" and to_json(recorded.get(name, value)) != to_json(value):
+            raise InputError(f"algorithm.{name}: it is now {value}, but the run had {recorded[name]}. {ANEW}")
+
+
+def extend(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
+    """Simulate the rest of a longer run, and replace the finished run in `folder` by it."""
+    folder, transport = folder.resolve(), connected()
+    copy = folder.with_name(folder.name + LONGER)
+    compute_on_root(lambda: _copy(scenario, folder, copy), transport)
+    run_one(scenario, copy, progress=progress, again=True)
+    compute_on_root(lambda: _swap(folder, copy), transport)
+    trust(folder)
+
+
+def _copy(scenario: Scenario, folder: Path, copy: Path) -> dict[str, Any]:
+    """Make an interrupted run with the new horizon from the finished run, unless an earlier call has done that."""
+    run = Result(folder)
+    if (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest():
+        return {}
+    shutil.rmtree(copy, ignore_errors=True)
+    # The report shows the shorter run. `run.json` is written last, and marks the copy as complete.
+    shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
+    files = RunFolder(copy)
+    # If the old horizon is between two observations, the longer run lacks the last row. It may have had the best model.
+    rows = math.floor(run.settings["schedule"]["horizon"] / scenario.record["every"] + 1e-9) + 1
+    has_other_best = scenario.keep is not None and rows < len(run.metrics)
+    usable = [] if has_other_best else [saved for saved in files.checkpoints() if saved["rows"] <= rows]
+    if usable:
+        # Without saved parameters, the step sizes of the new rounds follow from the scenario.
+        files.write_manifest([{**saved, "scenario": scenario.digest(), "parameters": {}} for saved in usable])
+    else:
+        shutil.rmtree(copy / CHECKPOINT, ignore_errors=True)
+        print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
+    objects = {name: run.facts[name] for name in ("topology", "problem")}
+    files.write_pending(scenario.to_yaml(), {"status": "waiting", **scenario.identity(), **scenario.marks(), **objects})
+    return {}
+
+
+def _swap(folder: Path, copy: Path) -> dict[str, Any]:
+    short, files = Result(folder), RunFolder(copy)
+    origin = {"horizon": short.settings["schedule"]["horizon"], "digest": short.digest}
+    files.write_run({**files.read_run(), "extended_from": origin})
+    folder.rename(folder.with_name(folder.name + SHORTER))
+    finish_swaps(folder)
+    return {}
+
+
+def finish_swaps(folder: Path) -> None:
+    """Put the longer runs of a run or a study into place, also if a process was killed while it did that."""
+    folder = folder.resolve()
+    for shorter in (folder.with_name(folder.name + SHORTER), *folder.glob(f"*{SHORTER}")):
+        place, longer = shorter.with_suffix(""), shorter.with_suffix(LONGER)
+        finished = place if place.exists() else longer
+        if (shorter / RUN).exists() and (finished / RUN).exists() and "extended_from" in Result(finished).facts:
+            finished.rename(place)
+            shutil.rmtree(shorter)

@@ -1,0 +1,211 @@
+"""Searches for good cells in generations. Optuna proposes them, and halving may stop the worse ones early.
+
+Every decision waits for all runs of its step, and depends only on their recorded metrics. The result is therefore the
+same for any number of workers, and a restarted search finds its decisions again without a database. Optuna's own
+parallel search and its pruners depend on the order in which trials report, so they are not used.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+from fedsim.errors import InputError
+from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.results.folder import read_facts, to_json, write_facts
+from fedsim.results.result import Result
+from fedsim.scenario.grid import Axes, Cell, Range
+from fedsim.scenario.load import Study, load_study
+from fedsim.study.pending import Until, prune, reopen
+from fedsim.study.tuning import score_at, score_of
+
+if TYPE_CHECKING:
+    from fedsim.scenario.scenario import Scenario
+    from fedsim.scenario.selection import Select
+
+PROPOSALS = "proposals"  # folder in that of the tuning runs
+# One of this many cells continues at each budget of `halving`.
+FACTOR = 3
+# If a sampler repeats cells this often, the next cell is random.
+REPEATS = 20
+
+# A cell as Optuna sees it: the number of each choice, and the value of each range.
+Point = dict[str, float]
+
+
+@dataclass
+class Trial:
+    """A proposed cell. Its `score` is the number of budgets that it did not reach, followed by its value."""
+
+    point: Point
+    score: tuple[float, ...] = ()
+
+
+def search(
+    study: Study,
+    folder: Path,
+    begin: Callable[[Study], None],
+    advance: Callable[[Sequence[Scenario], Until | None], None],
+    ended: Callable[[Path], None],
+) -> tuple[Study, list[Scenario]]:
+    """Run all generations of a search.
+
+    Args:
+        study: the study, with `select.trials`.
+        folder: folder of the tuning runs.
+        begin: creates the folders of a study's tuning runs.
+        advance: simulates runs up to a budget, or to their end.
+        ended: called with the folder of each run that halving stops.
+
+    Returns:
+        The study with all proposed cells, and the tuning runs that halving has not stopped.
+    """
+    select = study.select
+    assert select
+    assert select.trials
+    trials: dict[str | None, list[Trial]] = {variant: [] for variant in study.axes}
+    finalists: list[Scenario] = []
+    for first in range(0, select.trials, select.generation):
+        for variant, axes in study.axes.items():
+            count = min(select.generation, select.cells_of(axes) - first)
+            points = _saved_proposals(folder, select, axes, trials[variant], count) if count > 0 else []
+            trials[variant] += map(Trial, points)
+        cells = {variant: [_cell(t.point, study.axes[variant]) for t in own] for variant, own in trials.items()}
+        study = load_study(**study.source, cells=cells)
+        begin(study)
+        alive = {
+            (variant, k): [run for run in study.tuning if run.of == variant and run.cell == own[k]]
+            for variant, own in cells.items()
+            for k in range(first, len(own))
+        }
+        steps = [*select.budgets, None]
+        for step, until in enumerate(steps):
+            runs = [run for own in alive.values() for run in own]
+            _on_root(lambda runs=runs, until=until: [reopen(folder / run.folder, until) for run in runs])
+            advance(runs, until)
+            for (variant, k), score in zip(alive, _scores(select, folder, alive, until), strict=True):
+                trials[variant][k].score = (len(steps) - 1 - step, *score)
+            if until:
+                alive = _halved(folder, alive, trials, until)
+                for run in set(runs).difference(*alive.values()):
+                    ended(folder / run.folder)
+        finalists += [run for own in alive.values() for run in own]
+    return study, finalists
+
+
+Alive = Mapping[tuple[str | None, int], list["Scenario"]]  # runs by variant and number of their trial
+
+
+def _on_root(compute: Callable[[], Any]) -> Any:
+    return compute_on_root(lambda: {"value": compute()}, connected())["value"]
+
+
+def _scores(select: Select, folder: Path, alive: Alive, until: Until | None) -> list[Sequence[float]]:
+    def score(runs: list[Scenario]) -> Sequence[float]:
+        results = [Result(folder / run.folder) for run in runs]
+        return score_at(select, results, *until) if until else score_of(select, results)
+
+    return _on_root(lambda: [score(runs) for runs in alive.values()])
+
+
+def _halved(folder: Path, alive: Alive, trials: Mapping[str | None, list[Trial]], until: Until) -> Alive:
+    """Return the best third of each variant's cells, and mark the runs of the others as pruned."""
+    kept = set()
+    for variant, own in trials.items():
+        ranked = sorted((own[k].score, k) for of, k in alive if of == variant)
+        kept |= {(variant, k) for _, k in ranked[: math.ceil(len(ranked) / FACTOR)]}
+    _on_root(lambda: [prune(folder / run.folder, until) for key in alive if key not in kept for run in alive[key]])
+    return {key: runs for key, runs in alive.items() if key in kept}
+
+
+def _cell(point: Point, axes: Axes) -> Cell:
+    return {key: point[key] if isinstance(axis, Range) else axis[int(point[key])] for key, axis in axes.items()}
+
+
+def _saved_proposals(folder: Path, select: Select, axes: Axes, trials: Sequence[Trial], count: int) -> list[Point]:
+    """Return the next points. They are saved, so that an update of Optuna cannot change a search that has started.
+
+    The file is named by the hash of all that the points depend on. A changed scenario thus gets new ones.
+    """
+    # The sampler only needs the order of the trials. Ranks also exist for cells that have diverged or were pruned.
+    scores = sorted(trial.score for trial in trials)
+    history = [(trial.point, scores.index(trial.score)) for trial in trials]
+    space = {key: axis if isinstance(axis, Range) else len(axis) for key, axis in axes.items()}
+    question = to_json([repr(space), history, count, select.sampler, select.search_seed])
+    file = folder / PROPOSALS / f"{len(trials)}-{hashlib.sha256(question.encode()).hexdigest()[:16]}.json"
+
+    def points() -> list[Point]:
+        if not file.exists():
+            proposed = _proposals(select, axes, history, count) if axes else [{}]
+            file.parent.mkdir(parents=True, exist_ok=True)
+            write_facts(file, {"points": proposed})
+        return read_facts(file, ("points",))["points"]
+
+    return _on_root(points)
+
+
+def _proposals(select: Select, axes: Axes, history: Sequence[tuple[Point, int]], count: int) -> list[Point]:
+    """Return `count` new points, which are a function of the arguments alone. The first ones are a Sobol sequence."""
+    with quiet_optuna() as optuna:
+        space = {key: _distribution(optuna, axis) for key, axis in axes.items()}
+        seed = (select.search_seed * 100_003 + len(history)) % 2**32
+        adapts = select.sampler == "tpe" and bool(history)
+        if adapts:
+            sampler = optuna.samplers.TPESampler(seed=seed, n_startup_trials=0, multivariate=True, constant_liar=True)
+        else:
+            # Every generation starts the same sequence again, and skips the points that have been tried.
+            sampler = optuna.samplers.QMCSampler(
+                scramble=True, seed=select.search_seed, warn_independent_sampling=False
+            )
+        study = optuna.create_study(sampler=sampler)
+        for point, rank in history if adapts else ():
+            study.add_trial(optuna.trial.create_trial(params=point, distributions=space, value=rank))
+        at_random = optuna.create_study(sampler=optuna.samplers.RandomSampler(seed))
+        points, repeats = [point for point, _ in history], 0
+        while len(points) < len(history) + count:
+            is_stuck = repeats > REPEATS + (0 if adapts else len(history))
+            trial = (at_random if is_stuck else study).ask(space)
+            if not (adapts or is_stuck):
+                study.tell(trial, 0.0)  # This sampler learns the space from a finished trial, and ignores its value.
+            point = dict(trial.params)
+            if not is_stuck:
+                point |= {key: axis.rounded(point[key]) for key, axis in axes.items() if isinstance(axis, Range)}
+            repeats = repeats + 1 if point in points else 0
+            points += [] if repeats else [point]
+        return points[len(history) :]
+
+
+def _distribution(optuna: ModuleType, axis: Range | tuple[Any, ...]) -> Any:
+    if not isinstance(axis, Range):
+        return optuna.distributions.CategoricalDistribution(range(len(axis)))
+    if axis.kind == "integers":
+        return optuna.distributions.IntDistribution(int(axis.low), int(axis.high))
+    return optuna.distributions.FloatDistribution(axis.low, axis.high, log=axis.kind == "log_uniform")
+
+
+@contextmanager
+def quiet_optuna() -> Iterator[ModuleType]:
+    """Yield Optuna without its log of trials.
+
+    Raises:
+        InputError: it is not installed.
+    """
+    try:
+        import optuna
+    except ImportError:
+        raise InputError("select.trials: a search needs Optuna. Install fedsim with the extra `tune`") from None
+    level = optuna.logging.get_verbosity()
+    optuna.logging.set_verbosity(optuna.logging.ERROR)
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
+            yield optuna
+    finally:
+        optuna.logging.set_verbosity(level)

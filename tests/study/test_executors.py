@@ -1,0 +1,201 @@
+"""Sweeps on executors, and sweeps over the Python objects of a script."""
+
+import os
+import signal
+import subprocess
+import sys
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import fedsim
+from fedsim.algorithms.sgd import DecentralizedSGD
+from fedsim.errors import InputError, RunError
+from fedsim.scenario.fingerprint import fingerprint
+
+BASE = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic", "dim": 3},
+    "algorithm": {"kind": "decentralized_sgd", "eta": 0.1},
+    "schedule": {"horizon": 6},
+}
+GRID = BASE | {"sweep": {"algorithm.eta": [0.01, 0.02, 0.05]}}
+
+
+@dataclass
+class Inline:
+    """An executor that calls each task at once, and loses the first ones."""
+
+    lost: int = 0
+    tasks: int = 0
+
+    def submit(self, function, *arguments):
+        future, self.tasks = Future(), self.tasks + 1
+        if self.tasks <= self.lost:
+            future.set_exception(OSError("the host is down"))
+        else:
+            future.set_result(function(*arguments))
+        return future
+
+
+def network(seed=0, **keys):
+    torch.manual_seed(seed)
+    x = torch.randn(40, 3)
+    return fedsim.Network(torch.nn.Linear(3, 2), (x, (x[:, 0] > 0).long()), **keys)
+
+
+def test_lost_tasks_are_submitted_again_but_not_for_ever(tmp_path):
+    """After two attempts without progress, the error gives the executor's reason, and a later call continues."""
+    with pytest.raises(RunError, match=r"3 runs made no progress in two attempts.*OSError: the host is down"):
+        fedsim.sweep(GRID, folder=tmp_path, executor=Inline(lost=6))
+    executor = Inline(lost=2)
+    study = fedsim.sweep(GRID, folder=tmp_path, executor=executor, jobs=2)
+    assert executor.tasks == 4
+    assert study.runs[2].digest == fedsim.run(BASE, overrides=["algorithm.eta=0.05"], folder=tmp_path / "one").digest
+
+
+def test_threads_are_no_executor(tmp_path):
+    """They would share the global random generators."""
+    with ThreadPoolExecutor() as threads, pytest.raises(InputError, match="Use ProcessPoolExecutor"):
+        fedsim.sweep(GRID, folder=tmp_path, executor=threads)
+
+
+@pytest.mark.parametrize("executor", [None, Inline()], ids=["here", "executor"])
+def test_the_keys_of_objects_are_tuned(tmp_path, executor):
+    """Each cell equals the run of objects that were made with its values, also if the variants weigh differently."""
+    server = {
+        "topology": {"kind": "server", "n": 3},
+        "algorithm": {"kind": "fedavg", "optimiser": {"kind": "sgd", "step": 0.1}},
+    }
+    sections = BASE | {"problem": network(), "variants": {"ring": {"algorithm": DecentralizedSGD(eta=1.0)}}}
+    axes = {"algorithm.eta": [0.01, 0.3], "problem.l2": [0.5]}
+    sections["variants"] |= {"server": server | {"sweep": {"algorithm.optimiser.step": [0.01, 0.3]}}}
+    study = fedsim.sweep(
+        **sections, sweep=axes, select={"metric": "loss", "seeds": 1}, folder=tmp_path / "all", executor=executor
+    )
+    assert study.facts["select"]["choices"][0]["cell"] == {"algorithm.eta": 0.3, "problem.l2": 0.5}
+    alone = fedsim.run(BASE, problem=network(l2=0.5), algorithm=DecentralizedSGD(eta=0.3), folder=tmp_path / "ring")
+    assert study.runs[0].digest == alone.digest
+    server["algorithm"] = {"kind": "fedavg", "optimiser": {"kind": "sgd", "step": 0.3}}
+    assert (
+        study.runs[1].digest
+        == fedsim.run(BASE | server, problem=network(weights="uniform"), folder=tmp_path / "s").digest
+    )
+
+
+def test_runs_are_reused_only_for_equal_objects(tmp_path):
+    """The same network, also a new object or a used one, needs no run. Other data need new runs."""
+
+    def folders(problem):
+        return [run.folder for run in fedsim.sweep(GRID, problem=problem, folder=tmp_path).runs]
+
+    used = network()
+    first = folders(used)
+    assert folders(network()) == folders(used) == first
+    assert not set(folders(network(seed=1))) & set(first)
+    with pytest.raises(InputError, match=r"repeat its call of fedsim\.sweep"):
+        fedsim.resume(tmp_path)
+
+
+def test_a_search_chooses_among_objects(tmp_path):
+    """The objects of an axis are numbered in tables."""
+    axes = {"problem": [network(l2=3.0), network()], "algorithm.eta": {"uniform": [0.1, 0.2]}}
+    select = {"metric": "loss", "seeds": 1, "trials": 4, "generation": 2}
+    study = fedsim.sweep(BASE, algorithm=DecentralizedSGD(eta=1.0), sweep=axes, select=select, folder=tmp_path)
+    assert study.facts["select"]["choices"][0]["cell"]["problem"] == "Network 2"
+
+
+@pytest.mark.parametrize(
+    ("axes", "message"),
+    [
+        ({"algorithm.etta": [1]}, "did you mean 'eta'"),
+        ({"algorithm.eta": [-1]}, "greater than 0"),
+        ({"problem.l3": [1]}, "problem.l3: unknown key"),
+    ],
+)
+def test_wrong_keys_of_objects_are_errors(tmp_path, axes, message):
+    """Their values are checked like those of a file."""
+    with pytest.raises(InputError, match=message):
+        fedsim.sweep(BASE, problem=network(), algorithm=DecentralizedSGD(eta=1.0), sweep=axes, folder=tmp_path)
+
+
+def test_fingerprints_see_code_and_what_it_uses():
+    """A class of a notebook keeps its hash when its cell runs again, unless its code or a global value has changed."""
+
+    def of(factor, operator="*"):
+        cell = {"__name__": "__main__", "np": np}
+        code = f"F = {factor}\nclass A:\n def __init__(self): super().__init__(); self.s = {{'a', 'b'}}\n"
+        exec(code + f" def f(self, x): return [np.abs(y) {operator} F for y in x]", cell)
+        return fingerprint(cell["A"]())
+
+    assert of(2) == of(2) != of(3) != of(3, "+")
+    assert fingerprint(sys.stdout) != fingerprint(sys.stdout)
+
+
+SCRIPT = """
+import sys, torch, fedsim
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+
+def main():
+    class Net(torch.nn.Linear):
+        def forward(self, x):
+            return super().forward(x).tanh()
+
+    torch.manual_seed(0)
+    x = torch.randn(40, 3)
+    problem = fedsim.Network(Net(3, 2), (x, (x[:, 0] > 0).long()))
+    with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+        study = fedsim.sweep(%r, problem=problem, folder=sys.argv[1], executor=pool if sys.argv[1] == "pool" else None)
+    print(study.digest, [run.folder.name for run in study.runs])
+
+if __name__ == "__main__":
+    main()
+"""
+
+
+@pytest.mark.slow
+def test_a_class_of_a_script_reaches_other_processes(tmp_path):
+    """A process pool gives the digests of one process, and another call of the script finds the same folders."""
+    (tmp_path / "script.py").write_text(SCRIPT % GRID)
+    lines = [[sys.executable, "script.py", where] for where in ("pool", "here")]
+    pool, here = (subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, check=True) for line in lines)
+    assert pool.stdout == here.stdout
+    assert "None" not in pool.stdout
+
+
+HOOK = """
+import os, signal
+from pathlib import Path
+
+def hook(run, now, horizon, row):
+    log = Path(__file__).with_name("rounds")
+    with log.open("a") as file:
+        print(now, file=file)
+    if now == 3 and len(log.read_text().split()) == 4:
+        os.kill(os.getpid(), signal.SIGUSR2)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_job_of_submitit_continues_after_its_time_limit(tmp_path, monkeypatch):
+    """The signal that announces the limit saves a checkpoint, from which the next job continues with the hooks."""
+    import submitit
+
+    from fedsim.runtime.user_hooks import hooks
+
+    monkeypatch.chdir(tmp_path)
+    Path("signals.py").write_text(HOOK)
+    scenario = BASE | {"schedule": {"horizon": 300}, "sweep": {"algorithm.eta": [0.01]}}
+    with hooks(["signals.py:hook"]):
+        study = fedsim.sweep(scenario, folder="out", executor=submitit.LocalExecutor("logs"))
+    assert len(list(Path("logs").glob("*_result.pkl"))) == 2
+    assert [float(now) for now in Path("rounds").read_text().split()] == list(range(301))
+    assert study.digest == fedsim.sweep(scenario, folder="here", executor=Inline()).digest
+    assert signal.getsignal(signal.SIGUSR2) == signal.SIG_DFL
+    assert "FEDSIM_HOOKS" not in os.environ

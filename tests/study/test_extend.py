@@ -1,0 +1,103 @@
+"""Finished runs are extended to the result of runs that had the longer horizon from the start."""
+
+import pytest
+
+import fedsim
+from fedsim.algorithms.sgd import DecentralizedSGD
+from fedsim.errors import InputError
+
+BASE = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "rows"}},
+    "algorithm": {"kind": "gradient_tracking", "eta": 0.1, "batch": {"size": 4}},
+    "schedule": {"horizon": 10},
+    "record": {"every": 4},
+    "checkpoint": {},
+}
+LONGER = ["schedule.horizon=18"]
+FEDAVG = {"kind": "fedavg", "local_steps": 2, "participants": 2, "optimiser": {"kind": "adam", "step": 0.05}}
+
+
+def sgd(eta):
+    return {"algorithm": {"kind": "decentralized_sgd", "eta": eta}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "first"),
+    [
+        ({}, 12),
+        ({"record": {"every": 5}, "checkpoint": {"every": 5}}, 10),
+        (
+            {
+                "topology": {"kind": "server", "n": 4},
+                "algorithm": FEDAVG,
+                "cluster": {"file": "rack", "compute": {"gradient_seconds": 1}},
+            },
+            12,
+        ),
+        ({"algorithm": {"kind": "dadao"}}, 12),
+        (sgd({"kind": "inverse", "from": 0.1}), 12),
+        ({"checkpoint": None}, 0),
+        ({"keep": {"best": "loss"}}, 0),
+    ],
+)
+def test_an_extended_run_equals_a_long_one(tmp_path, changes, first):
+    """Digest and metrics are equal, and the run continues at its end if it has saved a suitable state."""
+    short, seen = fedsim.run(BASE | changes, folder=tmp_path / "a"), []
+    digest = short.digest
+    extended = fedsim.resume(short.folder, lambda _, now, *rest: seen.append(now), overrides=LONGER)
+    long = fedsim.run(BASE | changes, overrides=LONGER, folder=tmp_path / "b")
+    assert (extended.digest, extended.settings, seen[0]) == (long.digest, long.settings, first)
+    assert extended.metrics.drop(columns="wall_seconds").equals(long.metrics.drop(columns="wall_seconds"))
+    assert extended.facts["extended_from"] == {"horizon": 10, "digest": digest}
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "b"]
+
+
+def test_an_interrupted_extension_of_a_study_loses_nothing(tmp_path):
+    """The finished runs stay until the longer ones have finished, and the same call continues, also with objects."""
+    objects = {"algorithm": DecentralizedSGD(eta=0.1)}
+    study = fedsim.run(BASE, seeds=2, **objects, folder=tmp_path / "a")
+    digests = [run.digest for run in study.runs]
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.resume(study.folder, interrupt, overrides=LONGER, **objects)
+    assert [run.digest for run in fedsim.load(study).runs] == digests
+    with pytest.raises(InputError, match=r"algorithm\.eta: it is now 0\.2"):
+        fedsim.resume(study.folder, overrides=LONGER, algorithm=DecentralizedSGD(eta=0.2))
+    long = fedsim.run(BASE, seeds=2, **objects, overrides=LONGER, folder=tmp_path / "b")
+    assert fedsim.resume(study.folder, overrides=LONGER, **objects).digest == long.digest
+
+
+def test_a_kill_between_the_renames_is_repaired(tmp_path):
+    """The next `resume` puts the longer run into place."""
+    fedsim.run(BASE, folder=tmp_path / "old")
+    fedsim.run(BASE, folder=tmp_path / "a")
+    digest = fedsim.resume(tmp_path / "a", overrides=LONGER).digest
+    (tmp_path / "a").rename(tmp_path / "a.longer")
+    (tmp_path / "old").rename(tmp_path / "a.shorter")
+    assert fedsim.resume(tmp_path / "a").digest == digest
+    assert [path.name for path in tmp_path.iterdir()] == ["a"]
+
+
+PRIVATE = {"topology": {"kind": "server", "n": 4}, "algorithm": {"kind": "dp_gd", "eta": 0.1, "clip_grad": 1.0}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "overrides", "message"),
+    [
+        (sgd({"kind": "cosine", "from": 0.1}), LONGER, "algorithm.eta: this schedule depends on the horizon"),
+        ({"stop": {"round": 8}}, LONGER, "has ended before its horizon"),
+        (PRIVATE | {"privacy": {"epsilon": 1, "delta": 1e-5}}, LONGER, "noise of a private run"),
+        ({}, ["schedule.horizon=5"], "Give a larger one"),
+        ({}, ["algorithm.eta=1"], "can only change schedule.horizon"),
+    ],
+)
+def test_what_cannot_be_extended_says_why(tmp_path, changes, overrides, message):
+    """The finished run stays as it is."""
+    digest = fedsim.run(BASE | changes, folder=tmp_path / "a").digest
+    with pytest.raises(InputError, match=message):
+        fedsim.resume(tmp_path / "a", overrides=overrides)
+    assert [fedsim.load(path).digest for path in tmp_path.iterdir()] == [digest]
