@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../fedsim/schema.json
 # Three federated methods, each tuned over three parameters with the same number of trials. It needs the extra `tune`.
 #   fedsim sweep scenarios/search-federated.yaml
 #   fedsim report runs/search-federated

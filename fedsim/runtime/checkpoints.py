@@ -18,6 +18,7 @@ class Checkpoints:
 
     Attributes:
         next: round or time of the next checkpoint by `checkpoint.every`, or infinity without this key.
+        saves_end: whether the final state is saved, from which the run can be extended to a longer horizon.
     """
 
     def __init__(self, section: Mapping[str, Any] | None, now: float) -> None:
@@ -28,6 +29,7 @@ class Checkpoints:
         if minutes is None:
             minutes = MINUTES if self._every == math.inf else 0
         self._seconds = 60 * float(minutes) or math.inf
+        self.saves_end = section is not None and min(self._every, self._seconds) < math.inf
         self._start = self._last = monotonic()
         self._spent = self._cost = 0.0  # seconds of all checkpoints so far, and of the last one
         self.next = _next_multiple(self._every, now)

@@ -177,10 +177,13 @@ class _Running:
         conditions = scenario.stop or {}
         horizon = min(float(scenario.schedule["horizon"]), *(conditions.get(clock, math.inf) for clock in CLOCKS))
         stopping.is_due = self.checkpoints.is_due
-        for target in _targets(float(scenario.record.get("every", 1.0)), horizon, done):
+        every = float(scenario.record.get("every", 1.0))
+        for target in _targets(every, horizon, done):
             self._play_to(target, stopping, float(conditions.get("seconds", math.inf)))
-            # The final state allows a longer horizon. A longer run may lack the last observation, so save before it.
-            if target == horizon <= player.now and scenario.checkpoint is not None:
+            # A longer run has no observation at this horizon if it is between two of them, so save the state before.
+            saves_end = target == horizon <= player.now and self.checkpoints.saves_end
+            saves_first = saves_end and abs(horizon / every - round(horizon / every)) > 1e-9
+            if saves_first:
                 self._checkpoint()
             row = self._observe(min(target, player.now))
             if self.progress and layout.rank == 0:
@@ -189,7 +192,7 @@ class _Running:
             if reason:
                 return reason
             pauses = until is not None and target < horizon and has_reached(row, layout.n, until)
-            if pauses or target >= self.checkpoints.next:
+            if pauses or (saves_end and not saves_first) or target >= self.checkpoints.next:
                 self._checkpoint()
             if pauses:
                 raise _Paused

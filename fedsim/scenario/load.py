@@ -247,7 +247,7 @@ class _Reader:
             self.errors.add(("variants",), "select applies to all variants. Give it once, outside of the variants")
         if select is None:
             return
-        if not any(grid.axes for grid in grids) and not self.errors.found:
+        if not any(grid.axes for grid in grids):
             self.errors.add(("select",), "there are no cells to select from. Add a sweep section")
         try:
             refuse_unequal(select, {grid.variant: select.cells_of(grid.axes) for grid in grids})

@@ -280,7 +280,7 @@ def test_a_run_without_a_checkpoint_section_saves_by_the_clock(tmp_path, monkeyp
     cases = [
         ({}, 0.0, [6, 12, 18, 24, 30, 36]),
         ({}, 15.0, [6, 30]),
-        ({"checkpoint": {"minutes": 20}}, 15.0, [12, 24, 36]),
+        ({"checkpoint": {"minutes": 20}}, 15.0, [12, 24, 36, 40]),
         ({"checkpoint": {"minutes": 0}}, 0.0, []),
     ]
     for number, (section, cost, expected) in enumerate(cases):

@@ -26,7 +26,7 @@ def sgd(eta):
     ("changes", "first"),
     [
         ({}, 12),
-        ({"record": {"every": 5}, "checkpoint": {"every": 5}}, 10),
+        ({"record": {"every": 5}, "checkpoint": {"every": 3}}, 15),
         (
             {
                 "topology": {"kind": "server", "n": 4},
