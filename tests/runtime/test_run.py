@@ -628,7 +628,7 @@ def test_checkpoints_go_on_where_a_multiple_is_rounded(tmp_path, monkeypatch, ev
 
     monkeypatch.setattr(Journal, "checkpoint", checkpoint)
     fedsim.run(EVENTS | {"record": {"every": 12}, "checkpoint": {"every": every}}, folder=tmp_path / "run")
-    assert times == [k * every for k in range(1, math.ceil(12 / every))]
+    assert times == [*(k * every for k in range(1, math.ceil(12 / every))), 12]
 
 
 def interrupted(given, folder):
