@@ -11,6 +11,7 @@ import torch
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.requests import Mix, Rows
 from fedsim.api.traits import Traits
+from fedsim.errors import InputError
 
 
 @dataclass
@@ -49,6 +50,10 @@ class ADOMPlus(SyncAlgorithm):
     `beta = 1/(2L)`, `sigma2 = tau2/(16 chi)`, `sigma1 = 1/(1/sigma2 + 1/2)`, `theta = nu/(4 sigma2)`,
     `gamma = nu/(14 sigma2 chi^2)`, `delta = 1/(17 L)` and `zeta = 1/2`.
 
+    With a `mixing` section, or if the cluster loses exchanges, round k uses `G = I - W_k` and `chi = 1 / spectral gap`.
+    The paper assumes that the graph of every round is connected. Otherwise, fedsim uses the gap of an average round,
+    and the method has no proved rate. Nodes cannot miss rounds, because the variables z would no longer add up to 0.
+
     Attributes:
         multi_consensus: replace G by `I - (I - G)^T` with `T = ceil(chi ln 2)`, and chi by 2. Each product with G then
             takes T mixing steps instead of one.
@@ -63,15 +68,15 @@ class ADOMPlus(SyncAlgorithm):
 
     kind: ClassVar[str] = "adom_plus"
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
-    traits: ClassVar[Traits | None] = Traits("2 K dim", exact=True, assumes="smooth, strongly convex")
+    traits: ClassVar[Traits | None] = Traits("2 K dim", exact=True, changing=True, assumes="smooth, strongly convex")
     paper: ClassVar[str] = "Kovalev et al., NeurIPS 2021, Algorithm 1"
-    needs: ClassVar[tuple[str, ...]] = ("L", "mu", "edges", "laplacian")
+    needs: ClassVar[tuple[str, ...]] = ("L", "mu", "edges")
 
     multi_consensus: bool = False
     _L: float = field(default=0.0, init=False, repr=False)
     _mu: float = field(default=0.0, init=False, repr=False)
     _chi: float = field(default=0.0, init=False, repr=False)
-    _largest: float = field(default=0.0, init=False, repr=False)
+    _largest: float = field(default=0.0, init=False, repr=False)  # eigenvalue of the Laplacian; 0 if W replaces it
     _T: int = field(default=1, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> ADOMPlus:
@@ -79,17 +84,31 @@ class ADOMPlus(SyncAlgorithm):
         super().resolve(setting)
         assert setting.L is not None
         assert setting.mu is not None
-        smallest, largest = setting.laplacian_eigenvalues
-        chi = max(1.0, largest / smallest)
+        if setting.mixing_changes or setting.has_mixing_section:
+            setting.require(self.called, "mixing")
+            chi, largest = 1 / setting.mixing_gap, 0.0
+        else:
+            smallest, largest = setting.laplacian_eigenvalues
+            chi = max(1.0, largest / smallest)
+        if self.multi_consensus:  # Mixing several times with the same matching has no further effect.
+            setting.require(f"{self.called} with multi_consensus", "fixed mixing")
         T = math.ceil(chi * math.log(2) - 1e-12) if self.multi_consensus else 1
         chi = 2.0 if T > 1 else chi
         return self.derived(_L=setting.L, _mu=setting.mu, _chi=chi, _largest=largest, _T=T)
+
+    def refuse_failures(self, with_absences: bool) -> None:
+        """Accept lost exchanges, but no nodes that miss rounds."""
+        if with_absences:
+            raise InputError(
+                f"cluster: {self.called} converges to a wrong point if nodes miss rounds. Remove offline and churn."
+                " Exchanges may fail (loss)"
+            )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return chi, T and the step sizes."""
         tau2, sigma2 = math.sqrt(self._mu / self._L), math.sqrt(self._mu / self._L) / (16 * self._chi)
         return (
-            Constant("chi", self._chi, "2 with multi-consensus, else lambda_max / lambda_2 of the Laplacian"),
+            Constant("chi", self._chi, "2 with multi-consensus, else lambda_max / lambda_2, or 1 / gap of W"),
             Constant("T", self._T, "ceil(chi ln 2) with multi-consensus, else 1"),
             Constant("tau2", tau2, "sqrt(mu/L)"),
             Constant("sigma2", sigma2, "tau2 / (16 chi)"),
@@ -136,5 +155,5 @@ class ADOMPlus(SyncAlgorithm):
         """Return `G v`, or `v - (I - G)^T v` with multi-consensus."""
         rest = v
         for _ in range(self._T):
-            rest = rest - (await Mix(rest, "laplacian")) / self._largest
+            rest = rest - (await Mix(rest, "laplacian")) / self._largest if self._largest else await Mix(rest)
         return v - rest

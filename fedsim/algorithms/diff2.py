@@ -89,6 +89,7 @@ class DIFF2GD(PrivateAlgorithm):
     """
 
     kind: ClassVar[str] = "diff2_gd"
+    only_sums: ClassVar[bool] = True
     paper: ClassVar[str] = "Murata & Suzuki, ICML 2023"
     radii: ClassVar[tuple[str, ...]] = ("clip_grad", "clip_diff")
 

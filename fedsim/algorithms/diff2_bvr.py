@@ -48,6 +48,7 @@ class DIFF2BVRLSGD(DIFF2GD):
     """
 
     kind: ClassVar[str] = "diff2_bvr_l_sgd"
+    only_sums: ClassVar[bool] = False  # The model of a round comes from a single worker.
     paper: ClassVar[str] = "Murata & Suzuki, ICML 2023"
     provenance: ClassVar[Provenance] = "reconstruction"
 

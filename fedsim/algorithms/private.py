@@ -27,6 +27,7 @@ class PrivateAlgorithm(SyncAlgorithm):
 
     on_device: ClassVar[bool] = False  # the noise, its generator and the privacy ledger are on the CPU
     unit: ClassVar[Literal["record", "user"]] = "record"
+    only_sums: ClassVar[bool] = False  # whether workers do nothing but add to releases, so that they may be absent
     radii: ClassVar[tuple[str, ...]] = ()  # options that bound the norm of the released values
     _common: bool = field(default=True, init=False, repr=False)
 
@@ -34,6 +35,11 @@ class PrivateAlgorithm(SyncAlgorithm):
     def min_clients(self) -> int:
         """0: every round makes its releases, because even a round without sampled clients must stay secret."""
         return 0
+
+    @property
+    def tolerates_faults(self) -> bool:
+        """Whether workers may miss rounds. They then add 0 to a release, whose noise stays the same."""
+        return self.only_sums or super().tolerates_faults
 
     @abstractmethod
     def plan(self, setting: Setting) -> tuple[Planned, ...]:

@@ -36,6 +36,7 @@ class DPGD(PrivateAlgorithm):
     """
 
     kind: ClassVar[str] = "dp_gd"
+    only_sums: ClassVar[bool] = True
     paper: ClassVar[str] = "Murata & Suzuki, ICML 2023 (baseline)"
     radii: ClassVar[tuple[str, ...]] = ("clip_grad",)
 
@@ -141,6 +142,7 @@ class DPSRM(PrivateAlgorithm):
     """
 
     kind: ClassVar[str] = "dp_srm"
+    only_sums: ClassVar[bool] = True
     paper: ClassVar[str] = "Wang et al., arXiv 1910.13659 (in the style of)"
     provenance: ClassVar[Provenance] = "reconstruction"
     radii: ClassVar[tuple[str, ...]] = ("clip_grad", "clip_diff")

@@ -132,6 +132,11 @@ class Setting(Protocol):
         ...
 
     @property
+    def has_mixing_section(self) -> bool:
+        """Whether the user has chosen the mixing matrix. Otherwise, it has the default weights."""
+        ...
+
+    @property
     def resistances(self) -> NDArray[np.float64]:
         """float64 `[m]`: `(e_i - e_j)^T Lam^+ (e_i - e_j)` of the rates' Laplacian."""
         ...

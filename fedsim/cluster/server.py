@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fedsim.api.problem import Problem
     from fedsim.cluster.clock import Watch
     from fedsim.cluster.platform import Platform
+    from fedsim.engine.features.adversary import Adversary
     from fedsim.parallel.layout import Layout
 
 Ints = NDArray[np.int64]
@@ -68,6 +69,7 @@ class ServerEvents(Runner):
         platform: Platform,
         unit: float | None = None,
         stop: Mapping[str, float] | None = None,
+        adversary: Adversary | None = None,
     ) -> None:
         if problem.buffers:
             raise InputError(
@@ -80,7 +82,7 @@ class ServerEvents(Runner):
         self._gradients = RowGradients(problem, layout.nodes, sampling, seed, Counts(), compiled)
         records = problem.records if sampling is None else np.minimum(problem.records, sampling.size)
         self._seconds, self.unit = platform.gradients(records), unit or platform.unit(records)
-        self._weights = problem.scale
+        self._weights, self._adversary = problem.scale, adversary
         self._takes_client = len(signature(algorithm.receive).parameters) > 5
         self._presence = presence(platform.churn, layout.n, seed) if platform.churn else None
         self._row = np.full(layout.n, -1)
@@ -129,8 +131,9 @@ class ServerEvents(Runner):
             else:
                 self._give(self._next(client, t) if what == ARRIVED else client, t)
         if not self.spent:
-            self._now = end / self.unit
             self.spent = "cluster_seconds" if end < until * self.unit else None
+            # The quotient could be rounded to just below `until`.
+            self._now = end / self.unit if self.spent else until
         if not bool(self._server.x.isfinite().all()):
             raise Diverged(
                 f"the server's model is not finite at time {self._now:g}. The step size is probably too large for this"
@@ -214,11 +217,21 @@ class ServerEvents(Runner):
         after.exchanges = max(after.exchanges, depth + 2)
         if not self._charge(after):
             return False
+        if self._adversary is not None and self._adversary.controls(client):
+            made = given + self._forged_update(client, self._adversary)
         staleness, weight = self._server.version - version, float(self._weights[client])
         number = (client,) if self._takes_client else ()
         self._server = self._algorithm.receive(self._server, given, made, staleness, weight, *number)
         del self._given[client], self._made[client]
         return True
+
+    def _forged_update(self, client: int, adversary: Adversary) -> torch.Tensor:
+        """Return the change of the model that a Byzantine client sends. It knows those of all clients at work."""
+        if set(self._given) - set(self._made):
+            self._train()
+        clients = sorted(self._given)
+        updates = torch.cat([self._made[c][0] - self._given[c][0] for c in clients])
+        return adversary.at_server(updates, np.array(clients), self._layout.n)[clients.index(client)][None]
 
     def _charge(self, after: Counts) -> bool:
         """Set new counts. If one of them exceeds its bound, end the run instead, and return False."""

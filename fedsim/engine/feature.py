@@ -167,7 +167,7 @@ class Feature:
     # Rounds
 
     def advancing(self) -> AbstractContextManager[None]:
-        """Return a context for the start, or for some rounds without an observation in between."""
+        """Return a context for the start, or for some rounds. It may include the observations between them."""
         return nullcontext()
 
     def playing(self, step: int) -> AbstractContextManager[None]:

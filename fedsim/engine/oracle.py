@@ -88,6 +88,7 @@ class BlockOracle(Block):
         """Return the gradients of some rows of the block at given points and records."""
         nodes = self.nodes[chosen]
         if not len(nodes):
+            self._skip_draw(batch)
             return torch.zeros_like(x)
         if self.problem.trains:
             return self._trained(x, chosen, batch)
@@ -95,6 +96,11 @@ class BlockOracle(Block):
             return self.problem.gradient(x, nodes, batch)
         twice = None if batch is None else batch.of(np.zeros(2, np.int64))
         return self.problem.gradient(x.expand(2, -1).contiguous(), np.repeat(nodes, 2), twice)[:1]
+
+    def _skip_draw(self, batch: Minibatch | None) -> None:
+        """Count the random numbers of a gradient that no row of this block computes, as all other blocks do."""
+        if self.problem.trains and (batch is None or batch.draws is None):
+            self.next_draws()
 
     def _trained(self, x: torch.Tensor, chosen: NDArray[np.int64], batch: Minibatch | None) -> torch.Tensor:
         """Return gradients of models that use random numbers and running statistics, and update the statistics."""
@@ -115,6 +121,8 @@ class BlockOracle(Block):
             self.counts.gradients += len(chosen)
             self.counts.samples += int(self.records[chosen].sum()) if some is None else some.records
             g[chosen] = self._gradient_of(x[chosen], chosen, some)
+        else:
+            self._skip_draw(batch)
         return g
 
     def hessian_product(
@@ -161,6 +169,8 @@ class BlockOracle(Block):
         """Return every node's mean of clipped gradients of single records; see `clipped_gradients.clipped_means`."""
         x = self._one_row_each(x, "clipped gradient")
         before = None if before is None else self._one_row_each(before, "clipped gradient")
+        if self.here is not None:
+            rows = self.here if rows is None else rows & self.here
         return clipped_means(self, x, clip, before, weights, rows)
 
     def regular_gradient(self, x: torch.Tensor) -> torch.Tensor:

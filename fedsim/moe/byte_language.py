@@ -100,6 +100,7 @@ class ByteLanguage(Problem):
     """
 
     kind = "byte_language"
+    has_gradient = False
 
     def __init__(self, p: ByteLanguageParameters, n: int, seed: int, text: NDArray[np.uint8]) -> None:
         self.p, self.n, self.shape = p, n, p.shape()

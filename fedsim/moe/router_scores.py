@@ -99,6 +99,7 @@ class RouterScores(Problem):
     """Tokens of n hosts with scores for E experts. The "models" are biases, with `dim = layers * E`."""
 
     kind = "router_scores"
+    has_gradient = False
 
     def __init__(self, p: RouterScoresParameters, n: int, seed: int, base: Path) -> None:
         self.p, self.n, self._seed, self._base = p, n, seed, base

@@ -25,7 +25,7 @@ from fedsim.runtime.run_features import pace_of
 from fedsim.runtime.runners import kind_of
 from fedsim.runtime.setting import RunSetting
 from fedsim.runtime.start import start_rows, starts_together
-from fedsim.scenario.combinations import refuse_combinations
+from fedsim.scenario.combinations import refuse_combinations, refuse_revealing_absences
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -112,12 +112,15 @@ def prepare(scenario: Scenario, shared: dict[str, Any] | None = None) -> Prepare
         privacy=scenario.components.get("privacy"),
         base=scenario.base,
         adversary=adversary,
+        has_mixing_section=scenario.mixing is not None,
     )
     with at("algorithm"):
         resolved = algorithm.scheduled(math.ceil(scenario.schedule["horizon"]), setting)
         step = getattr(resolved, "eta", None)
         if algorithm.proximal and isinstance(step, float | int):
             refuse_step(problem, step, "algorithm.eta")
+    with at("cluster"):
+        refuse_revealing_absences(scenario, resolved, setting)
     return Prepared(scenario, kind, topology, problem, resolved, setting, rates, layout, device, platform, gossip)
 
 

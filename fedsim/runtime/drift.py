@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.api.problem import goal_of
 from fedsim.compression import Compressor
 from fedsim.errors import Diverged
@@ -29,7 +28,7 @@ def drift_note(p: Prepared, player: Runner, observer: Observer) -> list[str]:
     The losses are only computed if the models are far apart, so that the check is cheap for other runs.
     """
     # A method with its own metrics may belong to a problem that has no loss.
-    own_metrics = p.algorithm.metrics(p.setting) if isinstance(p.algorithm, SyncAlgorithm) else None
+    own_metrics = p.algorithm_metrics()
     # Without communication, models are expected to differ.
     if not p.problem.has_gradient or own_metrics is not None or not p.algorithm.communicates:
         return []

@@ -27,11 +27,11 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.problem import goal_of, private_dim, refuse_step
-from fedsim.api.rows import alike, repeated, squares
+from fedsim.api.rows import alike, squared_distances, squares
 from fedsim.columns import OVER_NODES, TABLE, column_of
 from fedsim.components.generators import seeded
 from fedsim.components.registry import comes_with_fedsim
-from fedsim.engine.sums import LARGE, total, total_of_equal
+from fedsim.engine.sums import total, total_of_array, total_of_equal
 from fedsim.errors import InputError, did_you_mean, few
 from fedsim.parallel.transport import as_bytes
 from fedsim.problems.black_boxes.base import BlackBox
@@ -74,7 +74,7 @@ class Observer:
         own: Mapping[str, Callable[[torch.Tensor], float | None]] | None = None,
         attack: Attack | None = None,
     ) -> None:
-        self._problem, self._layout = problem, layout
+        self._problem, self._layout, self._is_builtin = problem, layout, comes_with_fedsim(problem)
         self.optimum, self._count, self._bad = problem.optimum(), layout.n, None
         self._goal, self._private = goal_of(problem), private_dim(problem)
         if self.optimum is not None and self._private:
@@ -132,7 +132,7 @@ class Observer:
 
     def _repeatable(self) -> AbstractContextManager[None]:
         """Return a context with a fixed seed, because custom problems may use random numbers for a metric."""
-        return nullcontext() if comes_with_fedsim(self._problem) else seeded(0)
+        return nullcontext() if self._is_builtin else seeded(0)
 
     def _metric(self, name: str, x: torch.Tensor, mean: torch.Tensor) -> float | None:
         built_in = column_of(name).of
@@ -173,8 +173,9 @@ class Observer:
 
     def objective(self, mean: torch.Tensor) -> float:
         """Return `(1/n) sum f_i + r` at one point `[1, dim]`."""
-        local = self._problem.loss(mean, self._layout.nodes)
-        return float(self.mean_of(local[:, None])[0, 0] + self._problem.composite(mean)[0])
+        smooth = self._mean_number(self._problem.loss(mean, self._layout.nodes).numpy(force=True))
+        has_term = self._problem.has_composite or not self._is_builtin
+        return float(smooth + self._problem.composite(mean).numpy(force=True)[0] if has_term else smooth)
 
     def own_loss(self, x: torch.Tensor) -> float:
         """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data."""
@@ -218,18 +219,26 @@ class Observer:
         """Return the mean over honest nodes `[1, d]`."""
         if alike(values):
             return (total_of_equal(values[0], self._count) / self._count)[None]
-        honest = values if self._bad is None else torch.where(self._bad, torch.zeros_like(values), values)
-        return (total(honest, self._layout) / self._count)[None]
+        return torch.from_numpy(self._mean_row(values.numpy(force=True))[None])
+
+    def _mean_row(self, values: NDArray) -> NDArray:
+        """Return the mean over honest nodes `[d]`. For small arrays, NumPy needs a fraction of the time of torch."""
+        honest = values if self._bad is None else np.where(self._bad.numpy(), values.dtype.type(0), values)
+        return total_of_array(honest, self._layout) / self._count
+
+    def _mean_number(self, values: NDArray) -> np.floating:
+        """Return the mean over honest nodes of one number for each row, `[rows]`."""
+        return self._mean_row(values[:, None])[0]
 
     def mean_square(self, x: torch.Tensor, point: torch.Tensor) -> float:
         """Return `(1/n) sum_i ||x_i - point||^2`, buffers of models aside."""
-        x, point = x[:, : self._problem.dim], point[..., : self._problem.dim]
+        dim = self._problem.dim
         if self._private:
-            return float(self.mean_of(squares(x - point)[:, None]))
-        rows = x[:2].contiguous() if alike(x) else x  # The sum of a single row may be rounded differently, so use two.
-        parts = rows.tensor_split(max(1, min(rows.nbytes // LARGE, len(rows) // 2)))
-        by_row = torch.cat([(part - point).square_().sum(dim=1, keepdim=True) for part in parts])
-        return float(self.mean_of(repeated(by_row[:1], len(x)) if alike(x) else by_row)[0, 0])
+            return float(self.mean_of(squares(x[:, :dim] - point[..., :dim])[:, None]))
+        rows, centre = x.numpy(force=True), point.numpy(force=True).reshape(-1)[:dim]
+        if alike(x):
+            return float(squared_distances(rows[:1], centre)[0])
+        return float(self._mean_number(squared_distances(rows, centre)))
 
     def _is_of_a_node(self, name: str) -> bool:
         family, _, node = name.partition(".")

@@ -31,7 +31,8 @@ class _Queried(BaseException):
 
 def rehearse(p: Prepared) -> None:
     """Raise the error with which the run would end in its first round, or at its first gradient."""
-    numbers = max(int(p.problem.records.sum()), 100 * p.topology.n) * p.problem.dim
+    records = int(p.problem.records.sum()) if p.problem.has_gradient else 0
+    numbers = max(records, 100 * p.topology.n) * p.problem.dim
     if not p.kind.has_models or p.topology.n > MOST_NODES or numbers > MOST_NUMBERS:
         return
     p = replace(p, problem=_without_queries(p.problem))

@@ -87,12 +87,15 @@ def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
 
 def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
     from fedsim.cluster.server import ServerEvents
+    from fedsim.engine.features.adversary import Adversary
 
     assert isinstance(p.algorithm, ServerAlgorithm)
     assert p.platform is not None
     s, common = p.scenario, p.setting.common_start
     unit = s.schedule.get("unit")
-    return ServerEvents(p.algorithm, p.problem, p.layout, separate(x0), common, s.seed, p.platform, unit, s.stop)
+    adversary = p.setting.adversary and Adversary(p.setting.adversary, s.base)
+    parts = p.algorithm, p.problem, p.layout, separate(x0), common, s.seed, p.platform
+    return ServerEvents(*parts, unit, s.stop, adversary)
 
 
 def _gossip(runner: Callable[..., Runner], p: Prepared, x0: torch.Tensor, **options: Any) -> Runner:

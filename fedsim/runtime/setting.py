@@ -43,6 +43,7 @@ class RunSetting:
         privacy: the privacy guarantee of the scenario, if there is one.
         base: folder for relative names of custom files.
         adversary: the attack of the Byzantine nodes, if there are any.
+        has_mixing_section: whether the user has chosen the mixing matrix.
     """
 
     problem: Problem
@@ -55,6 +56,7 @@ class RunSetting:
     privacy: Privacy | None = None
     base: Path = Path()
     adversary: Attack | None = None
+    has_mixing_section: bool = False
 
     @property
     def unit_weight(self) -> float:
@@ -244,7 +246,7 @@ class RunSetting:
         if self.weights is None:
             return "a mixing matrix: give the scenario a `mixing` section"
         if name == "fixed mixing" and self.mixing_changes:
-            return "the same neighbours in every round, and this `mixing` changes them"
+            return "the same neighbours in every round, which a time-varying `mixing` or failures of the cluster change"
         if name == "symmetric mixing" and self.mixing_eigenvalues is None:
             return "a symmetric mixing matrix that is the same in every round"
         first = self.weights.at(0)

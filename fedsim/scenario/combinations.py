@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.algorithms.private import PrivateAlgorithm
-from fedsim.api.algorithm import Algorithm, ServerAlgorithm, SyncAlgorithm, refuse_other_goal
+from fedsim.api.algorithm import Algorithm, ServerAlgorithm, Setting, SyncAlgorithm, refuse_other_goal
 from fedsim.components import registry
 from fedsim.engine.features import order
 from fedsim.errors import InputError
@@ -115,8 +115,8 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
         if "cluster" in sections:
             _refuse_faults(sections["cluster"], topology, algorithm, problem.has_gradient)
     with at("adversary"):
-        if "adversary" in sections and not isinstance(algorithm, SyncAlgorithm):
-            raise InputError("adversary: attacks need a synchronous algorithm. Remove the section")
+        if "adversary" in sections and not isinstance(algorithm, SyncAlgorithm | ServerAlgorithm):
+            raise InputError("adversary: attacks need a synchronous algorithm, or a server. Remove the section")
         if "adversary" in sections and ":" in str(sections["adversary"].kind):
             registry.find("adversary", sections["adversary"].kind, scenario.base)
     with at("algorithm"):
@@ -176,15 +176,37 @@ def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, h
             "Remove the deadline"
         )
     algorithm.refuse_failures(bool(cluster.offline or cluster.churn))
-    if isinstance(algorithm, PrivateAlgorithm):
+    if isinstance(algorithm, PrivateAlgorithm) and (cluster.loss or cluster.deadline):
         raise InputError(
-            f"cluster: the privacy guarantee of {kind} needs all nodes. Remove loss, offline, churn and deadline"
+            f"cluster: the privacy guarantee of {kind} does not cover lost or late messages. Remove loss and deadline."
+            " Clients may be absent (offline, churn)"
         )
     if not algorithm.tolerates_faults:
         raise InputError(
             f"cluster: {kind} does not support failures. Remove loss, offline and churn, or choose a method for "
             "time-varying graphs (`fedsim list algorithm`). Custom methods declare this by `traits: ClassVar = "
             "Traits(..., changing=True)`"
+        )
+
+
+def refuse_revealing_absences(scenario: Scenario, algorithm: Algorithm, setting: Setting) -> None:
+    """Reject absent clients if epsilon would not remain an upper bound. The algorithm must be resolved.
+
+    An absent client adds 0 to a release, which keeps its sensitivity and its noise. This is safe if absences do not
+    depend on anything secret, and if the noise does not need the absent clients.
+    """
+    cluster, privacy = scenario.components.get("cluster"), setting.privacy
+    if cluster is None or privacy is None or not isinstance(algorithm, PrivateAlgorithm):
+        return
+    if (cluster.offline or cluster.churn) and privacy.trust == "secagg":
+        raise InputError(
+            "privacy.trust: with secagg, the noise of absent clients would be missing. Use central or local, or remove"
+            " offline and churn from the cluster"
+        )
+    if cluster.churn and (algorithm.secret_counts(setting) or privacy.unit == "user"):
+        raise InputError(
+            f"cluster.churn: the duration of a round of {algorithm.called} depends on secrets, and decides who is"
+            " available in the next one. Use cluster.offline, which does not depend on the time"
         )
 
 

@@ -71,6 +71,7 @@ GRAPHS = [
     {"kind": "grid", "rows": 2, "columns": 3},
     {"kind": "exponential", "n": 6, "directed": True},
 ]
+LAYERS = {"kind": "module", "model": f"{CUSTOM}:Layers"}
 CLUSTER = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}}
 PRIVACY = {"epsilon": 8, "delta": 1e-5}
 BUDGETS = {"gradients": 17, "communications": 33, "bytes": 1500, "messages": 57, "samples": 200, "queries": 90}
@@ -168,7 +169,7 @@ def changed(scenario, changes):
 
 
 def plain_scenarios(algorithm, problem, data, topology):
-    """Yield a scenario of these parts. If fedsim rejects it, yield it with the sections that some methods need."""
+    """Yield scenarios of these parts, with the sections that private methods and asynchronous servers need."""
     if "data" in PROBLEMS[problem["kind"]]["properties"]:
         problem = {**problem, "data": data}
     plain = {"name": "s", "topology": topology, "problem": problem, "algorithm": algorithm}
@@ -178,32 +179,39 @@ def plain_scenarios(algorithm, problem, data, topology):
     private = {**plain, "algorithm": {**algorithm, **limits}}
     if limits:
         yield from ({**private, "privacy": PRIVACY | more} for more in ({}, {"relation": "zero_out"}, {"unit": "user"}))
-    yield plain
-    # Asynchronous methods take their step sizes from theory.
-    yield {**plain, "cluster": CLUSTER}
+    yield {**plain, "cluster": CLUSTER} if "concurrency" in keys else plain
+
+
+def accepted_plain(is_accepted, algorithm, problem, data, graph):
+    """Return a plain scenario of these parts that `is_accepted`, or None."""
+    # Most parts do not fit together. The first graph of a class shows this, and `is_accepted` remembers its answer.
+    typical = next(g for g in GRAPHS if all((key in str(g)) == (key in str(graph)) for key in ("server", "directed")))
+    for topology in (typical, graph):
+        plain = next(filter(is_accepted, plain_scenarios(algorithm, problem, data, topology)), None)
+        if plain is None:
+            break
+    return plain
 
 
 @st.composite
-def drafts(draw, is_accepted):
-    """Draw an algorithm, a problem and a graph that `is_accepted` together, and changes of their keys."""
-    kind = draw(st.sampled_from(sorted(ALGORITHMS)))
+def drafts(draw, kind, is_accepted):
+    """Draw a problem and a graph that `is_accepted` with an algorithm, and changes of their keys.
+
+    Hypothesis always starts with the simplest example. That is None here, so that it costs no time.
+    """
+    seed = draw(st.integers(0, 99))
+    if not seed:
+        return None
     algorithm = draw(sections("algorithm", kind))
     assert algorithm, f"VALUES needs an entry for a key that {kind} requires"
     # Networks have most features, so they are drawn more often.
     for name in draw(st.permutations([*sorted(PROBLEMS), *["module"] * 3, *["layers"] * 6])):
-        problem = draw(sections("problem", "module" if name == "layers" else name))
-        if name == "layers":
-            problem = {"kind": "module", "model": f"{CUSTOM}:Layers"}
-        if problem is None:
-            continue
-        data, graphs = draw(st.sampled_from(DATA)), draw(st.permutations(GRAPHS))
-        # Try one graph with a server, and one without.
-        graphs = [graphs[0], next(g for g in graphs if (g["kind"] == "server") != (graphs[0]["kind"] == "server"))]
-        candidates = (plain for graph in graphs for plain in plain_scenarios(algorithm, problem, data, graph))
-        plain = next(filter(is_accepted, candidates), None)
-        if plain is not None:
-            return Draft({**plain, "seed": draw(st.integers(0, 99))}, draw(changes_of(plain)))
-    return Draft({"algorithm": algorithm}, [])
+        problem = LAYERS if name == "layers" else draw(sections("problem", name))
+        data = draw(st.sampled_from(DATA))
+        for graph in draw(st.permutations(GRAPHS)) if problem else ():
+            if plain := accepted_plain(is_accepted, algorithm, problem, data, graph):
+                return Draft({**plain, "seed": seed}, draw(changes_of(plain)))
+    raise AssertionError(f"{kind} accepts none of the problems. Add to SMALL what it needs")
 
 
 @st.composite

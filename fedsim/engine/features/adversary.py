@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
@@ -21,7 +22,8 @@ from fedsim.api.requests import OfRows, Route, Serve
 from fedsim.components import registry
 from fedsim.compression.packets import Decoded
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.engine.network.request_rows import dense
+from fedsim.engine.network.request_rows import visible
+from fedsim.engine.sums import tree_sum
 from fedsim.errors import RunError, Unsupported
 
 if TYPE_CHECKING:
@@ -49,17 +51,27 @@ class Adversary(Feature):
         if not isinstance(requests[0], OfRows):
             return pass_on(requests)
         first = requests[0]
-        if first.copies is not None:
-            raise Unsupported(
-                "adversary: attacks do not support compressed messages that update copies. Remove the compression"
-            )
         if isinstance(first, Serve) and first.at is not None and self._is_bad[first.at]:
             raise Unsupported(f"adversary.nodes: node {first.at} is a part of the server. List other nodes")
-        values = [dense(request.v) for request in requests]
+        # A compressed difference updates the copies that neighbours keep, so the attack replaces these.
+        values = [visible(request) for request in requests]
         parts: Any = self.replaced(torch.cat(values), self._network.nodes).split([len(v) for v in values])
         if not isinstance(first.v, torch.Tensor):
             parts = [Decoded(part, request.v.lengths()) for part, request in zip(parts, requests, strict=True)]
-        return pass_on([replace(request, v=part) for request, part in zip(requests, parts, strict=True)])
+        plain = {} if first.copies is None else {"copies": None}
+        return pass_on([replace(request, v=part, **plain) for request, part in zip(requests, parts, strict=True)])
+
+    def controls(self, node: int) -> bool:
+        """Return whether a node is Byzantine."""
+        assert isinstance(self._attack.nodes, list)
+        return node in self._attack.nodes
+
+    def at_server(self, updates: torch.Tensor, clients: NDArray, n: int) -> torch.Tensor:
+        """Return what clients of an asynchronous server send instead of `updates`. They are in ascending order."""
+        # Every process has all these rows, so the attack needs no network.
+        alone: Any = SimpleNamespace(total=tree_sum, everyone=lambda v: (v.clone(), clients))
+        self._network, self._is_bad = alone, self._attack.bad(n)
+        return self.replaced(updates, clients)
 
     def _routed(self, requests: list[Route]) -> list[Route]:
         """Replace the items of Byzantine nodes. Other attacks than `sign_flip` need one row of every honest node."""

@@ -6,22 +6,17 @@ to algorithms (`rng`) do not.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
-from pathlib import Path
+from contextlib import AbstractContextManager, nullcontext
 from typing import ClassVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from fedsim.components.generators import follow, seeded
 from fedsim.engine.feature import Feature, Run
 
 
 class GlobalGenerators(Feature):
-    """Seeds the global generators at the start and in every round, and restores them at the end of the run.
-
-    Restoring them takes longer than a small round, so a run with a folder does it only once.
+    """Seeds the global generators at the start and in every round, and restores them afterwards.
 
     Attributes:
         is_active: False if somebody else controls the generators.
@@ -31,22 +26,12 @@ class GlobalGenerators(Feature):
 
     def __init__(self) -> None:
         self.is_active = True
-        self._until_close: ExitStack | None = None
 
     def join(self, run: Run) -> None:
         self._run = run
 
     def advancing(self) -> AbstractContextManager[None]:
-        return seeded() if self.is_active and self._until_close is None else nullcontext()
-
-    def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
-        self._until_close = ExitStack()
-        self._until_close.enter_context(seeded())
-
-    def close(self) -> None:
-        if self._until_close is not None:
-            self._until_close.close()
-            self._until_close = None
+        return seeded() if self.is_active else nullcontext()
 
     def playing(self, step: int) -> AbstractContextManager[None]:
         if self.is_active:

@@ -306,7 +306,7 @@ class LocalNetwork:
 
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
         """Count one message for every pair of neighbours and direction."""
-        counts, width = self._counts, values[0].nbytes // len(values[0])
+        counts, width = self._counts, values[0].nbytes // values[0].shape[0]
         if isinstance(requests[0].v, torch.Tensor):
             sizes = np.array([width])
             counts.bytes += plan.messages * width

@@ -34,7 +34,7 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
     what = type(request).__name__
     if values is None:
         raise RunError(f"{what} got {type(v).__name__}. Give it a torch tensor or a packet")
-    if values.dim() != 2 or len(values) != rows:
+    if values.ndim != 2 or values.shape[0] != rows:
         raise RunError(
             f"{what} got the shape {tuple(values.shape)}. Give it [rows, dim], with the {rows} rows of this block"
         )

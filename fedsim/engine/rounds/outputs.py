@@ -35,6 +35,8 @@ class Outputs:
     def __init__(self, run: Run, features: Features, streams: Streams) -> None:
         self._run = run
         self._features = features
+        self._is_builtin_problem = comes_with_fedsim(run.problem)
+        self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
         # These oracles do not add to the counts of the run.
         self._oracles = [BlockOracle(run.problem, f.nodes, streams, Counts()) for f in run.oracles]
         for oracle in self._oracles:
@@ -54,17 +56,20 @@ class Outputs:
             # Computing these models needs requests, which do not belong to the run.
             counts = run.counts.as_dict()
             models = drive([algorithm.final_model(s, f) for s, f in pairs], run.network)
-            run.counts.restore(counts)
+            if counts != vars(run.counts):
+                run.counts.restore(counts)
             self._features.call("discard_steps")
         else:
             models = [algorithm.local_model(s, f).detach() for s, f in pairs]
             if algorithm.plays_in_cohorts and states.is_shared(models[0], blocks[0]):
                 return repeated(models[0][:1].cpu(), run.layout.rows)
         # The metrics of a custom problem could change the models, so they get a copy.
-        return (joined(models) if comes_with_fedsim(run.problem) else torch.cat(models)).cpu()
+        return (joined(models) if self._is_builtin_problem else torch.cat(models)).cpu()
 
     def metrics(self, blocks: Sequence[Any]) -> dict[str, float | None]:
         """Return the means over all nodes of the algorithm's own metrics."""
+        if not self._has_state_metrics:
+            return {}
         algorithm, layout = self._run.algorithm, self._run.layout
         parts = [algorithm.state_metrics(s, f) for s, f in zip(self._views(blocks), self._oracles, strict=True)]
         means: dict[str, float | None] = {}
@@ -78,5 +83,7 @@ class Outputs:
 
     def _views(self, blocks: Sequence[Any]) -> Sequence[Any]:
         """Return the states in the form that algorithms can read."""
+        if not self._run.algorithm.plays_in_cohorts:
+            return blocks
         rows = np.arange(self._run.layout.rows)
-        return [states.View(s, rows) for s in blocks] if self._run.algorithm.plays_in_cohorts else blocks
+        return [states.View(s, rows) for s in blocks]

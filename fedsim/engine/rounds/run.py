@@ -11,6 +11,7 @@ Features do everything else in a round (clocks, budgets, noise, buffers, ...), s
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack, nullcontext
 from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -98,6 +99,7 @@ class Rounds(Runner):
         self._outputs = Outputs(self._run, self._features, self._streams)
         self._states: list[Any] = []
         self._round = 0
+        self._until_close: ExitStack | None = None
 
     def feature(self, name: str) -> Any:
         """Return a feature of this run by its name; None if the run does not use it."""
@@ -149,7 +151,7 @@ class Rounds(Runner):
         Raises:
             Diverged: a row is no longer finite.
         """
-        with self._features.advancing():
+        with self._features.advancing() if self._until_close is None else nullcontext():
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
         played = self._clients.played if self._clients else (self._states, [f.nodes for f in self._oracles])
@@ -240,12 +242,17 @@ class Rounds(Runner):
 
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
         self._features.call("open", folder, again, saved, observed)
+        # Entering these contexts takes longer than a small round, so a run with a folder does it only once.
+        self._until_close = ExitStack()
+        self._until_close.enter_context(self._features.advancing())
 
     def logs(self, finished: bool) -> dict[str, Mapping[str, NDArray]]:
         return self._features.merged("logs", finished)
 
     def close(self) -> None:
-        self._features.call("close")
+        contexts, self._until_close = self._until_close, None
+        with contexts or nullcontext():
+            self._features.call("close")
 
     def notes(self) -> list[str]:
         """Return notes for readers of the result."""

@@ -91,6 +91,7 @@ class CompiledProblem(Problem):
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         rows = self._doubles(x)
         indices, weights = _everything(len(nodes)) if batch is None else (batch.indices, batch.weights)
+        indices, weights = np.ascontiguousarray(indices, np.int64), np.ascontiguousarray(weights, np.float64)
         out, scratch = np.empty_like(rows), np.empty(self._scratch)
         slots = np.ascontiguousarray(nodes, dtype=np.int64)
         function = self._gradient_address

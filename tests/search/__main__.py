@@ -1,0 +1,67 @@
+"""Searches random combinations of features for faults: `make search`, or `python -m search` with tests on the path.
+
+Every scenario has a number, which repeats it: `--first NUMBER --count 1` also shrinks a failure to a small scenario.
+"""
+
+import argparse
+import gc
+import itertools
+import os
+import random
+import sys
+import traceback
+import warnings
+from contextlib import suppress
+
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+from fedsim.parallel.machine import prepare
+
+prepare()
+
+from search.explore import compare_processes, explore  # noqa: E402
+from search.properties import SEEN  # noqa: E402
+
+JOB = 30  # scenarios that share one job of several processes
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--first", type=int, default=random.randrange(10**9), help="default: a new one")
+    parser.add_argument("--count", type=int, help="default: until Ctrl-C")
+    parser.add_argument("--mpi", type=int, default=10, help="one in N scenarios also runs under mpirun (0: none)")
+    options = parser.parse_args()
+    warnings.simplefilter("error")
+    gc.set_threshold(50_000, 20, 100)
+    print(f"The first scenario is {options.first}.", flush=True)
+    waiting, sizes = [], itertools.cycle((2, 3))
+
+    def attempt(what, check, *arguments):
+        try:
+            return check(*arguments)
+        except Exception as error:
+            SEEN["faults"] += 1
+            print(f"FAULT in {what}:", *traceback.format_exception(error, limit=-3, chain=False), sep="\n", flush=True)
+
+    def start_job():
+        size = next(sizes)
+        attempt(f"a job of {size} processes", compare_processes, waiting, size)
+        SEEN["in several processes"] += len(waiting)
+        waiting.clear()
+
+    with suppress(KeyboardInterrupt):
+        for done, number in enumerate(itertools.islice(itertools.count(options.first), options.count), start=1):
+            outcome = attempt(f"scenario {number}", explore, number, options.count == 1)
+            if outcome and options.mpi and SEEN["finished"] % options.mpi == 0:
+                waiting.append(outcome)
+            if len(waiting) == JOB:
+                start_job()
+            if done % 100 == 0:
+                print(f"{done} scenarios: {dict(SEEN)}", flush=True)
+        if waiting:
+            start_job()
+    print(dict(SEEN))
+    return bool(SEEN["faults"])
+
+
+sys.exit(main())

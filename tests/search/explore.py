@@ -1,0 +1,43 @@
+"""Runs the search: one new random scenario after another, each with its own seed, so that a failure shrinks."""
+
+import json
+import subprocess
+import tempfile
+from pathlib import Path
+
+from hypothesis import HealthCheck, Phase, given, seed, settings
+from launching import command
+from search.properties import check_all, is_accepted
+from search.scenarios import ALGORITHMS, drafts
+
+# Methods with many keys are drawn more often.
+KINDS = [*sorted(ALGORITHMS), *["fedavg", "diloco", "scaffold", "decentralized_sgd", "fedbuff"] * 2]
+
+
+def explore(number, shrinks=True, figures_every=20):
+    """Check the scenario of this number. Return it with its digest and its table, or None if it has not finished."""
+    outcomes = []
+    phases = [Phase.generate, *[Phase.shrink] * shrinks]
+
+    # Later examples of one test would mostly be variations of earlier ones, so each test has a single new one.
+    @seed(number)
+    @settings(
+        max_examples=2, phases=phases, database=None, deadline=None, suppress_health_check=list(HealthCheck),
+        derandomize=False, report_multiple_bugs=False,
+    )  # fmt: skip
+    @given(drafts(KINDS[number % len(KINDS)], is_accepted))
+    def holds(draft):
+        outcomes.append(draft and check_all(draft, figures_every))
+
+    holds()
+    return outcomes[-1]
+
+
+def compare_processes(outcomes, size):
+    """Assert that `size` processes under mpirun give the digests and tables of these outcomes."""
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder) / "outcomes.json"
+        file.write_text(json.dumps([[repr(scenario), *rest] for scenario, *rest in outcomes]))
+        line = command("mpi", size, Path(__file__).with_name("in_processes.py"), file)
+        job = subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=120 + 10 * len(outcomes))
+    assert job.returncode == 0, f"{job.stdout[-3000:]}\n{job.stderr[-3000:]}"

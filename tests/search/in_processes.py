@@ -1,0 +1,27 @@
+"""Under mpirun: runs the scenarios of a file, and compares them with their results in one process."""
+
+import ast
+import json
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from search.properties import assert_same
+from search.scenarios import changed
+
+import fedsim
+from fedsim.parallel.collectives import leads
+
+if __name__ == "__main__":
+    faults = []
+    for number, (text, *expected) in enumerate(json.loads(Path(sys.argv[1]).read_text())):
+        if leads():
+            print(text, flush=True)  # If the job is aborted, the last line shows the reason.
+        result = fedsim.run(changed(ast.literal_eval(text), {"checkpoint.every": 3}), folder=f"run{number}")
+        try:
+            assert_same(expected, result, "several processes")
+        except AssertionError as error:
+            faults.append(f"{error}\n{text}")
+    if faults and leads():
+        sys.exit("\n\n".join(faults))

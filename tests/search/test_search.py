@@ -1,0 +1,161 @@
+"""Random combinations of features have the properties of `properties.py`, and so have those that once failed."""
+
+import pytest
+import yaml
+from launching import needs_mpi
+from search.explore import KINDS, compare_processes, explore
+from search.properties import check_all, refusal
+from search.scenarios import CLUSTER, CUSTOM, HORIZON, Draft
+
+import fedsim
+
+# The step is coprime to the number of kinds, so that the quick test has methods of all families.
+NUMBERS = [7 * k if len(KINDS) % 7 else 11 * k for k in range(len(KINDS))]
+QUICK = 24
+
+
+@pytest.mark.parametrize("number", NUMBERS[:QUICK])
+def test_random_scenarios_have_all_properties(number):
+    """A scenario is rejected by `check` and `run`, diverges, or ends for a reason and does not depend on the engine."""
+    explore(number, figures_every=50)
+
+
+@pytest.mark.slow
+@needs_mpi
+@pytest.mark.parametrize("size", [2, 3])
+def test_random_scenarios_do_not_depend_on_the_processes(size):
+    """All other methods have these properties, too, and give the same digests and metrics under mpirun."""
+    outcomes = [outcome for number in NUMBERS[QUICK + size % 2 :: 2] if (outcome := explore(number))]
+    assert len(outcomes) > 20
+    compare_processes(outcomes, size)
+
+
+def scenario(text, **layers):
+    """Return a scenario on four nodes, by default with a network that has these layers."""
+    network = {"kind": "module", "model": f"{CUSTOM}:Layers", "arguments": layers, "data": {"kind": "iris"}}
+    plain = {"seed": 1, "topology": {"kind": "ring", "n": 4}, "problem": network, "schedule": {"horizon": HORIZON}}
+    sections = yaml.safe_load(text)
+    return plain | sections | ({"cluster": CLUSTER | sections["cluster"]} if "cluster" in sections else {})
+
+
+SERVER = "topology: {kind: server, n: 4}\n"
+QUADRATIC = "problem: {kind: quadratic, dim: 2}\n"
+LOGISTIC = "problem: {kind: logistic, l2: 0.1, data: {kind: synthetic_classification, dim: 3, samples: 12}}\n"
+SGD = "algorithm: {kind: decentralized_sgd, eta: 0.03}\n"
+FEDBUFF = "algorithm: {kind: fedbuff, buffer: 2, local_steps: 1, optimiser: {kind: sgd, step: 0.01}}\n"
+PRIVATE = "privacy: {epsilon: 8, delta: 1.0e-5}\nalgorithm: {kind: dp_gd, eta: 0.1, clip_grad: 0.2}\n"
+FINISH = {
+    "checkpoint at a rounded time": scenario(
+        f"{SERVER}{QUADRATIC}{FEDBUFF}cluster: {{compute: {{gradient_seconds: 0.7}}}}"
+    ),
+    "dropout with svrg": scenario(
+        "algorithm: {kind: gradient_tracking, eta: 0.03, batch: {size: 5}, estimator: {kind: svrg, probability: 0.4}}",
+        dropout=0.3,
+    ),
+    "dropout with absent nodes": scenario(f"{SGD}cluster: {{offline: 0.5}}", dropout=0.3),
+    "saga with a batch": scenario(
+        f"{LOGISTIC}algorithm: {{kind: gradient_tracking, eta: 0.01, batch: {{size: 2}}, estimator: {{kind: saga}}}}"
+    ),
+    "composite term on a cluster": scenario(
+        f"{SGD}cluster: {{}}\nproblem: {{kind: quadratic, composite: {{kind: l1, weight: 0.1}}}}"
+    ),
+    "budget below one round": scenario(f"{QUADRATIC}{SGD}cluster: {{}}\nstop: {{cluster_seconds: 0.01}}"),
+    "attack on a black box": scenario(f"{SGD}problem: {{kind: synthetic_quadratic, dim: 3}}\nadversary: {{nodes: 1}}"),
+    "attack on compressed gossip": scenario(
+        f"{QUADRATIC}algorithm: {{kind: choco_sgd, eta: 0.01, compress: {{kind: sign}}}}\n"
+        "adversary: {nodes: [1], kind: alie}"
+    ),
+    "attack on an asynchronous server": scenario(
+        f"{SERVER}{QUADRATIC}{FEDBUFF}cluster: {{}}\nadversary: {{nodes: [1], kind: ipm}}"
+    ),
+    "private with absent clients": scenario(f"{SERVER}{LOGISTIC}{PRIVATE}cluster: {{offline: 0.5}}"),
+    "adom+ with lost exchanges": scenario(f"{QUADRATIC}algorithm: {{kind: adom_plus}}\ncluster: {{loss: 0.3}}"),
+    "adam without participants": scenario(
+        f"{SERVER}{QUADRATIC}algorithm: {{kind: diloco, local_steps: 2, optimiser: {{kind: adamw, step: 0.01}},"
+        " participants: 1}"
+    ),
+}
+REJECTED = {
+    "a Poisson batch can have a single record": scenario(
+        "algorithm: {kind: decentralized_sgd, eta: 0.03, batch: {size: 4, kind: poisson}}", norm=True
+    ),
+    "saga needs gradients of single records": scenario(
+        "algorithm: {kind: gradient_tracking, eta: 0.03, estimator: {kind: saga}}", norm=True
+    ),
+    "problem.local: ": scenario(
+        "algorithm: {kind: dlm, eta: 0.03}\nproblem: {kind: module, hidden: [3], local: ['*2*'], data: {kind: iris}}"
+    ),
+    "Use gradient_seconds": scenario(
+        "problem: {kind: consensus}\nalgorithm: {kind: randomised_gossip}\ncluster: {compute: {sample_seconds: 0.01}}"
+    ),
+    "black box without gradients": scenario(f"{SGD}problem: {{kind: attack, hidden: [3], data: {{kind: iris}}}}"),
+    "noise of absent clients": scenario(
+        f"{SERVER}{LOGISTIC}{PRIVATE.replace('8,', '8, trust: secagg,')}cluster: {{offline: 0.5}}"
+    ),
+    "depends on secrets": scenario(
+        f"{SERVER}{LOGISTIC}{PRIVATE.replace('8,', '8, relation: zero_out,').replace('dp_gd', 'dp_sgd')}"
+        "cluster: {churn: {up: 1, down: 1}}"
+    ),
+    "wrong point if nodes miss rounds": scenario(
+        f"{QUADRATIC}algorithm: {{kind: adom_plus}}\ncluster: {{offline: 0.3}}"
+    ),
+}
+
+
+@pytest.mark.parametrize("name", FINISH)
+def test_combinations_that_are_easy_to_break_finish(name):
+    """Each of them is accepted, and has all properties."""
+    assert refusal(FINISH[name]) is None
+    assert check_all(Draft(FINISH[name], []))
+
+
+@pytest.mark.slow
+@needs_mpi
+def test_these_combinations_do_not_depend_on_the_processes():
+    """They give the same digests and metrics in three processes."""
+    compare_processes([check_all(Draft(one, [])) for one in FINISH.values()], 3)
+
+
+@pytest.mark.parametrize("reason", REJECTED)
+def test_check_rejects_what_would_fail_in_the_run(reason):
+    """The message of `check` gives the reason."""
+    assert reason in refusal(REJECTED[reason])
+
+
+def test_a_budget_below_one_round_is_noted(tmp_path):
+    """The run has one row, and says that it has simulated nothing."""
+    result = fedsim.run(FINISH["budget below one round"], folder=tmp_path)
+    assert result.metrics["round"].tolist() == [0]
+    assert any("before its first round" in note for note in result.facts["notes"])
+
+
+@pytest.mark.parametrize("changing", [{"cluster": CLUSTER | {"loss": 0.3}}, {"mixing": {"kind": "matchings"}}])
+def test_adom_plus_converges_on_changing_graphs(changing, tmp_path):
+    """It reaches the exact minimiser, although no two rounds need have the same edges."""
+    sections = scenario("problem: {kind: quadratic, dim: 2, condition: 2}\nalgorithm: {kind: adom_plus}") | changing
+    result = fedsim.run(sections | {"schedule": {"horizon": 1500}, "record": {"every": 1500}}, folder=tmp_path)
+    first, last = result.metrics["distance"]
+    assert last < 1e-8 * first
+
+
+def test_absent_clients_add_nothing_to_a_release_and_change_no_epsilon(tmp_path):
+    """Only present clients compute and send, and the privacy loss is that of the run with all clients."""
+    absent = FINISH["private with absent clients"]
+    some, everyone = (
+        fedsim.run(absent | {"cluster": cluster}, folder=tmp_path / name).metrics.iloc[-1]
+        for name, cluster in (("some", absent["cluster"]), ("all", CLUSTER))
+    )
+    assert 0 < some["gradients"] < everyone["gradients"]
+    assert some["bytes_up"] / some["gradients"] == everyone["bytes_up"] / everyone["gradients"]
+    assert some["epsilon"] == everyone["epsilon"]
+
+
+def test_a_byzantine_client_of_an_asynchronous_server_sends_the_forged_update(tmp_path):
+    """With the strength -1, a flipped sign is the honest update. With +1, the server's model moves elsewhere."""
+    sections = FINISH["attack on an asynchronous server"]
+    honest, twice_flipped, flipped = (
+        fedsim.run({**sections, "adversary": attack}, folder=tmp_path / str(number)).model()
+        for number, attack in enumerate((None, {"nodes": [1], "strength": -1.0}, {"nodes": [1]}))
+    )
+    assert twice_flipped == pytest.approx(honest, abs=1e-14)
+    assert flipped != pytest.approx(honest, abs=1e-4)
