@@ -82,8 +82,10 @@ class Journal:
             self._files.write_run(facts)
 
     def observe(self, row: dict[str, Any]) -> None:
-        """Write one row of metrics."""
+        """Write one row of metrics, unless it repeats the last one because a budget allowed no further step."""
         assert self._recorder is not None
+        if self._recorder.ends_with(row):
+            return
         try:
             if self._recorder.lacks(row):
                 # Checkpoints are only valid together with the table that they belong to.

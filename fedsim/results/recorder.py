@@ -64,6 +64,13 @@ class Recorder:
         self._sealed = len(self._rows)
         return self._seal.hexdigest()
 
+    def ends_with(self, row: dict[str, Any]) -> bool:
+        """Return whether the newest row has these values, apart from the measured time."""
+        if not self._rows:
+            return False
+        last = self._rows[-1]
+        return all(last.get(name) == value for name, value in row.items() if name != "wall_seconds")
+
     def lacks(self, row: dict[str, Any]) -> bool:
         """Return whether a row has metrics of an app that earlier rows did not have.
 

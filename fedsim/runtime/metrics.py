@@ -17,7 +17,8 @@ nodes leave these out, and every node is compared with its own row of the soluti
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
@@ -33,9 +34,11 @@ from fedsim.components.generators import seeded
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.sums import total, total_of_array, total_of_equal
 from fedsim.errors import InputError, did_you_mean, few
+from fedsim.parallel.machine import COMPILATION
 from fedsim.parallel.transport import as_bytes
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.minimiser import minimiser
+from fedsim.runtime.metric_times import MetricTimes
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
@@ -104,6 +107,7 @@ class Observer:
         self.mean: torch.Tensor | None = None  # of all models `[1, dim + buffers]`, when they were last observed
         self._least: float | None = None  # objective at the optimum
         self._refuse_unknown()
+        self.times = MetricTimes(self.names, {}, 1.0)
 
     def _leave_out(self, bad: NDArray[np.bool_]) -> None:
         """Leave the Byzantine nodes out of metrics and optimum."""
@@ -116,14 +120,19 @@ class Observer:
         """Facts that are necessary to interpret the metrics: the step size in `stationarity`."""
         return {"stationarity_step": self._step} if "stationarity" in self.names and self._step is not None else {}
 
-    def __call__(self, x: torch.Tensor) -> dict[str, float | None]:
-        """Return the metrics by name, in the requested order. A metric without a value is None.
+    def __call__(self, x: torch.Tensor, skipped: Collection[str] = ()) -> dict[str, float | None]:
+        """Return the metrics by name, in the requested order. A metric without a value, or a skipped one, is None.
 
         If all nodes have the server's model, x is one expanded row, which is evaluated only once.
         """
         mean = self.mean = self.mean_of(x)
+        values: dict[str, float | None] = {}
         with self._repeatable():
-            return {name: self._metric(name, x, mean) for name in self.names}
+            for name in self.names:
+                begun = time.perf_counter() - COMPILATION.seconds
+                values[name] = None if name in skipped else self._metric(name, x, mean)
+                self.times.seconds[name] += time.perf_counter() - COMPILATION.seconds - begun
+        return values
 
     def of_clients(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name."""

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,12 +23,12 @@ from fedsim.parallel.collectives import (
     broadcast_scalar,
     compute_on_root,
     gather_state,
+    largest_scalar,
     local_shard,
     reduce_counts,
     watched,
 )
 from fedsim.parallel.machine import COMPILATION
-from fedsim.parallel.transport import as_bytes
 from fedsim.results.folder import RunFolder, to_json
 from fedsim.results.journal import Journal, note_lost_writer
 from fedsim.results.ownership import resuming
@@ -35,6 +36,7 @@ from fedsim.results.query_log import write_queries
 from fedsim.results.result import Result
 from fedsim.runtime.checkpoints import Checkpoints
 from fedsim.runtime.drift import drift_note, naming_the_compressor
+from fedsim.runtime.metric_times import MetricTimes
 from fedsim.runtime.metrics import Observer
 from fedsim.runtime.run_json import final_digest, initial_facts, non_private_facts
 from fedsim.runtime.saved_models import Keeper
@@ -171,11 +173,17 @@ class _Running:
     wall: float
     checkpoints: Checkpoints
 
+    @cached_property
+    def horizon(self) -> float:
+        """The round or time at which the run ends at the latest."""
+        scenario = self.prepared.scenario
+        return min(float(scenario.schedule["horizon"]), *((scenario.stop or {}).get(c, math.inf) for c in CLOCKS))
+
     def to_the_end(self, done: int, stopping: GracefulShutdown, until: tuple[str, float] | None) -> str:
         """Continue the run after its first `done` observations, and return the reason why it ended."""
         player, layout, scenario = self.player, self.prepared.layout, self.prepared.scenario
         conditions = scenario.stop or {}
-        horizon = min(float(scenario.schedule["horizon"]), *(conditions.get(clock, math.inf) for clock in CLOCKS))
+        horizon = self.horizon
         stopping.is_due = self.checkpoints.is_due
         every = float(scenario.record.get("every", 1.0))
         for target in _targets(every, horizon, done):
@@ -185,10 +193,9 @@ class _Running:
             saves_first = saves_end and abs(horizon / every - round(horizon / every)) > 1e-9
             if saves_first:
                 self._checkpoint()
-            row = self._observe(min(target, player.now))
+            row, reason = self._observe(min(target, player.now))
             if self.progress and layout.rank == 0:
                 self.progress(scenario.folder, target, math.inf if player.ends_alone else horizon, row)
-            reason = _fulfilled(conditions, row) or player.reason or _spent(conditions, player)
             if reason:
                 return reason
             pauses = until is not None and target < horizon and has_reached(row, layout.n, until)
@@ -196,6 +203,11 @@ class _Running:
                 self._checkpoint()
             if pauses:
                 raise _Paused
+        if player.now < horizon * (1 - 1e-9):
+            raise RunError(
+                f"the run has ended at {player.now:g} of {horizon:g} without a reason. This is a fault of fedsim."
+                " Please report it with the scenario"
+            )
         return "horizon"
 
     def _play_to(self, target: float, stopping: GracefulShutdown, seconds: float) -> None:
@@ -226,27 +238,31 @@ class _Running:
         stopping.seconds_left = seconds - self.wall
         pause = stopping.advance(player, leg, layout, whole=self.prepared.kind.in_rounds)
         # All processes wait for the slowest one, so the longest compilation time is subtracted.
-        each = layout.transport.all_gather(as_bytes(np.array([COMPILATION.seconds - compiled])))
-        compiled = max(float(part.view(np.float64)[0]) for part in each)
+        compiled = largest_scalar(COMPILATION.seconds - compiled, layout)
         self.wall = broadcast_scalar(self.wall + max(time.perf_counter() - clock - compiled, 0.0), layout)
         player.write_trace(self.folder)
         return pause
 
-    def _observe(self, now: float) -> dict[str, Any]:
-        """Record one row of metrics and counts.
+    def _observe(self, now: float) -> tuple[dict[str, Any], str | None]:
+        """Record one row of metrics and counts. Return it, and the reason if the run must end before its horizon.
 
         Raises:
             Diverged: a number in it is not finite.
         """
-        p, player = self.prepared, self.player
+        p, player, observer = self.prepared, self.player, self.observer
+        conditions, skipped = p.scenario.stop or {}, () if now >= self.horizon else observer.times.skipped_at(now)
         row: dict[str, Any] = {p.kind.clock: round(now) if p.kind.in_rounds else float(now)}
-        row |= self.observer(player.outputs())
+        row |= observer(player.outputs(), skipped)
         row |= {**player.state_metrics(), **reduce_counts(player.counts.as_dict(), p.layout), "wall_seconds": self.wall}
+        reason = _fulfilled(conditions, row) or player.reason or _spent(conditions, player)
+        if reason and skipped:
+            row |= observer(player.outputs())
         if self.journal:
             self.journal.observe(row)
+            observer.times.advise(self.wall)
         _refuse_divergence(row, p.problem.has_composite)
         self.keeper.observed(row)
-        return row
+        return row, reason
 
     def _checkpoint(self) -> None:
         with self.checkpoints.saving(self.player.now):
@@ -283,6 +299,7 @@ def observer_of(p: Prepared) -> Observer:
     own = p.algorithm_metrics()
     with p.scenario.origin.with_source_location("record"):
         observer = Observer(p.problem, p.layout, record.get("metrics"), record.get("step"), own, p.setting.adversary)
+        observer.times = MetricTimes(observer.names, record.get("intervals") or {}, float(record.get("every", 1.0)))
     recorded = (*observer.names, *COUNTS, "seconds", p.kind.clock, *(("epsilon",) if p.setting.privacy else ()))
     recorded += ("cluster_seconds",) if p.platform else ()
     for name in p.scenario.stop or {}:
@@ -380,6 +397,8 @@ def _spent(conditions: dict[str, float], player: Runner) -> str | None:
 
 def _refuse_divergence(row: dict[str, Any], constrained: bool) -> None:
     """Raise Diverged if a value is not finite. The loss may be infinite if the mean model violates a constraint."""
+    if all(abs(value) < ENORMOUS for value in row.values() if value is not None):
+        return
     numbers = {name: v for name, v in row.items() if isinstance(v, float) and column_of(name).kind != "budget"}
     if constrained and numbers.get("loss") == math.inf:
         del numbers["loss"]

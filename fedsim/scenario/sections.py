@@ -63,12 +63,15 @@ class Record:
             metrics of the problem.
         output: `flowed` observes all models at the time of the observation, `lazy` those of each node's last event.
         step: step size of the proximal gradient mapping in the metric `stationarity` (default 1/L).
+        intervals: longer intervals for expensive metrics, such as `{loss: 10, accuracy: 10}`. The rows in between have
+            no value for them. The first and the last row have all values.
     """
 
     every: Positive = 1.0
     metrics: list[str] | None = None
     output: Literal["flowed", "lazy"] = "flowed"
     step: Positive | None = None
+    intervals: dict[str, Positive] | None = None
 
 
 @dataclass(frozen=True)

@@ -92,7 +92,10 @@ def ends_for_a_reason(scenario, result):
     columns, reason = table(result), result.facts["stopped_by"]
     clock = columns.get("round") or columns["time"]
     assert result.status == "finished"
-    assert clock == sorted(set(clock)), f"rows repeat: {clock}"
+    # Function values of a round that a budget has ended stay counted, in a further row. So do rare metrics.
+    times = list(zip(clock, columns["queries"], np.isnan(np.sum([*columns.values()], axis=0)), strict=True))
+    assert clock == sorted(clock)
+    assert len(set(times)) == len(times), f"rows repeat: {clock}"
     assert clock[-1] == HORIZON if reason == "horizon" else scenario.get("stop") or "privacy" in scenario, reason
     for name in columns.keys() & {*COUNTS, "cluster_seconds", "epsilon"}:
         assert columns[name] == sorted(columns[name]), f"{name} falls: {columns[name]}"
@@ -120,6 +123,7 @@ def does_not_depend_on_the_engine(scenario, result, folder):
     assert resumed.facts["stopped_by"] == result.facts["stopped_by"]
     # A condition on a metric is only checked in observations.
     if not {"loss", "consensus"} & scenario.get("stop", {}).keys():
+        scenario = changed(scenario, {"record.intervals": None})
         assert_same(expected, run(changed(scenario, {"record.every": 5}), folder), "record.every=5", slice(-1, None))
 
 

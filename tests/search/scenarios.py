@@ -38,6 +38,7 @@ VALUES = {
     "min_size": [4],
     "held_out": [0.25],
     "nodes": [[1], [0, 2]],
+    "intervals": [{"loss": 4}, {"consensus": 3}],
     "best": ["loss", "consensus"],
     "every": [1, 3, 4, 0.7],
     "gradient_seconds": [0.1, 0.7, 0.03],
@@ -49,7 +50,7 @@ VALUES = {
     "at": [[0.4], [2]],
 }
 # Keys that name files or promises of the user, that only measure real time, or that take seconds.
-NOT_DRAWN = {"L", "mu", "file", "devices", "trace", "secure_noise", "regret", "chi1", "chi2", "multipliers", "data"}
+NOT_DRAWN = {"L", "file", "devices", "trace", "secure_noise", "regret", "chi1", "chi2", "multipliers", "data"}
 # Values without which a plain scenario would diverge or take long. They are used if its kind has the key.
 SMALL = {
     "algorithm": {"eta": 0.03, "step": 0.03, "local_steps": 2, "buffer": 2, "restart_period": 3, "initial": 3}
@@ -110,6 +111,8 @@ def values(schema, name=""):
         needed = {key: keys[key] for key in keys if key in schema.get("required", ()) or key == "kind"}
         optional = {key: part for key, part in keys.items() if key not in needed and not part.is_empty}
         return st.fixed_dictionaries(needed, optional=optional)
+    if schema.get("type") == "array" and schema.get("minItems") == 1:
+        return st.lists(values(schema["items"]), min_size=1, max_size=2)
     if schema.get("type") == "boolean":
         return st.booleans()
     if schema.get("type") in ("integer", "number") and numbers(schema):
@@ -119,7 +122,8 @@ def values(schema, name=""):
 
 @cache
 def _defined(name):
-    return values(SCHEMA["$defs"][name])
+    # A definition may refer to itself, as a robust rule that is followed by another one.
+    return st.deferred(lambda: values(SCHEMA["$defs"][name]))
 
 
 @cache
@@ -127,7 +131,8 @@ def keys_of(section, kind=None):
     """Return strategies for the keys of a section, by their dotted names."""
     schema = {"algorithm": ALGORITHMS, "problem": PROBLEMS}[section][kind] if kind else SCHEMA["properties"][section]
     keys = {f"{section}.{key}": values(part, key) for key, part in schema["properties"].items()}
-    return {key: part for key, part in keys.items() if not part.is_empty and not (kind and key.endswith(".kind"))}
+    others = "problem.mu", "problem.kind", "algorithm.kind"
+    return {key: part for key, part in keys.items() if not part.is_empty and key not in others}
 
 
 @st.composite

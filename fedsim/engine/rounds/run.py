@@ -257,6 +257,8 @@ class Rounds(Runner):
     def notes(self) -> list[str]:
         """Return notes for readers of the result."""
         notes = [note for of_feature in self._hooks.notes for note in of_feature()]
+        if self.spent and not self._round:
+            notes += [f"the run ended before its first round, because of the limit of {self.spent}. Raise this limit"]
         # Private methods, which need no client, must not reveal that none was sampled.
         if self._clients is not None and self._clients.idle and self._algorithm.min_clients:
             notes += [

@@ -1,0 +1,58 @@
+"""When expensive metrics are computed, and advice if metrics take most of the time of a run."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Mapping, Sequence
+
+from fedsim.errors import InputError, few
+
+NOTICEABLE = 10.0  # seconds of metrics from which on a user may want to save them
+
+
+class MetricTimes:
+    """The intervals of `record.intervals`, and the seconds that each metric has taken.
+
+    Args:
+        names: the recorded metrics. A name in `intervals` also stands for its variants, such as `NAME.worst`.
+        intervals: rounds or units of time between two values of a metric.
+        every: rounds or units of time between two observations.
+    """
+
+    has_advised = False  # A study needs the advice only once.
+
+    def __init__(self, names: Sequence[str], intervals: Mapping[str, float], every: float) -> None:
+        families = {name: name if name in intervals else name.partition(".")[0] for name in names}
+        for name, interval in intervals.items():
+            if name not in families.values():
+                raise InputError(f"record.intervals: {name!r} is not recorded. Use one of {few(names)}")
+            if interval < every:
+                raise InputError(f"record.intervals: got {interval:g} for {name}. Use at least record.every, {every:g}")
+        self._intervals = {name: intervals[family] for name, family in families.items() if family in intervals}
+        self._every = every
+        self.seconds = dict.fromkeys(names, 0.0)
+
+    def skipped_at(self, now: float) -> list[str]:
+        """Return the metrics that have not reached a multiple of their interval since the observation before `now`."""
+        return [
+            name
+            for name, interval in self._intervals.items()
+            if math.floor(now / interval + 1e-9) == math.floor((now - self._every) / interval + 1e-9)
+        ]
+
+    def advise(self, computing: float) -> None:
+        """Say once how to save time, if the metrics have taken longer than these seconds of optimisation."""
+        observing = sum(self.seconds.values())
+        if observing < max(computing, NOTICEABLE) or MetricTimes.has_advised:
+            return
+        MetricTimes.has_advised = True
+        slow = [name for name, seconds in self.seconds.items() if seconds >= max(self.seconds.values()) / 4]
+        # Metrics of one forward pass are computed together, and the first of them takes the time.
+        slow += [name for name in self.seconds if name.replace("accuracy", "loss") in slow and name not in slow]
+        rarer = ", ".join(f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in slow)
+        print(
+            f"fedsim: metrics take {observing / (observing + computing):.0%} of the time of this run. To compute the"
+            f" slow ones less often, set record.intervals: {{{rarer}}}, or list fewer in record.metrics",
+            file=sys.stderr,
+        )
