@@ -3,6 +3,9 @@
 All have 6 nodes. Node i has 8 records j with the features `w(i, j, k) = sin((i + 1)(j + 2)(k + 3))`, k < 4.
 """
 
+import os
+import sys
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -48,8 +51,11 @@ class Case(NamedTuple):
         """Return the result of the run. Separate starting points need a file."""
         sections = self.sections | changes
         if isinstance(sections["start"].get("value"), np.ndarray):
-            file = folder.with_suffix(".npy")
-            np.save(file, sections["start"]["value"])
+            # All processes of a job write the file, so each one replaces it as a whole.
+            file, part = folder.with_suffix(".npy"), folder.with_suffix(f".{os.getpid()}.npy")
+            folder.parent.mkdir(exist_ok=True)
+            np.save(part, sections["start"]["value"])
+            part.replace(file)
             sections["start"] = {"kind": "given", "value": str(file)}
         return fedsim.run(**sections, folder=folder)
 
@@ -134,3 +140,12 @@ CASES = {
     ),
     "decomfl": case(576, 4.971262788e-01, "decomfl", {"eta": 0.2, "mu": 0.01, "local_steps": 2, "directions": 3}),
 }
+ON_PROCESSES = CASES | {
+    "sampled decomfl": case(0, 0, "decomfl", {"eta": 0.2, "mu": 0.01, "participants": 2}),
+    "forged signs": case(0, 0, "sign_sgd", {"eta": 0.1}, adversary={"nodes": [1], "kind": "alie"}),
+}
+
+if __name__ == "__main__":
+    for name, each in ON_PROCESSES.items():
+        cluster = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}}
+        each.run(Path(sys.argv[1]) / name, cluster=cluster, schedule={"horizon": 4})
