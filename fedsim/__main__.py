@@ -1,6 +1,14 @@
-"""`python -m fedsim`, also under `torchrun -m fedsim`."""
+"""The `fedsim` command and `python -m fedsim`, also under `torchrun -m fedsim`."""
 
-from fedsim.cli.main import main
+import fedsim.cli.main
+from fedsim.components import processes
+
+
+def main() -> None:
+    """Run the command line as the only task of this process."""
+    processes.is_command_line = True
+    fedsim.cli.main.main()
+
 
 if __name__ == "__main__":
     main()

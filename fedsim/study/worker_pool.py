@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -19,6 +20,7 @@ from fedsim.errors import RunError, Stopped
 from fedsim.parallel.machine import count_from_environment, prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
+from fedsim.study.forks import Fork, may_fork
 from fedsim.study.pending import State, Until, Waiting, claim, simulate_folder
 
 LONG = 20.0
@@ -26,7 +28,7 @@ LONG = 20.0
 # Number of problems, topologies and rates that a worker keeps for its next runs.
 KEPT = 8
 
-Worker = subprocess.Popen[bytes]
+Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
 
 
@@ -136,7 +138,7 @@ def _lines_of_parent() -> Iterator[str]:
 
 def _note_death(folder: Path, worker: Worker) -> None:
     """Write how the process of a run ended, unless another command has locked the run in the meantime."""
-    code = worker.returncode
+    code = worker.wait()
     name = signal.Signals(-code).name if code < 0 else ""
     how = f"was killed ({name})" if name else f"ended with code {code}"
     memory = ", possibly because memory ran out" if name == "SIGKILL" else ""
@@ -148,9 +150,9 @@ def _note_death(folder: Path, worker: Worker) -> None:
 
 @contextmanager
 def _worker() -> Iterator[Worker]:
+    start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
     command = [sys.executable, "-m", "fedsim.study.worker_pool"]
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, start_new_session=True, creationflags=GROUP) as worker:
+    with Fork(main) if may_fork() else start(command, creationflags=GROUP) as worker:
         try:
             yield worker
         finally:

@@ -475,7 +475,7 @@ def test_a_signal_leaves_a_sweep_that_goes_on(tmp_path, number):
     }
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario))
     # A shell has its jobs in the background ignore Ctrl-C: this one hears it wherever the tests are run.
-    heard = "import signal as s; s.signal(s.SIGINT, s.default_int_handler); from fedsim.cli.main import main; main()"
+    heard = "import signal as s; s.signal(s.SIGINT, s.default_int_handler); from fedsim.__main__ import main; main()"
     command = [sys.executable, "-c", heard, "sweep", "s.yaml", "--folder", str(tmp_path / "out"), "--json"]
     with (tmp_path / "said").open("w") as said:
         job = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=said)
@@ -525,3 +525,41 @@ def test_the_array_script_plays_a_whole_study(tmp_path):
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[:2] == ["tuning: job 17, cells 0-1", "reporting: job 17, cells 2-3"]
     assert fedsim.load(tmp_path / "out").digest == fedsim.sweep(small, folder=tmp_path / "whole").digest
+
+
+KILLS_ONCE = """
+import os, pathlib, signal, sys
+
+def hook(run, now, horizon, row):
+    with open("workers.txt", "a") as file:
+        print(pathlib.Path("/proc/self/cmdline").read_text().count("worker_pool"), os.getpid(), file=file)
+    if not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux copies processes")
+def test_workers_of_the_command_line_are_copies_of_it(tmp_path):
+    """They start no new interpreter, one that is killed is replaced, and the results are those of a script."""
+    (tmp_path / "s.yaml").write_text(yaml.safe_dump(GRID))
+    (tmp_path / "kills.py").write_text(KILLS_ONCE)
+    command = [
+        sys.executable,
+        "-m",
+        "fedsim",
+        "sweep",
+        "s.yaml",
+        "--folder",
+        "out",
+        "--no-plot",
+        "--hook",
+        "kills.py:hook",
+    ]
+    done = subprocess.run(command, cwd=tmp_path, env=os.environ | {"FEDSIM_CORES": "2"}, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    started, workers = zip(*map(str.split, (tmp_path / "workers.txt").read_text().splitlines()), strict=True)
+    assert set(started) == {"0"}
+    assert len(set(workers)) >= 3
+    assert fedsim.load(tmp_path / "out").digest == fedsim.sweep(GRID, folder=tmp_path / "script").digest

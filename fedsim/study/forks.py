@@ -1,0 +1,88 @@
+"""Starts a worker as a copy of this process, which saves it the seconds of importing torch.
+
+A copy has none of the other threads, and cannot use a GPU or MPI that the original has used. Only the command line
+knows all that has happened in its process, so scripts always start new interpreters.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from typing import IO, ClassVar, Self
+
+import torch
+
+from fedsim.components import processes
+
+
+def may_fork() -> bool:
+    """Return whether a copy of this process computes like a new one."""
+    if sys.platform != "linux" or not processes.is_command_line or "mpi4py.MPI" in sys.modules:
+        return False
+    return torch.get_num_threads() == 1 and not torch.cuda.device_count()
+
+
+class Fork:
+    """A copy of this process that calls `main`, with pipes as its input and output, like `subprocess.Popen`."""
+
+    _pipes: ClassVar[list[IO[bytes]]] = []  # of all copies; one that stayed open in another copy would never end
+
+    def __init__(self, main: Callable[[], None]) -> None:
+        (questions, to_copy), (from_copy, answers) = os.pipe(), os.pipe()
+        self.stdin, self.stdout = os.fdopen(to_copy, "wb"), os.fdopen(from_copy, "rb")
+        self.returncode: int | None = None
+        self._waiting = threading.Lock()
+        Fork._pipes = [pipe for pipe in (*Fork._pipes, self.stdin, self.stdout) if not pipe.closed]
+        self.pid = os.fork()
+        if not self.pid:
+            self._serve(main, questions, answers)
+        os.close(questions)
+        os.close(answers)
+
+    def _serve(self, main: Callable[[], None], questions: int, answers: int) -> None:
+        """Run `main` in the copy, and end it without returning to the code of the original."""
+        code = 1
+        try:
+            gc.freeze()
+            atexit._clear()  # What the original must do at its end is not for the copy.
+            os.setsid()  # Ctrl-C only reaches the original, which then stops its workers.
+            for number in (signal.SIGTERM, signal.SIGUSR1):
+                signal.signal(number, signal.SIG_DFL)
+            # Threads of the original may hold the locks of its file objects, so these are neither used nor closed.
+            self._unused = sys.stdin, sys.stdout, sys.stderr
+            for pipe in Fork._pipes:
+                os.close(pipe.fileno())
+            for descriptor, standard in ((questions, 0), (answers, 1)):
+                os.dup2(descriptor, standard)
+                os.close(descriptor)
+            sys.stdin, sys.stdout, sys.stderr = os.fdopen(0), os.fdopen(1, "w", 1), os.fdopen(2, "w", 1)
+            main()
+            code = 0
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            # Libraries that hooks have imported may still have to send their data.
+            with suppress(BaseException):
+                atexit._run_exitfuncs()
+                sys.stdout.flush()
+            os._exit(code)
+
+    def wait(self) -> int:
+        """Wait until the copy has ended, and return its exit code, or minus the signal that has killed it."""
+        with self._waiting:
+            if self.returncode is None:
+                self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        return self.returncode
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stdout.close()
