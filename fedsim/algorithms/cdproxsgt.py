@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Literal
 
 import torch
 
+from fedsim.algorithms import optimisers
 from fedsim.algorithms.dproxsgt import nonzeros, step_constants
 from fedsim.algorithms.optimisers import PLAIN, UpdateRule
 from fedsim.algorithms.steps import clipped, quality_constants
@@ -55,7 +56,8 @@ class Compressed(SyncAlgorithm):
 
         With `gamma: auto`, fedsim scales an unbiased compressor to a contraction if it is too coarse for any gamma.
         """
-        fitted, sizes = super().resolve(setting), tuple(setting.tensor_sizes)
+        fitted = super().resolve(setting).derived(optimiser=optimisers.fitted(self.optimiser, setting.problem))
+        sizes = tuple(setting.tensor_sizes)
         values: dict[str, Any] = {}
         unscaled: dict[str, Any] = {}
         scaled = []

@@ -9,6 +9,7 @@ from typing import ClassVar, Literal
 
 import torch
 
+from fedsim.algorithms import optimisers
 from fedsim.algorithms.optimisers import PLAIN, UpdateRule
 from fedsim.algorithms.steps import clipped
 from fedsim.algorithms.variance_reduction import PLAIN as PLAIN_GRADIENT
@@ -102,7 +103,7 @@ class DProxSGT(SyncAlgorithm):
 
     def resolve(self, setting: Setting) -> DProxSGT:
         """Replace `gossip: auto` by `ceil(1 / (1 - rho))`."""
-        fitted = super().resolve(setting)
+        fitted = super().resolve(setting).derived(optimiser=optimisers.fitted(self.optimiser, setting.problem))
         if self.gossip != 1:  # mixing twice with the same random matching has no further effect
             setting.require(f"{self.kind} with several mixings per exchange", "fixed mixing")
         rounds = math.ceil(1.0 / setting.mixing_gap - 1e-9) if self.gossip == "auto" else self.gossip

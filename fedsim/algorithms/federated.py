@@ -21,6 +21,7 @@ from fedsim.algorithms.optimisers import Adam, LocalOptimiser, Moments, fitted, 
 from fedsim.algorithms.participation import Participants, drawn, refuse_unusable
 from fedsim.algorithms.server_step import ServerOptimiser, moved_towards
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
+from fedsim.api.problem import Pass
 from fedsim.api.ranges import Count, NonNegativeFloat
 from fedsim.api.requests import Mean, Packet, Rows, Shared
 from fedsim.api.rows import alike
@@ -401,7 +402,8 @@ class Averaging(Federated):
             total = total + g if self.keeps_gradients else total
             for extra in (correction, self.pull(x, server, k)):
                 g = g if extra is None else g + f.travelling(extra)
-            x, moments = self.optimiser(x, g, moments, taken + t, reuse=is_copy)
+            last = Pass() if self.uses_values else f.take_pass()
+            x, moments = self.optimiser(last.applied(x), g, moments, taken + t, reuse=is_copy, missing=last.missing)
             x = f.inside(x) if self.clip else x
             del g, extra  # before the next gradient needs memory
         if ended:

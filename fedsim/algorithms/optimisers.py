@@ -7,8 +7,11 @@ The state of an optimiser is one tensor `[rows, moments, dim]`, which is a field
 
 from __future__ import annotations
 
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
 import torch
@@ -28,10 +31,61 @@ Moments = torch.Tensor | None
 Number = int | torch.Tensor
 Step = float | torch.Tensor
 Places = tuple[tuple[int, int], ...]
+Missing = Mapping[tuple[int, int], Sequence[int]]
 
 
 @dataclass(frozen=True)
-class SGD:
+class _Rule(ABC):
+    """Base of the optimisers. As in torch, they leave a tensor and its moments alone if it has no gradient."""
+
+    _skipped: Places = field(default=(), init=False, repr=False)
+
+    def __call__(
+        self,
+        x: torch.Tensor,
+        g: torch.Tensor,
+        moments: Moments = None,
+        k: Number = 0,
+        step: Step | None = None,
+        reuse: bool = False,
+        missing: Missing | None = None,
+    ) -> tuple[torch.Tensor, Moments]:
+        """Return the point after step number k = 0, 1, ... along g, and the new moments.
+
+        Args:
+            k: number of the step. A tensor `[rows, 1]` has a separate number for each row.
+            reuse: write the results to x and `moments`, which saves memory.
+            missing: for tensors of a network, the rows in which they got no gradient. By default, these are the tensors
+                that got none in the trial steps of the model. They are still updated in rows in which g is not 0.
+        """
+        kept: list[tuple[Any, torch.Tensor]] = []
+        rows = max(len(x), len(g))
+        for (begin, end), chosen in (dict.fromkeys(self._skipped, range(rows)) if missing is None else missing).items():
+            is_zero = (~g.expand(rows, -1)[:, begin:end].any(dim=1)).tolist()
+            if chosen := [row for row in chosen if is_zero[row]]:
+                kept.append(((chosen, slice(begin, end)), x.expand(rows, -1)[chosen, begin:end]))
+                if moments is None:
+                    continue
+                for part in self._moments_of(begin, end, x.shape[1]):
+                    kept.append(((chosen, slice(None), part), moments.expand(rows, -1, -1)[chosen, :, part]))
+        after, new = self._step(x, g, moments, k, step, reuse)
+        for place, values in kept:
+            (after if len(place) == 2 or new is None else new)[place] = values
+        return after, new
+
+    @abstractmethod
+    def _step(
+        self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
+    ) -> tuple[torch.Tensor, Moments]:
+        """Return the point and the moments after a step of all parameters."""
+
+    def _moments_of(self, begin: int, end: int, dim: int) -> list[slice]:
+        """Return the columns of the moments that belong to a tensor."""
+        return [slice(begin, end)]
+
+
+@dataclass(frozen=True)
+class SGD(_Rule):
     """SGD, as in `torch.optim.SGD` without dampening.
 
     A step is `g = g + weight_decay x; b = momentum b + g; x = x - step b`. With `nesterov`, x moves along
@@ -58,20 +112,9 @@ class SGD:
         """Return a momentum buffer of 0 `[rows, 1, dim]`, or None without momentum."""
         return torch.zeros_like(x)[:, None] if self.momentum else None
 
-    def __call__(
-        self,
-        x: torch.Tensor,
-        g: torch.Tensor,
-        moments: Moments = None,
-        k: Number = 0,
-        step: float | None = None,
-        reuse: bool = False,
+    def _step(
+        self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
-        """Return the point after step number k = 0, 1, ... along g, and the new buffer.
-
-        Args:
-            reuse: write the results to x and `moments`, which saves memory.
-        """
         step = self.step if step is None else step
         assert step is not None
         if moments is None and not self.weight_decay:
@@ -90,7 +133,7 @@ class SGD:
 
 
 @dataclass(frozen=True)
-class Adam:
+class Adam(_Rule):
     """Adam with bias correction (Kingma & Ba, ICLR 2015, Algorithm 1), as in `torch.optim.Adam` and `AdamW`.
 
     Attributes:
@@ -116,30 +159,22 @@ class Adam:
     decay_biases: bool = True
     warm_up_steps: NonNegativeInt = 0
     _biases: Places = field(default=(), init=False, repr=False)
+    _counts: bool = field(default=False, init=False, repr=False)
 
     def constants(self) -> tuple[Constant, ...]:
         """Return nothing, because all parameters are trained in the same way."""
         return ()
 
     def start(self, x: torch.Tensor) -> Moments:
-        """Return the means of gradients and squared gradients, which start at 0, `[rows, 2, dim]`."""
-        return x.new_zeros(len(x), 2, x.shape[1])
+        """Return the means of gradients and squared gradients, which start at 0, `[rows, 2, dim]`.
 
-    def __call__(
-        self,
-        x: torch.Tensor,
-        g: torch.Tensor,
-        moments: Moments,
-        k: Number = 0,
-        step: Step | None = None,
-        reuse: bool = False,
-    ) -> tuple[torch.Tensor, Moments]:
-        """Return the point after step number k = 0, 1, ... along g, and the new moments.
-
-        Args:
-            k: number of the step. A tensor `[rows, 1]` has a separate number for each row.
-            reuse: write the results to x and `moments`, which saves memory.
+        If tensors miss some steps, each needs its own bias corrections. These follow as two more moments.
         """
+        return x.new_zeros(len(x), 4 if self._counts else 2, x.shape[1])
+
+    def _step(
+        self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
+    ) -> tuple[torch.Tensor, Moments]:
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
@@ -155,16 +190,21 @@ class Adam:
                 else:
                     point = point - step * self.weight_decay * decayed
             before = moments[:, 0, part], moments[:, 1, part]
+            if moments.shape[1] == 4:
+                new[:, 2, part] = self.beta1 * moments[:, 2, part] + (1.0 - self.beta1)
+                new[:, 3, part] = self.beta2 * moments[:, 3, part] + (1.0 - self.beta2)
+                missing = new[:, 2, part], new[:, 3, part]
             _adam(self, point, slope, before, step, missing, (after[:, part], new[:, 0, part], new[:, 1, part]))
         return after, new
 
 
 @dataclass(frozen=True)
-class Muon:
+class Muon(_Rule):
     """Muon for the matrices inside a network (Jordan et al., 2024), and AdamW for all other parameters.
 
-    The other parameters are embeddings, the last layer, norms, biases and the kernels of convolutions. For a matrix of
-    r rows and c columns with the gradient g, a step is
+    The other parameters are embeddings, the last layer, norms, biases and the kernels of convolutions. A tensor of
+    fused experts `[experts, r, c]` has one matrix for each expert. For a matrix of r rows and c columns with the
+    gradient g, a step is
 
         m = momentum m + (1 - momentum) g;    u = (1 - momentum) g + momentum m
         x = (1 - step weight_decay) x - 0.2 sqrt(max(r, c)) step orthogonal(u)
@@ -196,11 +236,16 @@ class Muon:
     warm_up_steps: NonNegativeInt = 0
     _biases: Places = field(default=(), init=False, repr=False)
     _matrices: tuple[tuple[int, int, int], ...] = field(default=(), init=False, repr=False)
+    _names: tuple[str, ...] = field(default=(), init=False, repr=False)
 
     def constants(self) -> tuple[Constant, ...]:
-        """Return the number of parameters in matrices."""
+        """Return the number of parameters in matrices, and the names of their tensors."""
         count = sum(rows * columns for _, rows, columns in self._matrices)
-        return (Constant("parameters trained by muon", count, f"{len(self._matrices)} matrices; adamw for the others"),)
+        # The blocks of a deep network repeat the same names.
+        names = dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.\w+\.)", "*", name) for name in self._names)
+        tensors = f" in {', '.join(names)}" if names else ""
+        remark = f"{len(self._matrices)} matrices{tensors}; adamw for the others"
+        return (Constant("parameters trained by muon", count, remark),)
 
     def start(self, x: torch.Tensor) -> Moments:
         """Return the means of gradients, followed by AdamW's means of squared gradients, `[rows, 1, dim + others]`.
@@ -210,16 +255,9 @@ class Muon:
         others = sum(part.stop - part.start for part in self._others(x.shape[1]))
         return x.new_zeros(len(x), 1, x.shape[1] + others)
 
-    def __call__(
-        self,
-        x: torch.Tensor,
-        g: torch.Tensor,
-        moments: Moments,
-        k: Number = 0,
-        step: Step | None = None,
-        reuse: bool = False,
+    def _step(
+        self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
-        """Return the point after step number k = 0, 1, ... along g, and the new moments. See `Adam`."""
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
@@ -252,6 +290,12 @@ class Muon:
                 _adam(self, point, g[:, here], before, step, missing, into)
             place += other.stop - other.start
         return after, new
+
+    def _moments_of(self, begin: int, end: int, dim: int) -> list[slice]:
+        if any(start == begin for start, _, _ in self._matrices):
+            return [slice(begin, end)]
+        shift = dim - sum(rows * columns for start, rows, columns in self._matrices if start < begin)
+        return [slice(begin, end), slice(begin + shift, end + shift)]
 
     def _others(self, dim: int) -> list[slice]:
         """Return the parts of x that belong to no matrix."""
@@ -346,9 +390,13 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
     Raises:
         InputError: the problem has no such tensors.
     """
-    places: dict[str, Any] = {}
+    places: dict[str, Any] = {"_skipped": problem.skipped} if problem.skipped else {}
+    if isinstance(optimiser, Adam) and problem.skips_vary:
+        places["_counts"] = True
     if isinstance(optimiser, Muon):
         places["_matrices"] = tuple(problem.hidden_matrices)
+        begins, chosen = accumulate(problem.tensor_sizes, initial=0), {begin for begin, _, _ in places["_matrices"]}
+        places["_names"] = tuple(name for name, at in zip(problem.tensor_names, begins, strict=False) if at in chosen)
         if not places["_matrices"]:
             raise InputError(
                 f"algorithm.optimiser: muon trains the matrices inside a network, and problem {problem.kind!r} has "

@@ -79,7 +79,8 @@ class Krum:
 class GeometricMedian:
     """Geometric median: the point with the smallest sum of distances to all clients.
 
-    fedsim computes it by Weiszfeld's iteration, starting from the mean.
+    fedsim computes it by Weiszfeld's iteration, starting from the mean. Long messages can move the mean too far away
+    for `steps` iterations. If a start at the median of the coordinates ends elsewhere, fedsim uses that result.
 
     Attributes:
         steps: number of iterations.
@@ -94,7 +95,17 @@ class GeometricMedian:
 
     def __call__(self, v: torch.Tensor, last: torch.Tensor | None) -> torch.Tensor:
         v = _finite(v)
-        z = v.mean(dim=0)
+        from_mean = self._iterated(v, v.mean(dim=0))
+        if not len(v):
+            return from_mean
+        # Squares of long messages overflow in float32.
+        wide = v.double()
+        from_median = self._iterated(wide, Median()(wide, None))
+        usual = torch.linalg.vector_norm(wide - from_median, dim=1).median()
+        is_near = torch.linalg.vector_norm(from_mean - from_median) <= 0.01 * usual + self.nu
+        return from_mean if is_near else from_median.to(v.dtype)
+
+    def _iterated(self, v: torch.Tensor, z: torch.Tensor) -> torch.Tensor:
         for _ in range(self.steps):
             weights = 1.0 / torch.linalg.vector_norm(v - z, dim=1, keepdim=True).clamp(min=self.nu)
             z = (weights * v).sum(dim=0) / weights.sum()

@@ -146,6 +146,9 @@ class DecentralizedSGD(SyncAlgorithm):
     clip: Positive | None = None
     order: Literal["step_first", "mix_first"] = "step_first"
 
+    def resolve(self, setting: Setting) -> Self:
+        return super().resolve(setting).derived(optimiser=fitted(self.optimiser, setting.problem))
+
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         return step_constants(self.eta, setting)
 
@@ -155,8 +158,9 @@ class DecentralizedSGD(SyncAlgorithm):
     async def round(self, s: HalfState, k: int, f: Oracle, rng: Draws) -> HalfState:
         """Run one round: one gradient, one mixing."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
-        mix_first = self.order == "mix_first"
-        x, moments = self.optimiser(await Mix(s.x) if mix_first else s.x, g, s.moments, k, self.eta)
+        mix_first, last = self.order == "mix_first", f.take_pass()
+        x = await Mix(last.applied(s.x)) if mix_first else last.applied(s.x)
+        x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last.missing)
         half = f.prox(x, self.eta)
         return HalfState(half if mix_first else await Mix(half), half, moments)
 

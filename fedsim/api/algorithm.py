@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from fedsim.api.byzantine import Attack
     from fedsim.api.privacy import Clip, Privacy
-    from fedsim.api.problem import Minibatch, Problem
+    from fedsim.api.problem import Minibatch, Pass, Problem
 
 Auto = Literal["auto"]
 Provenance = Literal["paper", "authors' code", "reconstruction"]
@@ -207,6 +207,10 @@ class Oracle(Protocol):
 
         `rows` is a mask by node number, for partial participation. The gradients of all other nodes are 0.
         """
+        ...
+
+    def take_pass(self) -> Pass:
+        """Return what the last gradient of a network did to its parameters, and which of its tensors got none."""
         ...
 
     def hessian_product(

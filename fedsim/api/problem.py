@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast, get_args
@@ -80,6 +80,38 @@ class Training:
 
     seeds: NDArray[np.uint64]
     buffers: torch.Tensor
+
+
+@dataclass(frozen=True)
+class Pass:
+    """What the forward and backward pass of a network did apart from the gradient.
+
+    Attributes:
+        change: change that the model has made to its own parameters, `[rows, dim]`, or None.
+        missing: for begin and end in x of each tensor that got no gradient, the rows in which it got none.
+        nodes: node number of each row.
+    """
+
+    change: torch.Tensor | None = None
+    missing: Mapping[tuple[int, int], Sequence[int]] = field(default_factory=dict)
+    nodes: Nodes | None = None
+
+    def of(self, nodes: Nodes) -> Pass:
+        """Return the same pass with one row for each of these nodes. It may have computed only some of them."""
+        if self.nodes is None or (self.change is None and not self.missing):
+            return self
+        place = {node: row for row, node in enumerate(nodes.tolist())}
+        if not place.keys() >= set(self.nodes.tolist()):
+            return Pass()
+        rows, change = [place[node] for node in self.nodes.tolist()], self.change
+        if self.change is not None:
+            change = self.change.new_zeros(len(nodes), self.change.shape[1])
+            change[rows] = self.change
+        return Pass(change, {part: [rows[row] for row in own] for part, own in self.missing.items()}, nodes)
+
+    def applied(self, x: torch.Tensor) -> torch.Tensor:
+        """Return the models `x [rows, dim]` with the changes of the pass."""
+        return x if self.change is None else x + self.change.to(x.device)
 
 
 @dataclass(frozen=True)
@@ -213,6 +245,8 @@ class Problem(ABC):
     initial_buffers: torch.Tensor | None = None  # initial buffers `[buffers]`, if `trains` is true
     local_dim: int = 0  # number of personal parameters, which are the last ones of x and are never sent
     local_buffers: int = 0  # number of personal buffers
+    skipped: tuple[tuple[int, int], ...] = ()  # begin and end in x of the tensors that may get no gradient
+    skips_vary: bool = False  # whether such tensors get a gradient in some steps
     _seeds: NDArray[np.uint64] | None = None  # see `follow`
 
     @property
@@ -256,6 +290,10 @@ class Problem(ABC):
     def biases(self) -> list[tuple[int, int]]:
         """Begin and end in x of each trained bias and parameter of a norm in a network. By default, none."""
         return []
+
+    def take_pass(self) -> Pass:
+        """Return what the last call of `gradient` did apart from the gradient, and forget it. By default, nothing."""
+        return Pass()
 
     @property
     def has_composite(self) -> bool:

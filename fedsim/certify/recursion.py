@@ -16,7 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Sampling, SyncAlgorithm
-from fedsim.api.problem import Problem
+from fedsim.api.problem import Pass, Problem
 from fedsim.api.requests import Mean, Mix, Request, Sum
 from fedsim.compression.compressors import Compressor, Quality
 from fedsim.compression.packets import Body, DensePacket
@@ -244,6 +244,9 @@ class _Tape:
         g = self.fresh(1)
         self.note("gradient", x, g)
         return g
+
+    def take_pass(self) -> Pass:
+        return Pass()
 
     def dual_gradient(self, s: torch.Tensor) -> torch.Tensor:
         """Return a new vector as the point at which the gradient is s."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import abstractmethod
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -46,6 +47,8 @@ class FileSource(Source):
             InputError: the file does not exist.
         """
         path = around.base / Path(self.file).expanduser()
+        if path.is_dir():
+            raise InputError(f"data.file: {path} is a folder. Name one file in it")
         if not path.is_file():
             raise InputError(f"data.file: there is no file {path}")
         return path
@@ -274,6 +277,11 @@ class Libsvm(FileSource):
         try:
             X, y = load_svmlight_file(str(path), zero_based=True)  # pyright: ignore[reportArgumentType]
         except ValueError as error:
+            if re.search(r"float: b?'\d+(,\d+)+'", str(error)):
+                raise InputError(
+                    f"data.file: {path} has several labels for a record. Read it with scikit-learn's "
+                    "load_svmlight_file(multilabel=True), and pass the arrays to fedsim.Network"
+                ) from None
             raise InputError(
                 f"data.file: {path}: {error}. Write lines of the form 'label index:value ...', with ascending indices"
             ) from None

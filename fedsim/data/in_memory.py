@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from fedsim.data.lazy_inputs import Items, stacked
 from fedsim.data.missing import Missing, filled
-from fedsim.data.named_inputs import NamedInput, apart, described, packed
+from fedsim.data.named_inputs import Accepted, NamedInput, described, packed
 from fedsim.data.readers.arrow import frame_columns
 from fedsim.data.table import IGNORED, Data, Task, encode, part
 from fedsim.errors import InputError
@@ -39,6 +39,8 @@ def as_data(
     name: str = "own data",
     drop: Collection[str] = (),
     missing: Missing = "refuse",
+    accepted: Accepted | Collection[str] | None = None,
+    ignored: int = IGNORED,
 ) -> Data:
     """Return training data for a network, with the records of `test` as the common test set.
 
@@ -54,6 +56,9 @@ def as_data(
         name: name of the data in messages.
         drop: columns of a frame that are not used as inputs. A partition can still use them.
         missing: treatment of rows with missing cells in a frame: refuse, drop or mean, as in a scenario.
+        accepted: the arguments of the network's `forward`. It receives all keys of the records that it accepts. By
+            default, it receives the usual input, or the three outputs of a tokenizer.
+        ignored: the label that the loss ignores.
 
     Raises:
         InputError: the data have another form, inputs and labels do not fit, or values are missing.
@@ -62,7 +67,9 @@ def as_data(
         return _of_frames(train, test, label, name, drop, missing)
     if missing != "refuse":
         raise InputError(f"Network.missing: {missing} is for pandas frames; fill the missing values of other data")
-    pairs = [_pair(train, "train", label), *([] if test is None else [_pair(test, "test", label)])]
+    takes = accepted if isinstance(accepted, Accepted | None) else Accepted(tuple(accepted))
+    keys = _Keys(label, takes, drop)
+    pairs = [_pair(train, "train", keys), *([] if test is None else [_pair(test, "test", keys)])]
     (inputs, _, names), (tests, _, of_tests) = pairs[0], pairs[-1]
     if not len(inputs):
         raise InputError("train: it has no records")
@@ -82,31 +89,11 @@ def as_data(
         raise InputError(
             f"test: its labels have the shape {of_test}, but those of train {of_train}. Use the same shape"
         )
-    _refuse_copying(inputs, labels[0], names)
-    task, classes = _task(torch.cat(labels), classes)
+    task, classes = _task(torch.cat(labels), classes, ignored)
+    if classes[-1:] == (str(ignored),):
+        labels = [one.masked_fill(one == ignored, len(classes) - 1) for one in labels]
     rest = None if test is None else _table(tests, labels[1], f"{name} (test)", task, classes, None)
-    return replace(_table(inputs, labels[0], name, task, classes, rest), inputs=names)
-
-
-def _refuse_copying(inputs: Inputs, labels: torch.Tensor, names: Names) -> None:
-    """Reject labels that equal the input tokens, because the model would only learn to copy its input.
-
-    Some libraries expect such labels, and shift them by one position during training. fedsim does not.
-
-    Raises:
-        InputError: the labels equal the inputs. The message explains how to shift them.
-    """
-    # Reading `Items` may run random transforms.
-    if labels.dim() != 2 or labels.is_floating_point() or isinstance(inputs, Items):
-        return
-    first = inputs[:8]
-    for one in apart(first, names).values() if names else [first]:
-        own = labels[:8]
-        if one.shape == own.shape and bool(((one == own) | (own == IGNORED)).all()) and bool((own != own[:, :1]).any()):
-            raise InputError(
-                "data: the labels are identical to the inputs. To predict the next token, use the inputs [:, "
-                ":-1] and the labels [:, 1:]"
-            )
+    return replace(_table(inputs, labels[0], name, task, classes, rest), inputs=names, left_out=keys.left_out)
 
 
 def _table(
@@ -136,23 +123,26 @@ def _numbered(labels: Sequence[torch.Tensor | NDArray[np.str_]]) -> tuple[list[t
     return list(torch.from_numpy(numbers).split([len(part) for part in texts])), names.tolist()
 
 
-def _task(labels: torch.Tensor, names: Sequence[str]) -> tuple[Task, tuple[str, ...]]:
-    """Return the task that the labels define, and the class names."""
+def _task(labels: torch.Tensor, names: Sequence[str], ignored: int) -> tuple[Task, tuple[str, ...]]:
+    """Return the task that the labels define, and the class names. Records with an ignored label form a last class."""
     if labels.is_floating_point():
         if not bool(labels.isfinite().all()):
             raise InputError(f"data: {int((~labels.isfinite()).sum())} labels are missing or infinite")
         return "regression", ()
-    if int(labels.min()) < 0 and (labels.dim() == 1 or bool((labels[labels < 0] != IGNORED).any())):
-        raise InputError(f"data: got the label {int(labels.min())}. Number the classes from 0")
+    negative = labels[labels < 0]
+    if len(wrong := negative[negative != ignored]):
+        raise InputError(f"data: got the label {int(wrong.min())}. Number the classes from 0")
     if labels.dim() > 1:
         return "multiclass", ()
     count = int(labels.max()) + 1
+    if len(negative):
+        return "multiclass", (*map(str, range(count)), str(ignored))
     return "binary" if count == 2 else "multiclass", tuple(names or map(str, range(count)))
 
 
-def _pair(given: Any, which: str, label: str | None) -> tuple[Inputs, Labels, Names]:
+def _pair(given: Any, which: str, keys: _Keys) -> tuple[Inputs, Labels, Names]:
     """Return the inputs, the labels, and the names of the inputs if a record has several."""
-    pair = isinstance(given, tuple | list) and len(given) == 2
+    label, pair = keys.label, isinstance(given, tuple | list) and len(given) == 2
     if pair and (isinstance(given[0], Mapping) or hasattr(given[0], "shape")) and np.ndim(given[1]):
         if label is not None:
             raise InputError(
@@ -161,7 +151,7 @@ def _pair(given: Any, which: str, label: str | None) -> tuple[Inputs, Labels, Na
             )
         if not isinstance(given[0], Mapping):
             return _of_array(given[0]), _labels(given[1]), ()
-        inputs = {name: _inputs(values) for name, values in given[0].items()}
+        inputs = {name: _inputs(values, keeps_masks=True) for name, values in given[0].items()}
         names = described(inputs)
         return packed(inputs, names), _labels(given[1]), names
     if isinstance(given, torch.utils.data.TensorDataset) and len(given.tensors) == 2:
@@ -169,7 +159,11 @@ def _pair(given: Any, which: str, label: str | None) -> tuple[Inputs, Labels, Na
     _refuse_other_than_dataset(given, which)
 
     def record(place: int) -> tuple[Any, Any]:
-        return _record(given[place], which, label)
+        item = given[place]
+        item = keys.pair(item, which) if isinstance(item, Mapping) else item
+        if not isinstance(item, Sequence) or len(item) != 2:
+            raise InputError(f"{which}: its records are {type(item).__name__}. Use pairs of input and label")
+        return item[0], item[1]
 
     first = record(0)[0] if len(given) else None
     names = described(_one_of_each(first)) if isinstance(first, Mapping) else ()
@@ -187,11 +181,11 @@ def _pair(given: Any, which: str, label: str | None) -> tuple[Inputs, Labels, Na
 
 def _one_of_each(inputs: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     """Return the named inputs of one record, with the shape `[1, ...]` each."""
-    return {name: _inputs(value)[None] for name, value in inputs.items()}
+    return {name: _inputs(value, keeps_masks=True)[None] for name, value in inputs.items()}
 
 
 def _listed(names: Names) -> str:
-    return ", ".join(f"{name} {list(shape)}" for name, shape, _ in names) or "one tensor"
+    return ", ".join(f"{name} {list(shape)}" for name, shape, *_ in names) or "one tensor"
 
 
 def _refuse_other_than_dataset(given: Any, which: str) -> None:
@@ -227,22 +221,57 @@ def _known_labels(dataset: Any, record: Callable[[int], tuple[Any, Any]], label:
     return None
 
 
-def _record(item: Any, which: str, label: str | None) -> tuple[Any, Any]:
-    """Return the input and the label of one record of a Dataset."""
-    if isinstance(item, Mapping):
-        answer = next((key for key in (LABELS if label is None else (label,)) if key in item), None)
-        others = [key for key in item if key != answer]
-        question = next((key for key in INPUTS if key in others), others[0] if len(others) == 1 else None)
+class _Keys:
+    """Finds the inputs and the label in records that are dictionaries. The first record decides for all.
+
+    Attributes:
+        left_out: the other keys.
+    """
+
+    def __init__(self, label: str | None, accepted: Accepted | None, drop: Collection[str]) -> None:
+        self.label, self._accepted, self._drop = label, accepted, drop
+        self.left_out: tuple[str, ...] = ()
+        self._answer, self._arguments = "", dict[str, str]()
+
+    def pair(self, item: Mapping[str, Any], which: str) -> tuple[Any, Any]:
+        """Return the input, or the inputs by name, and the label of a record."""
+        if not self._arguments:
+            self._choose(item, which)
+        if lacking := [key for key in (*self._arguments, self._answer) if key not in item]:
+            raise InputError(f"{which}: a record has no key {lacking[0]!r}. Give all records the same keys")
+        inputs = {argument: item[key] for key, argument in self._arguments.items()}
+        return inputs if len(inputs) > 1 else next(iter(inputs.values())), item[self._answer]
+
+    def _choose(self, item: Mapping[str, Any], which: str) -> None:
+        answer = next((key for key in (LABELS if self.label is None else (self.label,)) if key in item), None)
+        others = [key for key in item if key != answer and key not in self._drop]
+        names, is_open = self._accepted or ((), False)
+        candidates = [key for key in (*names[:1], *INPUTS, *names) if key in others]
+        # A tokenized data set often still has its texts.
+        candidates.sort(key=lambda key: isinstance(item[key], str))
+        question = candidates[0] if candidates else others[0] if len(others) == 1 else None
         if answer is None or question is None:
             raise InputError(
                 f"{which}: records with the keys {', '.join(map(str, item))}; an input (one of {', '.join(INPUTS)}, or"
                 " the only other one) and a label are needed: name it by label="
             )
-        beside = {key: item[key] for key in TOKENS if key in others} if question == "input_ids" else {}
-        item = {question: item[question], **beside} if beside else item[question], item[answer]
-    if not isinstance(item, Sequence) or len(item) != 2:
-        raise InputError(f"{which}: its records are {type(item).__name__}. Use pairs of input and label")
-    return item[0], item[1]
+        tokens = TOKENS if question == "input_ids" and (is_open or not names) else ()
+        arrays = [key for key in others if is_open and _is_array(item[key])]
+        further = [key for key in dict.fromkeys((*TOKENS, *others)) if key in others and key != question]
+        further = [key for key in further if key in (*tokens, *names, *arrays)]
+        # The first argument gets the input, whatever its name is.
+        first = question if question in names or not names or names[0] in further else names[0]
+        self._answer, self._arguments = answer, {question: first, **{key: key for key in further}}
+        self.left_out = tuple(key for key in others if key not in self._arguments)
+
+
+def _is_array(value: Any) -> bool:
+    """Return whether a value is a tensor with at least one axis, or a list of numbers."""
+    while isinstance(value, list | tuple) and len(value):
+        value = value[0]
+        if isinstance(value, Real):
+            return True
+    return isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 0
 
 
 def _too_large(items: Items) -> bool:
@@ -262,7 +291,7 @@ def _of_array(given: Any) -> Inputs:
     return _inputs(given)
 
 
-def _inputs(given: Any) -> torch.Tensor:
+def _inputs(given: Any, keeps_masks: bool = False) -> torch.Tensor:
     """Return one or all inputs as a tensor. For PIL images, the colour channels become the first axis, as in torch."""
     if isinstance(given, torch.Tensor):
         inputs = given.detach().cpu()
@@ -286,7 +315,7 @@ def _inputs(given: Any) -> torch.Tensor:
         inputs = inputs.to_dense()
     if inputs.dtype == torch.uint8:
         return inputs.float().div_(255)
-    return inputs if inputs.is_floating_point() else inputs.long()
+    return inputs if inputs.is_floating_point() or (keeps_masks and inputs.dtype == torch.bool) else inputs.long()
 
 
 def _labels(given: Any) -> Labels:

@@ -50,6 +50,7 @@ class Data:
         vocabulary: for text data, the characters by their codes.
         inputs: names and shapes of the inputs if records have several. `features` `[N, width]` contains them side by
             side.
+        left_out: keys of the records that are neither inputs nor labels.
         places: index in this table of each record of the source, or -1 if the record was removed or held out. None if
             the table contains all records of the source.
         node_names: names of the nodes, if a partition takes them from a column.
@@ -80,6 +81,7 @@ class Data:
     gaps: tuple[Gap, ...] = ()
     refill: Callable[[NDArray[np.int64]], Data] | None = None
     room: list[NDArray[np.float64]] = field(default_factory=list)
+    left_out: tuple[str, ...] = ()
 
     def __len__(self) -> int:
         return len(self.labels)

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Minibatch, Problem
+from fedsim.api.problem import Minibatch, Pass, Problem
 from fedsim.columns import Counts
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.feature_calls import NO_HOOKS, FeatureCalls
@@ -116,6 +116,13 @@ class Block:
         if self.weights is None:
             return v
         return v / self.scale.clamp(min=torch.finfo(self.scale.dtype).tiny).to(v.device)
+
+    def take_pass(self) -> Pass:
+        """Return what the last gradient did apart from its result. Call it before the next request."""
+        last = self.problem.take_pass()
+        # If these nodes have computed nothing, the last pass belongs to another computation.
+        is_idle = not len(self.nodes) or (self.here is not None and not self.here[self.nodes].any())
+        return Pass() if is_idle else last.of(self.nodes)
 
     def take_over(self, part: Block) -> None:
         """Continue from the number of samples and the features' data of a block of clients."""

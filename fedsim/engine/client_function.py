@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from copy import deepcopy
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -11,6 +10,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.components.generators import seeded
+from fedsim.components.modules import copied
 from fedsim.data.named_inputs import apart
 from fedsim.errors import RunError, own_line
 
@@ -98,7 +98,7 @@ def delegate(
 def _model(problem: Problem, row: torch.Tensor) -> Any:
     if problem.module is None:
         return row.clone()
-    module, (tensors, _) = deepcopy(problem.module), problem.tensors()
+    module, (tensors, _) = copied(problem.module)[0], problem.tensors()
     own = {t["name"]: row[t["begin"] : t["end"]].reshape(t["shape"]) for t in tensors if "begin" in t}
     module.load_state_dict(own, strict=False)
     return module

@@ -25,7 +25,7 @@ class LoadBalancer(torch.nn.Module):
     The bias only affects the selection of experts, not their gates. It therefore has no gradient. It is a float32
     buffer, even if the model is in half precision, because half precision would round its small steps to 0. Loads are
     added up over micro-batches, and over the processes of `torch.distributed`, until you call `update`. In `eval()`
-    mode, nothing is counted.
+    mode, nothing is counted. Inside a `fedsim.Network`, every node updates its biases after each of its steps.
 
     Args:
         num_experts: number of experts, E.
@@ -146,11 +146,17 @@ class LoadBalancer(torch.nn.Module):
             biased = grouped.masked_fill(closed[..., None], -torch.inf).flatten(-2)
         return biased.topk(self.top_k, dim=-1).indices
 
-    @torch.no_grad()
     def update(self) -> None:
         """Update the biases from the loads since the last update. All processes of a job must call it together."""
+        self._update(together=torch.distributed.is_available() and torch.distributed.is_initialized())
+
+    def after_step(self) -> None:
+        """Update the biases from the loads of this process alone. `fedsim.Network` calls it after every gradient."""
+        self._update(together=False)
+
+    @torch.no_grad()
+    def _update(self, together: bool) -> None:
         dist = torch.distributed
-        together = dist.is_available() and dist.is_initialized()
         self.loads.copy_(self.counts)
         self.counts.zero_()
         if together:

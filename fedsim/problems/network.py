@@ -23,7 +23,9 @@ from fedsim.errors import InputError, did_you_mean, quoted
 from fedsim.problems.models.mlp import mlp
 from fedsim.problems.networks import augment as augments
 from fedsim.problems.networks import losses
+from fedsim.problems.networks.classes import Predict
 from fedsim.problems.networks.module import DTYPES, ModuleProblem
+from fedsim.problems.networks.reader import accepted_by
 from fedsim.problems.parameters import NO_ARGUMENTS, ModelKeys, OnRecords, Weights, takes_sizes
 from fedsim.problems.regularised import with_term
 
@@ -51,7 +53,10 @@ class ModuleParameters(OnRecords, ModelKeys):
             `uniform` (in +-1/sqrt(inputs), including biases). Other models initialise their weights themselves.
         loss: loss function. The default depends on the data: `cross_entropy` for classes, `mean_square` for numbers,
             `next_character` for text. You can also use any other loss of torch.nn.functional, or a custom function
-            `file.py:function`: (output [m, ...], labels [m]) -> losses [m].
+            `file.py:function` of outputs and labels, which returns the loss of the batch or of each record. `model` is
+            the loss that the model computes itself. It is the default for models that return a loss for `labels=`.
+        predict: function `file.py:function` from the outputs to the predicted classes, for the accuracy. By default,
+            the loss decides which axis holds the classes, and whether outputs are logits or probabilities.
         augment: random augmentation of the records in every training step: `crop_and_flip` for images, or a custom
             function `file.py:function`: inputs [m, ...] -> inputs [m, ...]. Its random numbers follow the seed of the
             run. By default there is none.
@@ -89,9 +94,9 @@ class Network(ProblemSpec):
         missing: treatment of rows of a frame with missing cells: `refuse` (raise an error), `drop` (omit these rows),
             or `mean` (replace missing numbers by the mean of the training rows, and missing text by its most frequent
             value).
-        loss, augment, local, l2, penalise_bias, composite, weights, dtype, mixed_precision, seed: as in a scenario with
-            `problem: {kind: module}`. A loss may also be any loss function of torch, or a custom function
-            `(output [m, ...], labels [m, ...]) -> losses [m]`.
+        loss, predict, augment, local, l2, penalise_bias, composite, weights, dtype, mixed_precision, seed: as in a
+            scenario with `problem: {kind: module}`. A loss may also be any loss of torch, which keeps all its options.
+            Functions can be passed as objects.
     """
 
     def __init__(
@@ -114,6 +119,7 @@ class Network(ProblemSpec):
         mixed_precision: str | torch.dtype | None = None,
         seed: int | None = None,
         missing: Missing = "refuse",
+        predict: Predict | str | None = None,
     ) -> None:
         self._call = {name: value for name, value in locals().items() if name != "self"}
         if not isinstance(arguments, Mapping | None):
@@ -130,7 +136,7 @@ class Network(ProblemSpec):
         given |= {key: None if kind is None else str(kind).removeprefix("torch.") for key, kind in types.items()}
         keys = factory.make(ModelKeys, given, at=("Network",))
         self._keys = replace(keys, arguments=dict(arguments or {}))  # scripts may pass values of any type
-        self._objects, self._records = (model, loss, augment), (train, test, label)
+        self._objects, self._records = (model, loss, augment, predict), (train, test, label)
         self._weights: Weights | None = weights
         self._missing: Missing = missing
         self._partition = Iid() if partition is None else factory.build("partition", partition)
@@ -155,13 +161,28 @@ class Network(ProblemSpec):
     def problem(self, n: int, seed: int, base: Path, weights: str = "uniform") -> Problem:
         train, test, label = self._records
         followed = [self._partition.column] if isinstance(self._partition, Column) else []
-        drop = [name for name in followed if name in getattr(train, "columns", ())]
-        data = as_data(train, test, label, drop=drop, missing=self._missing)
+        drop = [name for name in followed if name in getattr(train, "columns", followed)]
+        model, loss, *functions = self._objects
+        model, keys = _made_if_possible(self._keys, model, seed, base)
+        is_known = isinstance(model, torch.nn.Module) or (
+            isinstance(model, type) and issubclass(model, torch.nn.Module)
+        )
+        accepted = accepted_by(model) if is_known else None  # type: ignore[arg-type]
+        data = as_data(train, test, label, "own data", drop, self._missing, accepted, losses.ignored_by(loss))
         data, parts = shared_out(data, n, self._partition, seed=seed)
         default: Weights = "samples" if weights == "samples" else "uniform"
         own = default if self._weights is None else self._weights
-        made = on_records(self._keys, data, parts, seed, base, own, *self._objects)
+        made = on_records(keys, data, parts, seed, base, own, model, loss, *functions)
         return with_term(made, self._composite)
+
+
+def _made_if_possible(keys: ModelKeys, model: Model, seed: int, base: Path) -> tuple[Model, ModelKeys]:
+    """Return a custom module and the remaining keys, unless it needs the sizes of the data."""
+    if isinstance(model, str) and ":" in model:
+        model = registry.find("model", model, base)
+    if isinstance(model, str | torch.nn.Module) or not callable(model) or takes_sizes(model):
+        return model, keys
+    return module_of(keys, model, (0, 0), seed if keys.seed is None else keys.seed, base), replace(keys, arguments={})
 
 
 def on_records(
@@ -174,12 +195,14 @@ def on_records(
     model: Model | None = None,
     loss: Loss | None = None,
     augment: Augment | None = None,
+    predict: Predict | str | None = None,
 ) -> ModuleProblem:
     """Return the problem of a module on records. Objects for model, loss and augmentation replace the named ones."""
     model = keys.model if model is None else model
     shipped = isinstance(model, str) and ":" not in model
     data = flat(data) if model in NO_ARGUMENTS else data
-    chosen: Loss = loss or keys.loss or losses.default(data)
+    chosen, predict = keys.loss if loss is None else loss, predict or keys.predict
+    to_classes = registry.find("model", predict, base) if isinstance(predict, str) else predict
     if isinstance(chosen, str) and ":" in chosen:
         chosen = registry.find("model", chosen, base)
     if shipped:
@@ -202,7 +225,7 @@ def on_records(
             f" {dtype or trained[0]}. Set dtype: float32"
         )
     changes = _augment(augment or keys.augment, base)
-    more = changes, keys.penalise_bias, keys.mixed_precision
+    more = changes, keys.penalise_bias, keys.mixed_precision, to_classes
     problem = ModuleProblem(made, data, parts, chosen, keys.l2, weights, dtype, keys.local, *more)
     problem.sizes = sizes
     return problem
@@ -248,11 +271,13 @@ def module_of(keys: ModelKeys, model: Model, sizes: tuple[int, int], seed: int, 
     return made
 
 
-def outputs_of(data: Data, loss: Loss) -> int:
+def outputs_of(data: Data, loss: Loss | None) -> int:
     """Return the number of outputs that a model needs for each record, or for each position of a text."""
     if loss == "mean_square" or data.task == "regression":
         return math.prod(data.labels.shape[1:])
-    return len(data.vocabulary) or len(data.classes)
+    return len(data.vocabulary) or len(data.classes) - (
+        losses.ignored_by(loss) < 0 and str(losses.ignored_by(loss)) in data.classes
+    )
 
 
 def _refuse_mismatch(model: str, data: Data) -> None:

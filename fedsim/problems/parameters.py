@@ -215,6 +215,7 @@ class ModelKeys:
     activation: Literal["tanh", "softplus", "relu", "gelu"] = "tanh"
     initial: Literal["normal", "uniform"] = "normal"
     loss: str | None = None
+    predict: str | None = None
     augment: str | None = None
     local: list[str] = field(default_factory=list)
     l2: NonNegativeFloat = 0.0

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.api.problem import Matrix, Minibatch, Nodes, Problem, Training
+from fedsim.api.problem import Matrix, Minibatch, Nodes, Pass, Problem, Training
 from fedsim.problems.networks.module import ModuleProblem
 
 BYTES = 64 << 20  # memory for the gradients of the nodes that are computed at the same time
@@ -33,6 +33,7 @@ class Pooled(Problem):
         self.box, self.notes = problem.box, problem.notes
         self.block_bytes, self.rows_alone, self.trains = problem.block_bytes, problem.rows_alone, problem.trains
         self.buffers, self.initial_buffers = problem.buffers, problem.initial_buffers
+        self.skipped, self.skips_vary = problem.skipped, problem.skips_vary
         self._shares = problem.shares / problem.shares.sum()
         self._ends = np.cumsum(problem.records)
         # Networks may use statistics of the whole batch, and are much faster on a batch than on single records.
@@ -53,6 +54,13 @@ class Pooled(Problem):
     @property
     def tensor_sizes(self) -> list[int]:
         return self._problem.tensor_sizes
+
+    @property
+    def tensor_names(self) -> list[str]:
+        return self._problem.tensor_names
+
+    def take_pass(self) -> Pass:
+        return self._problem.take_pass()
 
     @property
     def hidden_matrices(self) -> list[Matrix]:

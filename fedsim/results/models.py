@@ -7,7 +7,6 @@ import json
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import torch
 
+from fedsim.components.modules import copied
 from fedsim.components.parse import read_yaml
 from fedsim.errors import InputError
 from fedsim.files import whole
@@ -164,7 +164,7 @@ def read_model(folder: Path, which: Which) -> NDArray[Any] | torch.nn.Module:
     if not state:
         return vector
     module = _modules.get(folder.resolve())
-    made = _made_again(folder) or Tensors(state) if module is None else deepcopy(module)
+    made = _made_again(folder) or Tensors(state) if module is None else copied(module)[0]
     made.load_state_dict(state)
     return made.eval()
 

@@ -1,4 +1,4 @@
-"""Detects at the end of a run that the nodes' models have drifted apart. Metrics of the mean model do not show it."""
+"""Detects at the end of a run that the nodes' models have drifted apart, or that its answer is infeasible."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import torch
 from fedsim.api.problem import goal_of
 from fedsim.compression import Compressor
 from fedsim.errors import Diverged
+from fedsim.parallel.collectives import reduce_counts
 from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
@@ -30,8 +31,10 @@ def drift_note(p: Prepared, player: Runner, observer: Observer) -> list[str]:
     # A method with its own metrics may belong to a problem that has no loss.
     own_metrics = p.algorithm_metrics()
     # Without communication, models are expected to differ.
-    if not p.problem.has_gradient or own_metrics is not None or not p.algorithm.communicates:
+    if own_metrics is not None or not p.algorithm.communicates:
         return []
+    if not p.problem.has_gradient:
+        return _infeasible_note(p, player, observer)
     # A higher loss only means failure if the method minimises it.
     if goal_of(p.problem) != "minimum":
         return []
@@ -63,6 +66,18 @@ def _with_compressor(p: Prepared, sentence: str) -> str:
     quality = compress.quality(p.setting.tensor_sizes)._asdict()
     kept = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)
     return sentence.format(f"{compress.kind} with {kept}")
+
+
+def _infeasible_note(p: Prepared, player: Runner, observer: Observer) -> list[str]:
+    """Return a note if a black box has no value at the final point. It is only evaluated if evaluations have failed."""
+    if not reduce_counts({"failures": player.counts.failures}, p.layout)["failures"]:
+        return []
+    if not math.isnan(observer.objective(observer.mean_of(player.outputs()))):
+        return []
+    return [
+        "the final point is infeasible: the function of a client fails there. Failed evaluations do not keep a method "
+        "away from such points. Set problem.failures.penalty to a large value, or use keep: {best: loss}"
+    ]
 
 
 @contextmanager

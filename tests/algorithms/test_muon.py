@@ -26,6 +26,8 @@ from fedsim.topology.topology import Topology
 CLIENTS, RECORDS, ROUNDS, STEPS, DECAY, WARM_UP = 3, 5, 3, 2, 0.1, 3
 HIDDEN = ["2.weight", "4.weight"]
 
+ONE_TENSOR = {"skipped": (), "skips_vary": False, "tensor_names": ["x"], "tensor_sizes": [24]}
+
 
 def reader() -> torch.nn.Sequential:
     """Return a network that reads three symbols: an embedding, a tall and a wide matrix, a norm, and the last layer."""
@@ -124,7 +126,7 @@ def test_all_reduce_with_muon_is_one_worker_with_all_records():
 def test_muon_is_torchs_up_to_its_bfloat16():
     """Three steps of a tall and of a wide matrix differ from torch.optim.Muon by less than its rounding."""
     for shape in ((6, 4), (3, 8)):
-        x, problem = torch.ones(1, 24), SimpleNamespace(hidden_matrices=[(0, *shape)])
+        x, problem = torch.ones(1, 24), SimpleNamespace(hidden_matrices=[(0, *shape)], **ONE_TENSOR)
         own = fitted(Muon(step=0.01, weight_decay=DECAY), problem)
         p, moments = torch.nn.Parameter(torch.ones(shape)), own.start(x)
         theirs = torch.optim.Muon([p], 0.01, DECAY, adjust_lr_fn="match_rms_adamw")
@@ -169,7 +171,8 @@ def test_a_resumed_run_with_muon_has_the_digest_of_an_uninterrupted_one(tmp_path
 
 def test_a_forecast_needs_no_orthogonal_matrices(monkeypatch):
     """`fedsim check` predicts the time of a round, but does not run the optimiser of the workers."""
-    monkeypatch.setattr(Muon, "__call__", lambda *_: pytest.fail("a step was taken"))
+    monkeypatch.setattr("fedsim.runtime.rehearsal.MOST_NODES", 0)
+    monkeypatch.setattr(Muon, "__call__", lambda *_, **__: pytest.fail("a step was taken"))
     optimiser = {"kind": "muon", "step": {"kind": "cosine", "from": 0.05}}
     scenario = {
         "topology": {"kind": "server", "n": 2},
@@ -219,7 +222,8 @@ def test_problems_without_matrices_are_refused():
 def test_adamw_spares_biases_and_warms_up():
     """Weight decay leaves out the places of biases, and rows warm up by their own numbers of steps."""
     own = fitted(
-        Adam("adamw", 0.1, weight_decay=0.5, decay_biases=False, warm_up_steps=4), SimpleNamespace(biases=[(1, 3)])
+        Adam("adamw", 0.1, weight_decay=0.5, decay_biases=False, warm_up_steps=4),
+        SimpleNamespace(biases=[(1, 3)], **ONE_TENSOR),
     )
     x, g = torch.ones(2, 4).double(), torch.zeros(2, 4).double()
     new, _ = own(x, g, own.start(x), torch.tensor([[0], [9]]))

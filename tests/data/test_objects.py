@@ -112,8 +112,6 @@ def test_classes_may_have_names_as_labels():
         ),
         (({"a": IDS, "b": IDS[:7]}, LABELS), "12 of a, 7 of b. Give the same number"),
         (({"a": IDS + 2**24, "b": PIXELS / 2}, LABELS), "'a' has whole numbers above 16777216"),
-        ((TOKENS, IDS), r"labels are identical to the inputs.* labels \[:, 1:\]"),
-        ((IDS, np.where(IDS > 3, IDS, -100)), "labels are identical to the inputs"),
         (Records, r"got the class Records. Give an object: Records\(...\)"),
     ],
 )

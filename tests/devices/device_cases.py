@@ -10,7 +10,7 @@ from torch import nn
 
 import fedsim
 
-# These methods need constants, dual gradients or a problem of their own, or reject a GPU because they clip the gradients
+# These methods need constants, dual gradients or a special problem, or reject a GPU because they clip the gradients
 # of single records.
 WITHOUT_NETWORKS = {"dadao", "continuized", "msda", "adom_plus", "admm", "moe_training", "router_replay"}
 WITHOUT_NETWORKS |= {"diff2_gd", "diff2_bvr_l_sgd", "dp_gd", "dp_sgd", "dp_srm"}
@@ -60,6 +60,11 @@ def normed():
 
 def plain():
     return nn.Sequential(nn.Linear(6, 4), nn.Tanh(), nn.Linear(4, 3))
+
+
+def with_unused(model):
+    model.unused = nn.Parameter(torch.ones(2))
+    return model
 
 
 def frozen():
@@ -143,6 +148,12 @@ CASES = {
     "frozen": case(FEDAVG, problem=network(frozen)),
     "dataset": case(FEDAVG, problem=network(plain, "dataset")),
     "dropout": case(FEDAVG, problem=network(lambda: nn.Sequential(nn.Dropout(0.2), nn.Linear(6, 3)))),
+    "lstm": case({**FEDAVG, "local_steps": 10, "optimiser": {**SGD, "step": 1.0}}, problem=network(Words, "tokens")),
+    "gru": case(DSGD, RING, network(lambda: Words(nn.GRU), "tokens")),
+    "lstm-eval": case(FEDAVG, problem=network(lambda: Words(dropout=0.1).eval(), "tokens")),
+    "class-weights": case(FEDAVG, problem=network(plain, loss=nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 5.0])))),
+    "lstm-dropout": case(FEDAVG, problem=network(lambda: Words(dropout=0.1), "tokens")),
+    "unused": case(DILOCO, problem=network(lambda: with_unused(plain()))),
     "top-k": case({"kind": "cdproxsgt", "eta": 0.1, "compress": TOP, "compress_y": "natural"}, RING),
     "dp_fedavg": case({"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0}, privacy=USER),
     "fedzo": case({"kind": "fedzo", "local_steps": 2, "optimiser": SGD}),

@@ -51,6 +51,12 @@ class Far(torch.Tensor):
     def data_ptr(self):
         return self.inner.data_ptr() + UNREADABLE
 
+    def __getitem__(self, index):
+        return super().__getitem__(_without_lists(index))
+
+    def __setitem__(self, index, value):
+        super().__setitem__(_without_lists(index), value)
+
     def tolist(self):
         return self.inner.tolist()
 
@@ -74,6 +80,12 @@ class Far(torch.Tensor):
     @classmethod
     def __torch_dispatch__(cls, operation, _types, args=(), kwargs=None):
         return _run(operation, args, kwargs or {})
+
+
+def _without_lists(index):
+    """torch cannot convert a list of indices to a tensor on such a device."""
+    parts = index if isinstance(index, tuple) else (index,)
+    return tuple(torch.tensor(part) if isinstance(part, list) else part for part in parts)
 
 
 def _on_host(value):

@@ -13,7 +13,7 @@ from fedsim.data.readers.csv_layout import DATE
 from fedsim.errors import InputError
 
 # Numbers with currency signs, separators of thousands or a percent sign.
-NUMBER = re.compile(r"[-+]?[$€£¥]?(\d{1,3}([.,' ]\d{3})+|\d+)([.,]\d+)?([eE][-+]?\d+)?\s*[%$€£¥]?")
+NUMBER = re.compile(r"[-+]?[$€£¥]?(\d{1,3}([.,'’\s]\d{3})+|\d+)([.,]\d+)?([eE][-+]?\d+)?\s*[%$€£¥]?")
 WITH_UNIT = re.compile(r"[-+]?\d+([.,]\d+)?\s*([^\W\d_][^\d,;]*\d?)")
 TOTAL = re.compile(
     r"(grand[ -]?|sub-?)?(totale?s?|sums?|averages?|mean|summe|gesamt|insgesamt|mittelwert|somme|moyenne|suma)\s*:?",

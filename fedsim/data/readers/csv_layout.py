@@ -19,7 +19,7 @@ ROWS = 1000
 """Number of rows at the beginning of a table that are used to detect its layout."""
 
 MARKS = ";\t|,"  # A comma comes last, because it may be a decimal comma.
-NUMBER = re.compile(r"[-+−]?[$€£¥]?(\d[\d.,' ]*|[.,]\d+)([eE][-+]?\d+)?\s*%?|[-+]?inf", re.IGNORECASE)
+NUMBER = re.compile(r"[-+−]?[$€£¥]?(\d[\d.,'’\s]*|[.,]\d+)([eE][-+]?\d+)?\s*%?|[-+]?inf", re.IGNORECASE)
 MONTH = r"(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*\.?"
 DATE = re.compile(
     rf"(\d{{1,2}}([./-])\d{{1,2}}\2(\d{{4}}|\d{{2}})|\d{{4}}([./-])\d{{1,2}}\4\d{{1,2}}"
@@ -225,6 +225,7 @@ def _point(
         present = [cell for cell in cells if cell not in MISSING]
         if name not in drop and 10 * sum(bool(NUMBER.fullmatch(cell)) for cell in present) >= 9 * len(present):
             columns[name] = present
+    columns = {name: ["".join(cell.split()) for cell in cells] for name, cells in columns.items()}
     if separator != ",":
         contradiction = [
             next(((cell, name) for name, cells in columns.items() for cell in cells if pattern.fullmatch(cell)), None)

@@ -292,6 +292,9 @@ def _number(text: str, point: str) -> float | None:
         # This is a separator of thousands, as in 1.250.
         return None
     plain = text.strip("'").replace("\u2212", "-").replace(point, ".")
+    if re.fullmatch(r"[-+]?[1-9]\d{0,2}([\u00a0\u202f\u2009]\d{3})+(\.\d+)?", plain):
+        # Spreadsheets put these spaces between thousands. Codes, such as phone numbers, have ordinary ones.
+        plain = "".join(plain.split())
     return float(plain) if re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", plain) else None
 
 

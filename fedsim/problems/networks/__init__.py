@@ -1,7 +1,8 @@
 """Training of torch modules: gradients, losses and metrics of a network, with one row of parameters for each node.
 
-`module.py` is the problem, and `problems/network.py` builds it from a scenario or from `fedsim.Network`. Faster ways to
-compute the gradients of some networks belong here, too. The architectures of fedsim are in `problems.models`.
+`module.py` is the problem, and `problems/network.py` builds it from a scenario or from `fedsim.Network`. `plain.py`
+defines the result, and `row_gradients.py` takes the shortcuts that agree with it. The architectures of fedsim are in
+`problems.models`.
 
 A node owns a row `[x | buffers]` of a module (`layout.py`). Algorithms see x, which contains the trained parameters.
 Personal parameters, which stay on their node, are the last ones. Buffers are numbers that the module itself changes

@@ -1,4 +1,4 @@
-"""Properties of a module: can rows be computed together, and does training use random numbers or change buffers?
+"""The operations of a module, which show whether its rows can be computed together.
 
 `torch.func.vmap` computes all rows of a call together. The result of a row is only independent of the other rows if
 torch computes all operations in the same way for any number of rows. fedsim determines this once, from the operations
@@ -7,20 +7,11 @@ of a tiny gradient. The answer depends on the module, and never on the machine o
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
-
-from fedsim.components.generators import seeded, states
-from fedsim.errors import InputError
-from fedsim.problems.networks.reader import Reader
-
-PerRecord = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
 _STEADY = """
 abs add addmm alias all amax amin any arange argmax as_strided baddbmm bitwise_and bitwise_not bitwise_or bmm
@@ -53,112 +44,6 @@ class BatchSupport:
     record_bytes: int
 
 
-@dataclass(frozen=True)
-class SideEffects:
-    """Side effects of a module during training.
-
-    Attributes:
-        draws: whether the module uses random numbers (dropout).
-        changes: names of the buffers that the module changes (batch norm).
-    """
-
-    draws: bool
-    changes: tuple[str, ...]
-
-    @property
-    def any(self) -> bool:
-        """Whether the module behaves differently in training and in evaluation mode."""
-        return self.draws or bool(self.changes)
-
-
-def side_effects(
-    read: Reader, per_record: PerRecord, records: torch.Tensor, labels: torch.Tensor
-) -> tuple[SideEffects, torch.Tensor]:
-    """Return the side effects of a module for some records, in its current mode, and its output.
-
-    The module itself stays unchanged.
-
-    Raises:
-        InputError: the module fails on these records, or its loss is not one number per record.
-    """
-    model = read.model
-    before = {name: b.clone() for name, b in model.named_buffers()}
-    with torch.no_grad(), seeded():
-        before_reading = states()
-        try:
-            output = read(records)
-        except (RuntimeError, IndexError, ValueError, TypeError) as error:
-            raise InputError(
-                f"problem.model: {type(model).__name__} cannot be computed for {len(records)} records of shape"
-                f" {tuple(records.shape[1:])}: {error}{_about_inputs(records)}"
-            ) from None
-        _refuse_misfit(per_record, output, labels)
-        draws = states() != before_reading
-    changes = tuple(name for name, b in model.named_buffers() if not torch.equal(b, before[name]))
-    for name, buffer in model.named_buffers():
-        if name in changes:
-            buffer.copy_(before[name])
-    return SideEffects(draws, changes), output
-
-
-def _refuse_misfit(per_record: PerRecord, output: torch.Tensor, labels: torch.Tensor) -> None:
-    """Check that the loss returns one number for each record.
-
-    Raises:
-        InputError: it does not. The message contains the shapes and possible solutions.
-    """
-    m = len(labels)
-    if not isinstance(output, torch.Tensor):
-        raise InputError(
-            f"problem.model: it returns {type(output).__name__}. Return a tensor [records, ...], or "
-            "an object with a tensor `logits`"
-        )
-    try:
-        with warnings.catch_warnings():  # torch only warns if it broadcasts outputs and labels against each other
-            warnings.filterwarnings("error", "Using a target size")
-            shape = tuple(getattr(per_record(output, labels), "shape", ()))
-    except (RuntimeError, IndexError, ValueError, TypeError, UserWarning) as error:
-        raise InputError(
-            f"problem.loss: it cannot compare outputs {list(output.shape)} of {m} records with their labels"
-            f" {list(labels.shape)}: {error}{_about_labels(output, labels)}"
-        ) from None
-    if shape != (m,):
-        raise InputError(
-            f"problem.loss: the loss of {m} records has the shape {list(shape)}. Return [{m}], one "
-            "loss for each record, and not their mean (reduction='none')"
-        )
-
-
-def _about_inputs(records: torch.Tensor) -> str:
-    whole = not records.is_floating_point()
-    return "; whole numbers stay so, as tokens: where they are amounts, give them as floats" if whole else ""
-
-
-def _about_labels(output: torch.Tensor, labels: torch.Tensor) -> str:
-    """Return a hint on the likely error in the labels."""
-    if labels.is_floating_point():
-        classes = output.numel() > labels.numel() and torch.equal(labels, labels.round())
-        return "; labels that are floats are amounts: give classes as whole numbers" if classes else ""
-    if output.numel() == len(labels):
-        return "; for one score of two classes there is loss: binary_cross_entropy_with_logits"
-    if output.shape == labels.shape:
-        return "; where they are one-hot, give labels.argmax(1)"
-    most = int(labels.max())
-    return f"; there is a label {most}, and classes are numbered from 0" if most >= output.shape[-1] else ""
-
-
-@contextmanager
-def evaluating(model: torch.nn.Module) -> Iterator[None]:
-    """Put a module into evaluation mode: no dropout, and running statistics instead of those of the batch."""
-    training = [module for module in model.modules() if module.training]
-    model.eval()
-    try:
-        yield
-    finally:
-        for module in training:
-            module.training = True
-
-
 class Operations(TorchDispatchMode):
     """Context manager that records the names of all torch operations, and the total size of their results."""
 
@@ -166,6 +51,7 @@ class Operations(TorchDispatchMode):
         super().__init__()
         self.names: set[str] = set()
         self.elements = 0
+        self.epsilon = 0.0  # the largest relative rounding error among the types of the results
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -179,6 +65,8 @@ class Operations(TorchDispatchMode):
         for value in found if isinstance(found, tuple | list) else [found]:
             if isinstance(value, torch.Tensor):
                 self.elements += value.numel()
+                if value.is_floating_point() and value.dim():
+                    self.epsilon = max(self.epsilon, torch.finfo(value.dtype).eps)
         return found
 
 

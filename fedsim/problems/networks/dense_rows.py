@@ -231,6 +231,8 @@ def dense_rows(layout: ModelLayout, per_record: PerRecord, a: object, b: torch.T
         return None
     if layout.names != [name for name, _ in model.named_parameters()]:
         return None
+    if any(module._forward_hooks or module._forward_pre_hooks for module in model.modules()):
+        return None
     layers = list(model) if type(model) is torch.nn.Sequential else [model]
     linear, between = layers[::2], {type(layer) for layer in layers[1::2]}
     if len(between) > 1 or not between <= set(ACTIVATIONS) or len(linear) * 2 - 1 != len(layers):

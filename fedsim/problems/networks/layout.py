@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from itertools import accumulate, groupby, pairwise
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import torch
 
 from fedsim.api.problem import Matrix
-from fedsim.errors import InputError, did_you_mean, few
+from fedsim.errors import InputError, RunError, did_you_mean, few
 
 
 class ModelLayout:
@@ -22,7 +23,7 @@ class ModelLayout:
 
     Args:
         model: the module, in the data type of the rows. `load` writes to it.
-        changing: names of the buffers that the module changes.
+        changing: names of the buffers that the module changes. Frozen parameters that it changes count as buffers.
         local: personal layers, which stay on their node: names of layers or parameters, with `*` as a wildcard, or
             classes of layers (`BatchNorm2d`).
 
@@ -41,7 +42,7 @@ class ModelLayout:
         trained = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
         if not trained:
             raise InputError("problem.model: the model has no trainable parameters")
-        moving = [(name, b) for name, b in model.named_buffers() if name in changing]
+        moving = [(name, b) for name, b in untrained(model).items() if name in changing]
         stays = _staying(model, [name for name, _ in (*trained, *moving)], local)
         trained.sort(key=lambda item: item[0] in stays)
         moving.sort(key=lambda item: item[0] in stays)
@@ -56,6 +57,13 @@ class ModelLayout:
         self.local_dim = sum(p.numel() for name, p in trained if name in stays)
         self.local_buffers = sum(b.numel() for name, b in moving if name in stays)
         self._places = _places(model, self.trained)
+        self._slots = [slot_of(model, name) for name in self.names]
+        self._buffer_slots = [slot_of(model, name) for name in self.buffer_names]
+        constant = [(name, b) for name, b in model.named_buffers() if name not in changing]
+        self._constant = [(name, *slot_of(model, name), b, b._version) for name, b in constant if is_saved(model, name)]
+        self._modules = list(model.modules())
+        self._ends = list(accumulate(self.sizes, initial=0))
+        self._addresses: list[int] = []
         self.initial = torch.cat([p.detach().reshape(-1) for p in self.trained]).clone()
         self.initial_buffers = self.read_buffers()
         self._loaded = torch.empty(0)
@@ -65,16 +73,63 @@ class ModelLayout:
 
         The parameters are views of a copy of the row, because results may depend on the memory alignment of the row.
         """
-        moved = self.trained[0].data_ptr() != self._loaded.data_ptr()  # true if the module was copied
-        if moved or not len(self._loaded):
+        if self.has_moved():
             self._loaded = torch.empty_like(x, memory_format=torch.contiguous_format)
-            for parameter, part, shape in zip(self.trained, self._loaded.split(self.sizes), self.shapes, strict=True):
-                parameter.data = part.view(shape)
+            parts = self._loaded.split(self.sizes)
+            for (tensors, name), parameter, part, shape in zip(
+                self._slots, self.trained, parts, self.shapes, strict=True
+            ):
+                parameter.data, tensors[name] = part.view(shape), parameter
+            self._addresses = [parameter.data_ptr() for parameter in self.trained]
         self._loaded.copy_(x)
         if buffers is not None:
-            for buffer, part in zip(self._moving, buffers.split(self._buffer_sizes), strict=True):
+            parts = buffers.split(self._buffer_sizes)
+            for (tensors, name), buffer, part in zip(self._buffer_slots, self._moving, parts, strict=True):
+                # The module may have assigned a tensor whose memory belongs to the records or to another tensor.
                 whole = part if buffer.is_floating_point() else part.round()
-                buffer.copy_(whole.view_as(buffer))
+                buffer.data, tensors[name] = whole.view_as(buffer).to(buffer, copy=True), buffer
+
+    def has_moved(self) -> bool:
+        """Return whether a parameter has left the memory of the loaded row, as after an assignment to its `data`."""
+        return [tensors[name].data_ptr() for tensors, name in self._slots] != self._addresses
+
+    def has_changed(self, x: torch.Tensor, may_write: bool) -> bool:
+        """Return whether the parameters may differ from the loaded row `x`. Values are only compared if `may_write`."""
+        return self.has_moved() or (may_write and not torch.equal(self._loaded, x))
+
+    def tensor(self, name: str) -> torch.Tensor:
+        tensors, key = slot_of(self.model, name)
+        return tensors[key]
+
+    def part(self, number: int) -> tuple[int, int]:
+        """Return begin and end in x of a trained tensor."""
+        return self._ends[number], self._ends[number + 1]
+
+    def read_parameters(self) -> torch.Tensor:
+        """Return the current parameters of the module, `[dim]`."""
+        return torch.cat([tensors[name].detach().reshape(-1) for tensors, name in self._slots])
+
+    def forget_gradients(self) -> None:
+        for parameter in self.trained:
+            parameter.grad = None
+
+    def require_constant(self) -> None:
+        """Raise a RunError if the module has changed a buffer that all nodes share."""
+        for full_name, tensors, name, buffer, version in self._constant:
+            now = tensors[name]
+            if buffer._version != version or not (
+                now is buffer or now.shape != buffer.shape or torch.equal(now, buffer)
+            ):
+                raise RunError(
+                    f"problem.model: it changed its buffer {full_name}, which it left alone in the first steps, so "
+                    "nodes have no separate copies. Write the buffer in every step, for example with torch.where"
+                )
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Put the loaded module into evaluation mode, without dropout and with running statistics."""
+        with evaluating(self._modules):
+            yield
 
     def tensors(self) -> tuple[list[dict[str, Any]], dict[str, torch.Tensor]]:
         """Return the names, shapes, types and positions in a row of all tensors in the module's `state_dict`.
@@ -82,7 +137,7 @@ class ModelLayout:
         The second result contains the tensors that are not part of a row.
         """
         place, begins = 0, dict[int, int]()
-        for owned in (*self.trained, *self._moving):
+        for owned in (tensors[name] for tensors, name in (*self._slots, *self._buffer_slots)):
             begins[id(owned)], place = place, place + owned.numel()
         found, fixed = [], {}
         for name, value in self.model.state_dict(keep_vars=True).items():
@@ -93,31 +148,49 @@ class ModelLayout:
             found.append(entry if begin is None else {**entry, "begin": begin, "end": begin + value.numel()})
         return found, fixed
 
-    def hidden_matrices(self) -> list[Matrix]:
-        """Return the trained matrices, except for those of embeddings and of the last layer.
+    def hidden_matrices(self, used: Sequence[str] = ()) -> list[Matrix]:
+        """Return the trained matrices, except for those of embeddings and of the last layer, with their adapters.
 
-        The last layer is the last module that has a matrix, in the order in which the model defines its modules. It may
-        share its matrix with an embedding.
+        A tensor with three axes is a stack of matrices, such as fused experts, unless it belongs to a convolution.
+
+        Args:
+            used: names of the parameters in the order of their last use in a forward pass. The last layer has the last
+                matrix among them. By default, they are in the order in which the model defines them.
         """
-        layers = [module for module in self.model.modules() if any(p.ndim == 2 for p in _parameters_of(module))]
-        outer = [m for m in layers if isinstance(m, torch.nn.Embedding | torch.nn.EmbeddingBag)] + layers[-1:]
-        excluded = {id(p) for module in outer for p in _parameters_of(module)}
-        begins = accumulate(self.sizes, initial=0)
-        return [
-            Matrix(begin, *p.shape)
-            for begin, p in zip(begins, self.trained, strict=False)
-            if p.ndim == 2 and id(p) not in excluded
-        ]
+        model, tensors = self.model, dict(self.model.named_parameters())
+        outer = [m for m in self._modules if isinstance(m, torch.nn.Embedding | torch.nn.EmbeddingBag)]
+        names = used or [name for name, _ in model.named_parameters(remove_duplicate=False)]
+        last = [name for name in names if model.get_parameter(name).ndim == 2][-1:]
+        outer += [model.get_submodule(name.rpartition(".")[0]) for name in last]
+        excluded = {id(p) for module in outer for p in _parameters_of(module) if p.ndim == 2}
+        # peft wraps a layer together with its adapters.
+        for module in self._modules:
+            if "base_layer" in module._modules and excluded & {id(p) for p in module.parameters()}:
+                excluded |= {id(p) for p in module.parameters()}
+        of_torch = [m for m in self._modules if isinstance(m, (torch.nn.modules.conv._ConvNd, torch.nn.LayerNorm))]
+        excluded |= {id(p) for module in of_torch for p in module.parameters()}
+        matrices = []
+        for begin, name in zip(self._ends, self.names, strict=False):
+            shape = tensors[name].shape
+            if id(tensors[name]) not in excluded and (len(shape) == 2 or (len(shape) == 3 and min(shape) > 1)):
+                starts = range(begin, begin + shape.numel(), shape[-2:].numel())
+                matrices += [Matrix(start, *shape[-2:]) for start in starts]
+        return matrices
+
+    def mask(self, patterns: Sequence[str], key: str) -> torch.Tensor:
+        """Return which numbers of x belong to the layers in `patterns`, bool `[dim]`. Errors name the `key`."""
+        chosen = _matching(self.model, self.names, patterns, key)
+        return torch.tensor([name in chosen for name in self.names]).repeat_interleave(torch.tensor(self.sizes))
 
     def biases(self) -> list[tuple[int, int]]:
         """Return begin and end in x of the trained tensors with fewer than two dimensions: biases and norms."""
-        ends = list(accumulate(self.sizes, initial=0))
-        return [place for place, shape in zip(pairwise(ends), self.shapes, strict=True) if len(shape) < 2]
+        return [place for place, shape in zip(pairwise(self._ends), self.shapes, strict=True) if len(shape) < 2]
 
     def read_buffers(self) -> torch.Tensor:
         """Return the current buffers of the module, `[buffers]`, in the data type of the parameters."""
         like = self.initial
-        return torch.cat([b.reshape(-1).to(like) for b in self._moving]) if self._moving else like.new_zeros(0)
+        parts = [tensors[name].detach().reshape(-1).to(like) for tensors, name in self._buffer_slots]
+        return torch.cat(parts) if parts else like.new_zeros(0)
 
     def named(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the parameters in x `[dim]` by name, for `torch.func.functional_call`."""
@@ -128,6 +201,48 @@ class ModelLayout:
         """Return the buffers `[buffers]` by name, as new tensors that the module may change."""
         pairs = zip(self.buffer_names, self._moving, buffers.split(self._buffer_sizes), strict=True)
         return {name: part.reshape(b.shape).to(b.dtype, copy=True) for name, b, part in pairs}
+
+
+def untrained(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the buffers and the frozen parameters of a module by name."""
+    return dict(model.named_buffers()) | {name: p for name, p in model.named_parameters() if not p.requires_grad}
+
+
+def slot_of(model: torch.nn.Module, name: str) -> tuple[dict[str, Any], str]:
+    """Return the dictionary in which a layer stores a parameter or buffer, and its key. Assignments change it."""
+    path, _, key = name.rpartition(".")
+    layer = model.get_submodule(path)
+    return layer._parameters if key in layer._parameters else layer._buffers, key
+
+
+def is_saved(model: torch.nn.Module, name: str) -> bool:
+    """Return whether a tensor is part of the `state_dict`. Other buffers are usually caches."""
+    path, _, key = name.rpartition(".")
+    return key not in model.get_submodule(path)._non_persistent_buffers_set
+
+
+def _has_own_modes(modules: Sequence[torch.nn.Module]) -> bool:
+    """Return whether `train()` or `eval()` of a module does more than set its mode, such as merging adapters."""
+    return any(type(m).train is not torch.nn.Module.train or type(m).eval is not torch.nn.Module.eval for m in modules)
+
+
+@contextmanager
+def evaluating(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
+    """Put a model into evaluation mode, and restore the modes of all its `modules`, of which it is the first."""
+    modes, is_own = [module.training for module in modules], _has_own_modes(modules)
+    if is_own:
+        modules[0].eval()
+    else:
+        # Assigning attributes of modules is slow, and this happens for every node in every observation.
+        for module in modules:
+            vars(module)["training"] = False
+    try:
+        yield
+    finally:
+        if is_own and any(modes):
+            modules[0].train()
+        for module, mode in zip(modules, modes, strict=True):
+            vars(module)["training"] = mode
 
 
 def _parameters_of(module: torch.nn.Module) -> list[torch.nn.Parameter]:
@@ -150,26 +265,39 @@ def _places(model: torch.nn.Module, trained: list[torch.nn.Parameter]) -> dict[s
     }
 
 
-def _staying(model: torch.nn.Module, names: Sequence[str], local: Sequence[str]) -> set[str]:
-    """Return the names of the tensors that match the patterns in `local`."""
-    layers = {path: type(module).__name__ for path, module in model.named_modules() if path}
-    found: set[str] = set()
-    for pattern in local:
-        own = {name for name in names if any(fnmatchcase(part, pattern) for part in _known_as(name, layers))}
-        if not own:
+def _matching(model: torch.nn.Module, names: Sequence[str], patterns: Sequence[str], key: str) -> set[str]:
+    """Return the names of the tensors that match the patterns. Errors name the `key`."""
+    layers = {path: type(module).__name__ for path, module in model.named_modules(remove_duplicate=False) if path}
+    matching: set[str] = set()
+
+    def among(names: Collection[str], pattern: str) -> list[str]:
+        return [name for name in names if any(fnmatchcase(part, pattern) for part in _known_as(name, layers))]
+
+    for pattern in patterns:
+        if not among(names, pattern):
+            trained = {name: p for name, p in model.named_parameters(remove_duplicate=False) if p.requires_grad}
+            for alias in among(trained, pattern):
+                first = next(name for name in trained if trained[name] is trained[alias])
+                raise InputError(f"{key}: {alias} is tied to {first}. Name {first!r} to select both, or untie them")
             known = dict.fromkeys(part for name in names for part in _known_as(name, layers)[1:] or [name])
             deeper = [f"*.{pattern}"] if any(fnmatchcase(part, f"*.{pattern}") for part in known) else known
             raise InputError(
-                f"problem.local: {pattern!r} is no trained layer of the model{did_you_mean(pattern, deeper)}; it has"
+                f"{key}: {pattern!r} is no trained layer of the model{did_you_mean(pattern, deeper)}; it has"
                 f" {few(known)}"
             )
-        found |= own
-    if found >= set(names):
+        matching.update(among(names, pattern))
+    return matching
+
+
+def _staying(model: torch.nn.Module, names: Sequence[str], local: Sequence[str]) -> set[str]:
+    """Return the names of the personal tensors."""
+    personal = _matching(model, names, local, "problem.local")
+    if personal >= set(names):
         raise InputError(
             "problem.local: it contains every trained layer, so nothing would be sent. To train "
             "without communication, use algorithm.kind: local_only"
         )
-    return found
+    return personal
 
 
 def _known_as(name: str, layers: dict[str, str]) -> list[str]:

@@ -1,8 +1,9 @@
-"""Losses of single records: `(output [m, ...], labels [m, ...]) -> [m]`."""
+"""Losses of networks: the loss of a batch, which defines the result, and the losses of its single records."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+import warnings
+from collections.abc import Callable, Collection, Iterable
 from copy import copy
 from functools import partial
 from inspect import signature
@@ -15,6 +16,9 @@ from fedsim.errors import InputError, did_you_mean
 
 PerRecord = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 Target = Literal["classes", "numbers", "characters"]
+
+OF_MODEL = "model"  # the name of the loss that a model computes itself
+FAILURES = (RuntimeError, IndexError, ValueError, TypeError, AttributeError, KeyError)  # of a model or a loss
 
 
 def cross_entropy(output: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
@@ -53,50 +57,153 @@ LOSSES: dict[str, PerRecord] = {
 }
 
 
-def per_record(loss: str | PerRecord, data: Data) -> PerRecord:
-    """Return a function for the losses of single records, from the name of a loss or a function.
+class Loss:
+    """The loss of a batch: `(output [m, ...], labels [m, ...]) -> number`.
 
-    Losses of torch (`torch.nn.functional`, or modules) would average over the records. fedsim therefore sets their
-    option `reduction="none"`, and averages the losses of each record over the positions that have a label. The returned
-    function then has the attribute `averages_places`, so that records with few labels get less weight in a minibatch.
+    A loss of torch is called with all its options. The values of a function that returns one for each record are
+    averaged.
+
+    Args:
+        loss: the name of a loss, a function, or an object such as `torch.nn.MSELoss()`.
+        data: the data set.
+
+    Attributes:
+        each: function `(output, labels) -> [m]` that should give the losses of single records. It averages over the
+            positions of a record that have a label. Their mean need not be the loss of the batch.
+        ignored: the label that marks positions without a label.
+        some: whether the data have such labels, and the loss only averages over the other positions.
+        of_model: whether the model computes the loss itself. This object is then the usual loss of its scores.
+        shifts: whether the model compares its scores with the label of the next position.
+        has_auxiliary: whether the model returns an `aux_loss`.
+        auxiliary: factor with which the model's `aux_loss` is added.
 
     Raises:
         InputError: the argument is not a loss, its name is unknown, or the loss does not fit the labels.
     """
-    if not (isinstance(loss, str) or callable(loss)) or isinstance(loss, type):
-        raise InputError(
-            f"problem.loss: got {loss!r}. Give a name, a function, or an object such as torch.nn.MSELoss()"
-        )
-    some = any(part is not None and _lacks_labels(part) for part in (data, data.held_out))
-    if isinstance(loss, torch.nn.Module):
-        own = copy(loss)
-        own.reduction = "none"  # type: ignore[assignment]
-        return _averaged(own, some) if hasattr(loss, "reduction") else loss
-    if not isinstance(loss, str):
-        function: Callable[..., torch.Tensor] = loss
-        return _averaged(partial(function, reduction="none"), some) if "reduction" in _parameters(loss) else loss
-    if loss == "cross_entropy" and target(data) == "characters" and not data.vocabulary:
-        return per_record(torch.nn.functional.cross_entropy, data)  # torch expects the classes on the second axis
-    if loss in LOSSES:
-        refuse_misfit(loss, data)
-        return _averaged(_by_places, some) if some and loss == "next_character" else LOSSES[loss]
-    of_torch = getattr(torch.nn.functional, loss, None)
+
+    of_model = shifts = has_auxiliary = False
+    auxiliary = 0.0
+
+    def __init__(self, loss: str | PerRecord, data: Data) -> None:
+        if not (isinstance(loss, str) or callable(loss)) or isinstance(loss, type):
+            raise InputError(
+                f"problem.loss: got {loss!r}. Give a name, a function, or an object such as torch.nn.MSELoss()"
+            )
+        function = self.function = _named(loss, data) if isinstance(loss, str) else loss
+        self.ignored = ignored_by(function)
+        self.some = any(part is not None and _has_label(part, self.ignored) for part in (data, data.held_out))
+        self._is_of_torch = True
+        if function is next_character and self.some:
+            self.function = unreduced = _by_places
+        elif isinstance(function, torch.nn.Module) and hasattr(function, "reduction"):
+            unreduced = copy(function)
+            unreduced.reduction = "none"  # type: ignore[assignment]
+        elif not isinstance(function, torch.nn.Module) and "reduction" in _parameters(function):
+            unreduced = partial(function, reduction="none")  # type: ignore[call-arg]
+        else:
+            unreduced, self._is_of_torch, self.some = function, False, False
+        self._unreduced = unreduced
+        self.each: PerRecord = self._averaged if self._is_of_torch else function
+
+    def __call__(self, output: Any, label: torch.Tensor) -> torch.Tensor:
+        """Return the loss of a batch."""
+        is_pointwise = self._is_of_torch and output.numel() == label.numel()
+        # Losses of numbers cannot ignore labels themselves.
+        if not (is_pointwise and self.some):
+            value = self.function(
+                *((output.reshape(label.shape), label.to(output)) if is_pointwise else (output, label))
+            )
+            if not value.dim():
+                return self.if_labelled(value, label)
+        weights = self.amounts(label).to(output if isinstance(output, torch.Tensor) else torch.float64)
+        return (weights * self.each(output, label)).sum() / weights.sum().clamp(min=torch.finfo(weights.dtype).tiny)
+
+    def _averaged(self, output: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
+        """Return the mean loss of each record's positions. If labels are numbers, the outputs get their shape."""
+        counts = label != self.ignored if self.some else None
+        if output.numel() == label.numel():
+            known = label if counts is None else label.where(counts, 0)
+            output, label = output.reshape(label.shape), known.to(output)
+        losses = self._unreduced(output, label)
+        if counts is not None and losses.dim():
+            losses = losses.where(counts, 0) if losses.shape == counts.shape else losses
+            return losses.reshape(len(losses), -1).sum(dim=1) / counts.reshape(len(counts), -1).sum(dim=1).clamp(min=1)
+        return losses.reshape(len(losses), -1).mean(dim=1) if losses.dim() else losses
+
+    def targets(self, label: torch.Tensor) -> torch.Tensor:
+        """Return the labels that the scores at the same positions predict, with -100 for those that do not count."""
+        if self.shifts:
+            label = torch.nn.functional.pad(label[:, 1:], (0, 1), value=IGNORED)
+        return label if label.is_floating_point() else label.masked_fill(label == self.ignored, IGNORED)
+
+    def amounts(self, label: torch.Tensor) -> torch.Tensor:
+        """Return the weight of each record in a mean, float64 `[m]`: its share of positions with a label."""
+        if not self.some:
+            return torch.ones(len(label), dtype=torch.float64, device=label.device)
+        return (self.targets(label) != IGNORED).reshape(len(label), -1).double().mean(dim=1)
+
+    def shares_of(self, parts: Iterable[torch.Tensor]) -> list[float]:
+        """Return the weights of the parts of a batch in its mean, from their labels."""
+        amounts = [float(self.amounts(label).sum()) for label in parts]
+        return [amount / (sum(amounts) or 1.0) for amount in amounts]
+
+    def if_labelled(self, value: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
+        """Return the loss of a batch, or 0 if the batch has no label. torch would divide 0 by 0."""
+        return value.detach().new_zeros(()) if self.some and not self.amounts(label).any() else value
+
+    def find_ignored(self, output: Any, labels: torch.Tensor) -> None:
+        """Find a label that a custom function ignores: its outputs have no gradient, whereas those of others have.
+
+        Args:
+            output: the model's output for at least two records.
+            labels: labels of the data set. Padding has the smallest, the largest or the most frequent one.
+        """
+        is_declared = self.ignored != IGNORED or self.function in LOSSES.values()
+        if is_declared or labels.is_floating_point() or not isinstance(output, torch.Tensor):
+            return
+        values, counts = labels.unique(return_counts=True)
+        if output[0].numel() <= labels[0].numel() or len(values) < 2 or values[0] == IGNORED:
+            return
+        for value in dict.fromkeys(int(values[place]) for place in (counts.argmax(), 0, -1)):
+            label = torch.full((2, *labels.shape[1:]), value)
+            label[1] = values[values != value][0]
+            scores = torch.full_like(output[:2], 0.3, requires_grad=True)
+            try:
+                with torch.enable_grad(), warnings.catch_warnings(action="ignore"):
+                    (slope,) = torch.autograd.grad(self(scores, label), scores)
+            except FAILURES:
+                continue
+            # A class of weight 0 still counts in the accuracy.
+            if slope[1].any() and not slope[0].any() and getattr(self.function, "weight", None) is None:
+                self.ignored = value
+                return
+
+
+def ignored_by(loss: Any) -> int:
+    """Return the `ignore_index` of a loss, by default -100."""
+    declared = loss.keywords.get("ignore_index") if isinstance(loss, partial) else getattr(loss, "ignore_index", None)
+    return declared if isinstance(declared, int) else IGNORED
+
+
+def _named(name: str, data: Data) -> PerRecord:
+    """Return the loss of this name, which is one of fedsim or of `torch.nn.functional`."""
+    if name == "cross_entropy" and not data.vocabulary and (target(data) == "characters" or _has_label(data, IGNORED)):
+        return torch.nn.functional.cross_entropy  # torch expects the classes on the second axis
+    if name in LOSSES:
+        refuse_misfit(name, data)
+        return LOSSES[name]
+    of_torch = getattr(torch.nn.functional, name, None)
     if of_torch is None or "reduction" not in _parameters(of_torch):
         raise InputError(
-            f"problem.loss: {loss!r} is not known{did_you_mean(loss, LOSSES)}. Use "
-            f"{', '.join(LOSSES)}, a loss of torch.nn.functional, or a custom function as "
+            f"problem.loss: {name!r} is not known{did_you_mean(name, LOSSES)}. Use "
+            f"{', '.join(LOSSES)}, {OF_MODEL}, a loss of torch.nn.functional, or a custom function as "
             "package.module:function or file.py:function"
         )
-    return per_record(of_torch, data)
+    return of_torch
 
 
-def _lacks_labels(data: Data) -> bool:
-    return data.labels.ndim > 1 and data.labels.dtype.kind == "i" and bool((data.labels == IGNORED).any())
-
-
-def labelled_shares(label: torch.Tensor) -> torch.Tensor:
-    """Return the share of positions with a label in each record, float64 `[m]`."""
-    return (label != IGNORED).flatten(1).double().mean(dim=1)
+def _has_label(data: Data, label: int) -> bool:
+    return data.labels.dtype.kind == "i" and (str(label) in data.classes or bool((data.labels == label).any()))
 
 
 def _parameters(function: Callable[..., Any]) -> Collection[str]:
@@ -106,53 +213,33 @@ def _parameters(function: Callable[..., Any]) -> Collection[str]:
         return ()
 
 
-def _averaged(loss: Callable[..., torch.Tensor], some: bool) -> PerRecord:
-    """Return a function that averages a loss over the positions of each record.
-
-    `some` is true if some positions have no label. If labels are numbers, the outputs get the shape of the labels.
-    """
-
-    def losses(output: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
-        counts = label != IGNORED if some else None
-        if output.numel() == label.numel():
-            # Regression losses do not support ignored labels.
-            known = label if counts is None else label.where(counts, 0)
-            output, label = output.reshape(label.shape), known.to(output)
-        found = loss(output, label)
-        if counts is not None:
-            found = found.where(counts, 0) if found.shape == counts.shape else found
-            return found.reshape(len(found), -1).sum(dim=1) / counts.flatten(1).sum(dim=1).clamp(min=1)
-        return found.reshape(len(found), -1).mean(dim=1) if found.dim() else found
-
-    losses.averages_places = some  # type: ignore[attr-defined]
-    return losses
-
-
-def predicted(output: torch.Tensor, label: torch.Tensor) -> torch.Tensor | None:
-    """Return the predicted classes, in the shape of the labels, or None if the model does not predict classes.
-
-    The scores of the classes are on the last axis, or on the second axis as in the losses of torch. A single score
-    predicts class 1 if it is positive.
-    """
-    if label.is_floating_point():
-        return None
-    if output.dim() == label.dim() + 1 and output.shape[1] > 1:
-        return output.argmax(dim=-1 if output.shape[:-1] == label.shape else 1)
-    return (output > 0).reshape(label.shape).long() if output.numel() == label.numel() else None
-
-
-def refuse_width(output: torch.Tensor, label: torch.Tensor, data: Data, model: str, loss: PerRecord) -> None:
+def refuse_width(output: torch.Tensor, label: torch.Tensor, data: Data, model: str, loss: Loss) -> None:
     """Check that the model has one output for each class of the data. Other losses may use a single output.
 
     Raises:
         InputError: the numbers differ. The message contains both.
     """
-    if loss is cross_entropy and output.dim() == 2 and output.shape[1] == 1 < len(data.classes):
+    if not isinstance(output, torch.Tensor) or loss.some or loss.of_model:
+        return
+    if loss.function is next_character and output.shape[:2] != label.shape:
+        raise InputError(
+            f"problem.loss: next_character needs outputs [records, positions, classes], but {model} returns "
+            f"{list(output.shape)} for the labels {list(label.shape)}. Use cross_entropy for classes on the second axis"
+        )
+    if loss.function is cross_entropy and output.dim() == 2 and output.shape[1] == 1 < len(data.classes):
         raise InputError(
             f"problem.loss: cross_entropy needs a score for each class, and {model} returns a single one. Use "
             "binary_cross_entropy_with_logits, or change the number of outputs"
         )
-    if label.dim() == 1 and output.dim() == 2 and data.classes and 1 < output.shape[1] != len(data.classes):
+    # A custom loss may compare embeddings, which have any length.
+    is_custom = loss.each is loss.function and loss.function is not cross_entropy
+    if (
+        not is_custom
+        and label.dim() == 1
+        and output.dim() == 2
+        and data.classes
+        and 1 < output.shape[1] != len(data.classes)
+    ):
         raise InputError(
             f"problem.model: {model} returns {output.shape[1]} scores for each record, but data "
             f"{data.name!r} has {len(data.classes)} classes. Change the number of outputs "

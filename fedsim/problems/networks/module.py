@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Sequence
-from copy import copy, deepcopy
+from collections.abc import Callable, Iterator, Sequence
+from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, TypeGuard
 
 import numpy as np
 import torch
@@ -15,8 +14,10 @@ from numpy.typing import NDArray
 from torch.autograd.functional import vhp
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from fedsim.api.per_record import ModuleRecords
-from fedsim.api.problem import Matrix, Minibatch, Nodes, Problem, Training
+from fedsim.api.per_record import ModuleRecords, RecordGradients
+from fedsim.api.problem import Matrix, Minibatch, Nodes, Pass, Problem, Training
+from fedsim.components.generators import seeded
+from fedsim.components.modules import copied
 from fedsim.data.lazy_inputs import Items
 from fedsim.data.record_lists import Parts
 from fedsim.data.table import IGNORED, Data
@@ -26,18 +27,16 @@ from fedsim.problems.dense_per_record import SLOPES, DenseRecords
 from fedsim.problems.held_out import HeldOut
 from fedsim.problems.models.mlp import stack
 from fedsim.problems.networks.augment import Augment, refuse_misfit
-from fedsim.problems.networks.batch_support import side_effects
+from fedsim.problems.networks.classes import Classes, Predict, classes_of
+from fedsim.problems.networks.comparison import samples_of
 from fedsim.problems.networks.layout import ModelLayout
-from fedsim.problems.networks.losses import (
-    PerRecord,
-    labelled_shares,
-    per_record,
-    predicted,
-    refuse_width,
-    tokens_per_record,
-)
+from fedsim.problems.networks.losses import OF_MODEL, Loss, PerRecord, default, refuse_width, tokens_per_record
+from fedsim.problems.networks.objective import notes_on, settle
+from fedsim.problems.networks.plain import Plain
 from fedsim.problems.networks.reader import Reader
 from fedsim.problems.networks.row_gradients import RowGradients
+from fedsim.problems.networks.side_effects import side_effects
+from fedsim.problems.networks.single_records import PlainRecords, first_that_agrees
 from fedsim.problems.weights import Weights, intercept_under, scale_of
 
 TOGETHER = 64 << 20  # bytes of one variable in a block, if rows are computed together; large blocks need fewer calls
@@ -53,10 +52,9 @@ class ModuleProblem(HeldOut):
 
     x contains the trainable parameters. Buffers that the module changes during training, such as running statistics,
     follow x in the row of a node. All other tensors are constant and shared by the nodes (see
-    `fedsim.problems.networks.layout`). fedsim computes the gradients of all rows at once if the module allows it, and
-    otherwise row by row (see `fedsim.problems.networks.row_gradients`). Records are processed in parts to limit the
-    memory. The size of these parts depends only on the module. If the model uses statistics of the whole batch, the
-    batch is not divided.
+    `fedsim.problems.networks.layout`). A plain training loop defines the loss of a batch and its gradient
+    (`fedsim.problems.networks.plain`). fedsim takes shortcuts only if they agree with it (`row_gradients`). Records are
+    processed in parts to limit the memory, if this does not change the result.
 
     Losses and metrics are computed in evaluation mode, without dropout and with running statistics.
 
@@ -66,7 +64,8 @@ class ModuleProblem(HeldOut):
             converted to `dtype`. For text, the input is all characters except the last one (int64).
         parts: record numbers of each node.
         loss: `cross_entropy`, `mean_square`, `next_character`, another loss of `torch.nn.functional`, or a function
-            `(output [m, ...], labels [m, ...]) -> losses [m]`.
+            `(output [m, ...], labels [m, ...])` that returns the loss of the batch or of each record. `model` is the
+            loss that the model computes itself. None chooses between this loss and the one that fits the labels.
         l2: weight of the penalty.
         weights: weights of the nodes: `uniform`, `samples` (proportional to the number of records), or one number for
             each node.
@@ -76,10 +75,10 @@ class ModuleProblem(HeldOut):
         augment: function that changes the records in every training step.
         penalise_bias: whether l2 includes parameters called bias.
         mixed_precision: `bfloat16` for mixed precision, by `torch.autocast`. None: all computations use `dtype`.
+        predict: function from the outputs to the predicted classes. By default, the loss decides.
 
     Raises:
-        InputError: the loss of a record depends on other records in evaluation mode, or model, loss and data do not fit
-            together.
+        InputError: model, loss and data do not fit together.
     """
 
     kind = "module"
@@ -93,7 +92,7 @@ class ModuleProblem(HeldOut):
         model: torch.nn.Module,
         data: Data,
         parts: Parts,
-        loss: str | PerRecord,
+        loss: str | PerRecord | None,
         l2: float = 0.0,
         weights: Weights = "uniform",
         dtype: str | None = "float64",
@@ -101,29 +100,35 @@ class ModuleProblem(HeldOut):
         augment: Augment | None = None,
         penalise_bias: bool = True,
         mixed_precision: Literal["bfloat16"] | None = None,
+        predict: Predict | None = None,
     ) -> None:
         self.mixed_precision = mixed_precision
         self._local, self._augment, self._penalise_bias = tuple(local), augment, penalise_bias
         self.n, self.l2, self.data, self.parts = len(parts), l2, data, parts
-        self.notes = data.notes
-        self._loss, self._per_record = loss, per_record(loss, data)
-        fit_memory_to(sum(p.nbytes for p in model.parameters() if p.requires_grad))
-        copy = _sharing_the_fixed(model)
-        self._model = copy if dtype is None else copy.to(DTYPES[dtype])
+        self._loss = loss
+        self._weights: Weights = weights
+        sizes = (p.nbytes for p in model.parameters() if p.requires_grad and not torch.nn.parameter.is_lazy(p))
+        fit_memory_to(sum(sizes))
+        self._model, function = copied(model, default(data) if loss in (None, OF_MODEL) else loss, share_frozen=True)
+        self._model = self._model if dtype is None else self._model.to(DTYPES[dtype])
         self._dtype = next((p.dtype for p in self._model.parameters() if p.requires_grad), torch.float32)
         self._device = torch.device("cpu")
+        self._function = function.to(self._dtype) if _has_tensors(function, self._model) else function
         self.records = np.array([len(part) for part in parts], dtype=np.int64)
-        self.scale = scale_of(weights, self.records)
-        self._places, full = _padded(parts), _full_weights(self.records)
-        self._shares: NDArray[np.float64] | None = None
-        if getattr(self._per_record, "averages_places", False):
-            shares = labelled_shares(torch.as_tensor(data.labels)).numpy()
-            self._shares = shares[self._places.numpy()]
-            self.scale = self._scale_by_labels(weights, np.array([shares[part].sum() for part in parts]))
-            full = self._by_labels(full, self._shares)
-        self._scale, self._scaled = torch.from_numpy(self.scale).to(self._dtype), bool(np.ptp(self.scale))
-        self._full = torch.from_numpy(full).to(self._dtype)
-        self._prepare()
+        self._places = _padded(parts)
+        # Trial steps follow a fixed seed, so that all processes decide alike.
+        with seeded(0):
+            self._objective = Loss(self._function, data)
+            self._a, self._b = self._tensors(data)
+            four = torch.arange(4) % len(self._a)
+            a, b = self._a[four], self._b[four]
+            output = settle(self._reader(), self._objective, loss, a, b, data)
+            refuse_width(output, b, data, type(self._model).__name__, self._objective)
+            if not self._objective.of_model:
+                self._objective.find_ignored(output, self._b[:: 1 + self._b.numel() // (1 << 20)])
+            self.classes: Classes | None = classes_of(output, self._objective.targets(b), self._objective, predict)
+            self.tells_classes = self.classes is not None
+            self._prepare()
 
     def _scale_by_labels(self, weights: Weights, labels: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return the scale `[n]` of nodes from their numbers of labels, which are in units of a record.
@@ -155,24 +160,45 @@ class ModuleProblem(HeldOut):
         factors = weights.sum(axis=1) / np.maximum(by_label.sum(axis=1), np.finfo(np.float64).tiny)
         return np.where(shares > 0, by_label * factors[:, None], weights)
 
+    def _reader(self) -> Reader:
+        return Reader(self._model, self.data.inputs, torch.bfloat16 if self.mixed_precision else None)
+
+    def _weigh(self) -> None:
+        """Set the weights of the nodes, and those of their records in a full gradient."""
+        self.scale, full = scale_of(self._weights, self.records), _full_weights(self.records)
+        self._shares: NDArray[np.float64] | None = None
+        self._amounts = self.records.astype(np.float64)
+        if self._objective.some:
+            shares = self._objective.amounts(self._b).cpu().numpy()
+            self._amounts = np.array([shares[part].sum() for part in self.parts])
+            self.scale = self._scale_by_labels(self._weights, self._amounts)
+            # On the plain path, the loss itself weights the records of a batch.
+            if not self._rows.why_plain:
+                self._shares = shares[self._places.cpu().numpy()]
+                full = self._by_labels(full, self._shares)
+        self._scale, self._scaled = torch.from_numpy(self.scale).to(self._dtype), bool(np.ptp(self.scale))
+        self._full = torch.from_numpy(full).to(self._device, self._dtype)
+
     def _prepare(self) -> None:
-        self._a, self._b = self._tensors(self.data)
-        four = torch.arange(4, device=self._device) % len(self._a)
-        read = Reader(self._model, self.data.inputs, torch.bfloat16 if self.mixed_precision else None)
-        own, output = side_effects(read, self._per_record, self._a[four], self._b[four])
+        a, b = self._a, self._b
+        plain, samples = Plain(self._reader(), self._objective), samples_of(self.parts, b)
         if self._augment is not None:
             if self.data.inputs:
                 raise InputError("problem.augment: it supports a single tensor. Change named inputs in a Dataset")
-            refuse_misfit(self._augment, self._a[four])
-        if self._augment is not None or getattr(self._a, "draws", False):
-            own = replace(own, draws=True)
-        refuse_width(output, self._b[four], self.data, type(self._model).__name__, self._per_record)
-        self.tells_classes = predicted(output, self._b[four]) is not None
-        self._layout = ModelLayout(self._model, own.changes, self._local)
+            refuse_misfit(self._augment, a[samples.batches[0]])
+        effects = side_effects(plain, lambda places: (a[places], b[places]), samples.batches, samples.further)
+        if self._augment is not None or (isinstance(a, Items) and a.draws):
+            effects = replace(effects, draws=True)
+        self._layout = ModelLayout(self._model, effects.changes, self._local)
         self._penalised = self._penalty_mask()
-        self._rows = RowGradients(self._layout, own, read, self._per_record, self._a, self._b, self._augment)
+        self._rows = RowGradients(self._layout, effects, plain, a, b, samples, self._augment)
+        remark = [self.classes.note] if self.classes is not None and self.classes.note else []
+        self.notes = (*self.data.notes, *notes_on(self._rows, self.data), *remark)
+        self._weigh()
+        skipped = [number for number, name in enumerate(self._layout.names) if name in effects.skipped]
+        self.skipped, self.skips_vary = tuple(map(self._layout.part, skipped)), effects.varies
         self.initial, self.dim = self._layout.initial.cpu(), self._layout.dim
-        self.rows_alone, self.trains = self._rows.batch_support.alone is not None, own.any
+        self.rows_alone, self.trains = self._rows.batch_support.alone is not None, effects.any
         self.block_bytes = Problem.block_bytes if self.rows_alone else TOGETHER
         self.buffers, self.initial_buffers = self._layout.buffers, self._layout.initial_buffers.cpu()
         self.local_dim, self.local_buffers = self._layout.local_dim, self._layout.local_buffers
@@ -193,8 +219,12 @@ class ModuleProblem(HeldOut):
         self._layout.load(self.initial, self.initial_buffers)  # restore the model after the test calls
         self._device = torch.device(device)
         self._model = self._model.to(self._device)
-        self._places, self._full = self._places.to(self._device), self._full.to(self._device)
-        self._prepare()
+        if _has_tensors(self._function, self._model):
+            self._function.to(self._device)
+        self._places = self._places.to(self._device)
+        with seeded(0):
+            self._a, self._b = self._tensors(self.data)
+            self._prepare()
 
     def on_one_node(self) -> ModuleProblem:
         """Return the same network for a single node that has the records of all nodes, in the order of the nodes."""
@@ -214,10 +244,11 @@ class ModuleProblem(HeldOut):
     @property
     def amounts(self) -> NDArray[np.float64]:
         """Amount of training data of each node, `[n]`: its number of records, or of labels in units of a record."""
-        if self._shares is None:
-            return self.records.astype(np.float64)
-        pairs = zip(self._shares, self.records, strict=True)
-        return np.array([row[:count].sum() for row, count in pairs])
+        return self._amounts
+
+    def take_pass(self) -> Pass:
+        last, self._rows.last_pass = self._rows.last_pass, Pass()
+        return last
 
     @property
     def dtype(self) -> torch.dtype:
@@ -238,7 +269,7 @@ class ModuleProblem(HeldOut):
 
     @property
     def hidden_matrices(self) -> list[Matrix]:
-        return self._layout.hidden_matrices()
+        return self._layout.hidden_matrices(self._rows.side_effects.used)
 
     @property
     def biases(self) -> list[tuple[int, int]]:
@@ -259,6 +290,11 @@ class ModuleProblem(HeldOut):
         x, buffers = self._apart(x)
         given = buffers.to(self._device) if training is None else training
         g = self._rows.gradient(x.to(self._device), *self._inputs(nodes, batch), given).to(x.device)
+        return self._of_objective(g, x, nodes)
+
+    def _of_objective(self, g: torch.Tensor, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        """Add the penalty and the weights of the nodes to the gradients of their mean losses."""
+        self._rows.last_pass = replace(self._rows.last_pass, nodes=np.asarray(nodes))
         if self.l2:
             g += self.regular_gradient(x)
         if self._scaled:
@@ -280,6 +316,10 @@ class ModuleProblem(HeldOut):
     ) -> torch.Tensor:
         if self.trains:
             raise Unsupported("problem.model: Hessian products need a model without dropout and running statistics")
+        if self._rows.why_plain:
+            raise Unsupported(
+                f"problem.loss: Hessian products need losses of single records, but {self._rows.why_plain}"
+            )
         rows = []
         # The fused kernels of attention have no second derivative.
         with sdpa_kernel(SDPBackend.MATH):
@@ -323,7 +363,7 @@ class ModuleProblem(HeldOut):
         """
         return {**({"accuracy": self._trained_accuracy} if self.tells_classes else {}), **super().metrics()}
 
-    def per_record(self) -> DenseRecords | ModuleRecords:
+    def per_record(self) -> RecordGradients:
         """Return per-record gradients, in factored form for linear layers, and otherwise by `vmap` if possible.
 
         Raises:
@@ -338,9 +378,6 @@ class ModuleProblem(HeldOut):
                 f"engine.device: got {self._device.type}, but gradients of single records are "
                 "computed on the CPU. Remove it, or use dp_fedavg, which protects whole workers"
             )
-        layers = stack(self._model) if isinstance(self._loss, str) and self._loss in SLOPES else None
-        if layers is not None and sum(layer.size for layer in layers[0]) == self.dim:  # no frozen or shared layers
-            return DenseRecords(*layers, SLOPES[str(self._loss)], self._records_of)
         if self.trains:
             odd = torch.nn.modules.batchnorm._BatchNorm, torch.nn.modules.dropout._DropoutNd
             names = [f"{name} ({type(m).__name__})" for name, m in self._model.named_modules() if isinstance(m, odd)]
@@ -349,19 +386,33 @@ class ModuleProblem(HeldOut):
                 f" {few(names) or type(self._model).__name__} uses random numbers or statistics of the whole batch."
                 " Call model.eval() before you pass the model, or use other layers"
             )
-        needs = self._records_of, self._rows.record_loss, self._layout.layer_sizes, self._dtype
-        found = ModuleRecords(*needs)
-        try:
-            with warnings.catch_warnings():  # torch warns that recurrent layers are slow with vmap
-                warnings.simplefilter("ignore", UserWarning)
-                found.at(0, np.zeros(1, np.int64), self.initial)
-        except (RuntimeError, ValueError, TypeError, NotImplementedError):
-            return ModuleRecords(*needs, together=False)
-        return found
+        rows = self._rows
+        reasons = {
+            "the model changes its parameters itself": rows.side_effects.writes,
+            "the output of a record depends on the batch": rows.depends_on_batch[0],
+            str(rows.why_plain): rows.why_plain and rows.plain.division != "means",
+        }
+        for reason in (reason for reason, applies in reasons.items() if applies):
+            raise Unsupported(
+                f"problem.loss: clipping needs gradients of single records, but {reason}. Use a model that reads every "
+                "record separately, and a loss with one value for each record, as with reduction='none'"
+            )
+        return first_that_agrees(self._per_record_shortcuts(), PlainRecords(rows, self._places), self.records)
+
+    def _per_record_shortcuts(self) -> Iterator[RecordGradients]:
+        """Yield ways to compute the gradients of single records, the fastest first."""
+        name = default(self.data) if self._loss is None else self._loss
+        layers = stack(self._model) if isinstance(name, str) and name in SLOPES else None
+        if layers is not None and sum(layer.size for layer in layers[0]) == self.dim:  # no frozen or shared layers
+            yield DenseRecords(*layers, SLOPES[str(name)], self._records_of)
+        if not self._rows.why_plain:
+            needs = self._records_of, self._rows.record_loss, self._layout.layer_sizes, self._dtype
+            yield ModuleRecords(*needs)
+            yield ModuleRecords(*needs, together=False)
 
     def facts(self) -> dict[str, Any]:
         """Return the data set, sizes, how rows are computed, whether results are reproducible, and the partition."""
-        alone = self._rows.batch_support.alone
+        alone, how = self._rows.batch_support.alone, ", as in a plain loop" if self._rows.why_plain else ""
         return {
             **super().facts(),
             "model": type(self._model).__name__,
@@ -369,7 +420,7 @@ class ModuleProblem(HeldOut):
             **({"tokens": tokens} if (tokens := tokens_per_record(self.data)) else {}),
             "dtype": str(self._dtype).removeprefix("torch."),
             **({"mixed_precision": self.mixed_precision} if self.mixed_precision else {}),
-            "rows": f"one after another: {alone}" if alone else "together, by torch.func.vmap",
+            "rows": f"one after another{how}: {alone}" if alone else "together, by torch.func.vmap",
             "device": str(self._device),
             **({"buffers": self.buffers} if self.buffers else {}),
             **({"local": self.local_dim + self.local_buffers} if self._local else {}),
@@ -423,18 +474,18 @@ class ModuleProblem(HeldOut):
         places: torch.Tensor | None,
     ) -> torch.Tensor:
         """Return mean loss and accuracy on the records (or only those at `places`), float64 `[2]`."""
-        loss, right, answers, count = 0.0, 0, 0, 0.0
-        by_places = getattr(self._per_record, "averages_places", False)
-        for part, output in self._rows.outputs(x, a, buffers, places):
-            label = b[part]
-            losses = self._per_record(output, label).double()
-            weights = labelled_shares(label) if by_places else torch.ones_like(losses)
-            count += float(weights.sum())
-            loss += float((losses * weights).sum())
-            if self.tells_classes:
+        right = answers = 0
+
+        def count(output: torch.Tensor, label: torch.Tensor) -> None:
+            nonlocal right, answers
+            if self.classes is not None:
+                label = self._objective.targets(label)
                 answers += int((label != IGNORED).sum())
-                right += int((predicted(output, label) == label).sum())
-        return torch.tensor([loss / count if count else 0.0, right / max(answers, 1)], dtype=torch.float64)
+                right += int((self.classes(output, label) == label).sum())
+
+        places = torch.arange(len(b), device=self._device) if places is None else places
+        loss = self._rows.measure(x, buffers, (a, b, places), count)
+        return torch.tensor([loss, right / max(answers, 1)], dtype=torch.float64)
 
     def _tensors(self, data: Data) -> tuple[torch.Tensor | Items, torch.Tensor]:
         """Return the inputs and the labels of the model."""
@@ -444,13 +495,15 @@ class ModuleProblem(HeldOut):
             return characters[:, :-1].contiguous(), characters[:, 1:].contiguous()
         numbers = data.task == "regression" or self._loss == "mean_square"
         labels = torch.as_tensor(data.labels).to(self._device, self._dtype if numbers else torch.int64)
+        if data.classes and data.classes[-1] == str(self._objective.ignored):
+            # Partitions need numbers from 0, so records with a negative label form the last class.
+            labels = labels.masked_fill(labels == len(data.classes) - 1, self._objective.ignored)
         return features.to(self._device, features.dtype if features.dtype == torch.int64 else self._dtype), labels
 
 
-def _sharing_the_fixed(model: torch.nn.Module) -> torch.nn.Module:
-    """Return a copy of a module that shares the memory of its frozen parameters with the original."""
-    fixed = [p for p in model.parameters() if not p.requires_grad and type(p) is torch.nn.Parameter]
-    return deepcopy(model, {id(p): torch.nn.Parameter(p.detach(), requires_grad=False) for p in fixed})
+def _has_tensors(loss: Any, model: torch.nn.Module) -> TypeGuard[torch.nn.Module]:
+    """Return whether a loss is a module that needs the type and the device of the model, but does not contain it."""
+    return isinstance(loss, torch.nn.Module) and model not in loss.modules()
 
 
 def _padded(parts: Parts) -> torch.Tensor:

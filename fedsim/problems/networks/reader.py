@@ -1,17 +1,20 @@
-"""Calls of a network: convert records to its named inputs, and its result to a tensor of scores."""
+"""Calls of a network: convert records to its named inputs, and find the scores and losses in its result."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from inspect import Parameter, signature
 from typing import Any
 
 import torch
 from torch.func import functional_call
 
-from fedsim.data.named_inputs import NamedInput, apart
+from fedsim.data.named_inputs import Accepted, NamedInput, apart
 
 HALF = torch.float16, torch.bfloat16
+LABELS = ("labels", "targets", "label", "target", "y")  # names under which a model may accept labels
+AUXILIARY = ("router_aux_loss_coef", "aux_loss_coef")  # names of the factor of `aux_loss`, in a model or its `config`
 
 
 class Reader:
@@ -25,35 +28,110 @@ class Reader:
             computations use the data type of the parameters.
 
     Attributes:
-        recurrent: whether the module has GRU layers that are compiled for one model at a time. If this is set to false,
-            torch computes them.
+        compiled: whether GRU layers use compiled code. Otherwise, torch computes them.
+        label_name: name of the argument by which the model accepts labels, or None.
+        auxiliary_factor: factor of the model's `aux_loss` in its objective, or None if the model names none.
     """
 
     def __init__(
         self, model: torch.nn.Module, inputs: Sequence[NamedInput] = (), precision: torch.dtype | None = None
     ) -> None:
-        self.model, self._inputs, self.precision = model, inputs, precision
+        self.model, self._inputs, self.precision, self.compiled = model, inputs, precision, False
         self._device = next(model.parameters(), torch.empty(0)).device.type
-        self.recurrent = precision is None and any(isinstance(part, torch.nn.GRU) for part in model.modules())
+        is_cpu = self._device == "cpu"
+        self._recurrent = [] if is_cpu else [part for part in model.modules() if isinstance(part, torch.nn.RNNBase)]
+        free = set(accepted_by(model).names[1:]) - {one.name for one in inputs}
+        self.label_name = next((name for name in LABELS if name in free), None)
+        owners = model, getattr(model, "config", None)
+        factors = (getattr(owner, name, None) for owner in owners for name in AUXILIARY)
+        self.auxiliary_factor: float | None = next((factor for factor in factors if factor is not None), None)
 
     def __call__(self, a: torch.Tensor, parameters: Mapping[str, torch.Tensor] | None = None) -> torch.Tensor:
         """Return the output of the module for the records `a`, optionally with other `parameters`."""
+        return scores_in(self.result(a, None, parameters))
+
+    def result(
+        self, a: torch.Tensor, labels: torch.Tensor | None = None, parameters: Mapping[str, torch.Tensor] | None = None
+    ) -> Any:
+        """Return the whole result of the module. It gets the labels, too, if they are not None."""
         positional, named = ((), apart(a, self._inputs)) if self._inputs else ((a,), {})
-        with self._layers(is_functional=parameters is not None):
+        if labels is not None:
+            named[str(self.label_name)] = labels
+        with self._layers(is_functional=parameters is not None), self._differentiable():
             if parameters is None:
-                output = self.model(*positional, **named)
-            else:
-                output = functional_call(self.model, dict(parameters), positional, named, tie_weights=False)
-        scores = output if isinstance(output, torch.Tensor) else getattr(output, "logits", output)
-        return scores.float() if getattr(scores, "dtype", None) in HALF else scores  # losses need more precision
+                return self.model(*positional, **named)
+            return functional_call(self.model, dict(parameters), positional, named, tie_weights=False)
 
     def _layers(self, is_functional: bool) -> AbstractContextManager[Any]:
         """Return the context in which the module computes its layers."""
         if self.precision is not None:
             # Cached copies of the parameters would need memory, and hardly save time.
             return torch.autocast(self._device, self.precision, cache_enabled=False)
-        if not self.recurrent or is_functional:
+        if not self.compiled or is_functional:
             return nullcontext()
         from fedsim.problems.networks.gru import CompiledGRU
 
         return CompiledGRU()
+
+    def _differentiable(self) -> AbstractContextManager[Any]:
+        """Return a context in which recurrent layers have a backward pass. cuDNN has none in evaluation mode."""
+        layers = [layer for layer in self._recurrent if not layer.training]
+        return _training_without_dropout(layers) if layers and torch.is_grad_enabled() else nullcontext()
+
+
+@contextmanager
+def _training_without_dropout(layers: Sequence[torch.nn.RNNBase]) -> Iterator[None]:
+    rates = [layer.dropout for layer in layers]
+    for layer in layers:
+        layer.training, layer.dropout = True, 0.0
+    try:
+        yield
+    finally:
+        for layer, rate in zip(layers, rates, strict=True):
+            layer.training, layer.dropout = False, rate
+
+
+def field_of(result: Any, name: str) -> Any:
+    """Return a part of a model's result, which may be a dictionary or an object, or None if it has no such part."""
+    return result.get(name) if isinstance(result, Mapping) else getattr(result, name, None)
+
+
+def scores_in(result: Any) -> Any:
+    """Return the tensor of scores in a model's result. Other results are returned as they are, for a custom loss."""
+    if not isinstance(result, torch.Tensor):
+        is_usual = isinstance(result, Mapping) and result.keys() <= {"logits", "loss", "aux_loss"}
+        result = result.get("logits", result) if is_usual else getattr(result, "logits", result)
+    # Losses need more precision.
+    return result.float() if isinstance(result, torch.Tensor) and result.dtype in HALF else result
+
+
+def loss_and_scores_in(result: Any) -> tuple[torch.Tensor | None, Any]:
+    """Return the loss that a model has computed itself, or None, and its scores."""
+    parts = result if isinstance(result, tuple | list) else [result]
+    tensors = [part for part in parts if isinstance(part, torch.Tensor)]
+    loss = field_of(result, "loss")
+    if loss is None:
+        loss = next((part for part in tensors if not part.dim()), None)
+    return loss, scores_in(next((part for part in tensors if part.dim()), result))
+
+
+def accepted_by(model: torch.nn.Module | type[torch.nn.Module]) -> Accepted:
+    """Return the arguments of a model's `forward`.
+
+    A wrapper with `**kwargs`, such as those of peft, also accepts the arguments of the only module inside it.
+    """
+    is_class = isinstance(model, type)
+    parameters = _parameters_of(model.forward)[is_class:]
+    names = [one.name for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
+    is_open = any(one.kind is one.VAR_KEYWORD for one in parameters)
+    inside = list(model.children()) if is_open and isinstance(model, torch.nn.Module) else []
+    if len(inside) == 1:
+        names += [name for name in accepted_by(inside[0]).names if name not in names]
+    return Accepted(tuple(names), is_open)
+
+
+def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
+    try:
+        return list(signature(function).parameters.values())
+    except ValueError:  # functions in C have no signature
+        return []

@@ -1,88 +1,96 @@
 """Losses and gradients of many rows, where each row is a separate model.
 
-Depending on the module (see `fedsim.problems.networks.batch_support`), the rows are computed together or one after
-another. They are computed one after another if the module
+The plain path (`plain.py`) defines the result. There are three shortcuts, and each builds on the one before:
 
-- uses an operation whose result may depend on the other rows (convolutions, torch's gelu and sigmoid, recurrent cells),
-- multiplies all rows by the same matrix (a frozen layer),
-- uses random numbers or changes its buffers, or
-- does not support `vmap`.
+| shortcut | what it assumes |
+|---|---|
+| the loss of a batch is the weighted mean of the losses of its records | the loss has no other reduction |
+| compiled GRU layers, or all rows at once by `torch.func.vmap` | a step has no side effects |
+| compiled gradients of linear layers | the model consists of such layers |
+
+Before a run, each shortcut takes two steps on the records of two nodes, and is only used if it agrees with the plain
+path. The comparison is deterministic and uses the same records in every process, so all of them decide alike. On the
+CPU, rows are only computed together if the bits of a row cannot depend on the other rows (see `batch_support.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
 
+import numpy as np
 import torch
 from torch.func import grad, vmap
 
-from fedsim.api.problem import NO_LONE_RECORDS, Training
+from fedsim.api.problem import NO_LONE_RECORDS, Pass, Training
 from fedsim.components.generators import follow, seeded
 from fedsim.data.lazy_inputs import Items
 from fedsim.errors import InputError
 from fedsim.problems.networks.augment import Augment
-from fedsim.problems.networks.batch_support import (
-    KEEPS_BITS,
-    SHARED_MATRIX,
-    BatchSupport,
-    Operations,
-    SideEffects,
-    evaluating,
-)
+from fedsim.problems.networks.batch_support import KEEPS_BITS, SHARED_MATRIX, BatchSupport, Operations
+from fedsim.problems.networks.comparison import Outcome, Samples, difference, independence, outcome
 from fedsim.problems.networks.cuda_graphs import Recorded
 from fedsim.problems.networks.dense_rows import DenseRows, dense_rows
 from fedsim.problems.networks.layout import ModelLayout
-from fedsim.problems.networks.losses import cross_entropy, cross_entropy_slope
-from fedsim.problems.networks.reader import Reader
+from fedsim.problems.networks.losses import FAILURES, cross_entropy, cross_entropy_slope
+from fedsim.problems.networks.plain import Plain, write_gradient
+from fedsim.problems.networks.side_effects import SideEffects
 
 CHUNK_BYTES = 1 << 28  # estimated memory that one call may use on the CPU
 SHARE = 8  # on an accelerator, one call may use the free memory divided by this number
-LARGE = 1 << 20  # parameters above which gradients are collected tensor by tensor, to save memory
-APART = 0.1  # noise on the initial parameters for testing whether records depend on each other (standard deviation)
+UNDIVIDED = 64  # an evaluation that parts would change is only divided if it is this many times larger than a part
+STEP = 0.01  # length of a step in a comparison, relative to the length of the model
 
-PerRecord = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+Terms = Callable[[torch.Tensor, torch.Tensor, Augment | None], Iterable[torch.Tensor]]
 
 
 class RowGradients:
-    """`sum_j weights_j loss(model_x(a_j), b_j)` of every row, and its gradient with respect to x.
+    """The loss of every row on its batch, and its gradient with respect to x.
 
     Args:
         layout: layout of the model, in the data type and on the device of the rows.
         side_effects: side effects of the model during training.
-        read: the model as a function of records.
-        per_record: loss function `(output [m, ...], labels [m, ...]) -> losses [m]`.
+        plain: the objective.
         a, b: all records `[N, ...]` and their labels `[N, ...]`, on the same device.
+        samples: records for the comparison with the plain path.
         augment: function that changes the records in every training step.
 
-    Raises:
-        InputError: the loss is not one number per record, or the losses of records depend on each other.
+    Attributes:
+        why_plain: reason why the loss is not computed from single records, or None if it is.
+        depends_on_batch: whether the output of a record depends on other records in training, and in evaluation.
+        repeats: whether the same step gives the same result again.
+        last_pass: what the last call of `gradient` did apart from the gradient.
     """
 
     def __init__(
         self,
         layout: ModelLayout,
         side_effects: SideEffects,
-        read: Reader,
-        per_record: PerRecord,
+        plain: Plain,
         a: torch.Tensor | Items,
         b: torch.Tensor,
+        samples: Samples,
         augment: Augment | None = None,
     ) -> None:
-        self.layout, self._side_effects, self._read = layout, side_effects, read
-        self._per_record, self._a, self._b, self._augment = per_record, a, b, augment
+        self.layout, self.side_effects, self.plain, self._read = layout, side_effects, plain, plain.read
+        self._per_record, self._a, self._b, self._augment = plain.loss.each, a, b, augment
         self._together = vmap(grad(self.weighted), randomness="error")
         self._recorded = Recorded(self._gradient)
         self._room = _room(a.device)
-        self._losses = vmap(self.weighted, randomness="error")
+        self._losses: Callable[..., torch.Tensor] | None = None
         self._dense: DenseRows | None = None
-        self._written = False  # whether to use the explicit gradient of the loss; the test calls below need autograd
-        self.batch_support = self._probe()
-        self._written = per_record is cross_entropy
-        self._dense = None if self.batch_support.alone or side_effects.any else dense_rows(layout, per_record, a, b)
+        self._written = False  # whether to use the explicit gradient of the loss
+        self._skipped = [number for number, name in enumerate(layout.names) if name in side_effects.skipped]
+        self.why_plain: str | None = "it is not compared yet"
+        self.batch_support = BatchSupport(self.why_plain, 1 << 20)
+        self.last_pass, self._samples, self._is_divisible = Pass(), samples, False
+        self._choose_shortcuts()
+        layout.load(layout.initial, layout.initial_buffers)
 
     def gradient(
-        self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor, training: Training | torch.Tensor
+        self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor, training: Training | torch.Tensor | None
     ) -> torch.Tensor:
         """Return the gradients `[rows, dim]` at `x [rows, dim]`.
 
@@ -93,10 +101,9 @@ class RowGradients:
             training: seeds and buffers for a training step of a model with side effects, or only its buffers
                 `[rows, buffers]` for evaluation mode.
         """
-        if self._side_effects.any:
-            return self._with_side_effects(x, places, weights, training)
         if self.batch_support.alone:
-            return self._one_by_one(x, places, weights)
+            return self.one_by_one(x, places, weights, training if self.side_effects.any else None)
+        self.last_pass = Pass(None, {self.layout.part(number): range(len(x)) for number in self._skipped})
         chunks = list(self._chunks(*weights.shape))
         if len(chunks) == 1:
             return self._recorded(x, places, weights)
@@ -111,85 +118,166 @@ class RowGradients:
             return self._dense(x, places, weights)
         return self._together(x, self._a[places], self._b[places], weights)
 
+    def one_by_one(
+        self,
+        x: torch.Tensor,
+        places: torch.Tensor,
+        weights: torch.Tensor,
+        training: Training | torch.Tensor | None,
+        terms: Sequence[Terms] | None = None,
+    ) -> torch.Tensor:
+        """Return the gradients of one row after another, and write the new buffers to `training`.
+
+        Args:
+            terms: for each row, a function that replaces the loss. It gets record numbers, weights and augmentation.
+        """
+        layout, padded, gradients = self.layout, not bool(weights.all()), torch.empty_like(x)
+        is_training, change, missing = isinstance(training, Training), None, dict[tuple[int, int], list[int]]()
+        before = training.buffers if isinstance(training, Training) else training
+        after = None if before is None else torch.empty_like(before)
+        augment = self._augment if is_training else None
+        with ExitStack() as stack:
+            if is_training:
+                stack.enter_context(seeded())
+            for row in range(len(x)):
+                records = _used(places[row], weights[row]) if padded else (places[row], weights[row])
+                of_row = None if terms is None else terms[row]
+                if isinstance(training, torch.Tensor):
+                    with self.evaluating(x[row], training[row]):
+                        self._write(*records, gradients[row])
+                    continue
+                if training is not None and (self.side_effects.draws or terms is not None):
+                    follow(int(training.seeds[row]))
+                layout.load(x[row], None if before is None else before[row])
+                for number in self._write(*records, gradients[row], augment, of_row):
+                    missing.setdefault(layout.part(number), []).append(row)
+                self.plain.after_step()
+                layout.require_constant()
+                if after is not None:
+                    after[row] = layout.read_buffers()
+                if layout.has_changed(x[row], self.side_effects.writes or self.side_effects.branches):
+                    change = torch.zeros_like(x) if change is None else change
+                    change[row] = layout.read_parameters() - x[row]
+        if isinstance(training, Training) and after is not None:
+            training.buffers = after
+        self.last_pass = Pass(change, missing)
+        return gradients
+
+    def _write(
+        self,
+        places: torch.Tensor,
+        weights: torch.Tensor,
+        out: torch.Tensor,
+        augment: Augment | None = None,
+        terms: Terms | None = None,
+    ) -> list[int]:
+        """Write the gradient of the loaded model to `out [dim]`, and return the numbers of the tensors without one."""
+        terms = terms or (self._plain_terms if self.why_plain else self._terms_of_records)
+        try:
+            return write_gradient(self.layout, terms(places, weights, augment) if len(places) else (), out)
+        except ValueError as error:
+            if len(places) > 1 or "more than 1" not in str(error):
+                raise
+            raise InputError(
+                f"problem.model: batch norm cannot train on a batch of a single record ({error}); {NO_LONE_RECORDS}"
+            ) from error
+
+    def _plain_terms(self, places: torch.Tensor, weights: torch.Tensor, augment: Augment | None) -> Iterator[Any]:
+        size = self.size if self._is_divisible else len(places)
+        for chosen, weight in _equally_weighted(places, weights):
+            for term in self.plain.terms(self._a, self._b, chosen, size, augment):
+                yield weight * term
+
+    def _terms_of_records(self, places: torch.Tensor, weights: torch.Tensor, augment: Augment | None) -> Iterator[Any]:
+        for part in self._parts(len(places)) if self._is_divisible else [slice(None)]:
+            a = self._a[places[part]] if augment is None else augment(self._a[places[part]])
+            yield self._term(self._read(a), self._b[places[part]], weights[part])
+
+    def _term(self, output: torch.Tensor, b: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+        if self._written and output.ndim == 2:
+            # The gradient of this product is exactly the slope. torch would import sympy if it received the slope.
+            return (output * cross_entropy_slope(output.detach(), b, weights)).sum()
+        return (weights * self._per_record(output, b)).sum()
+
     def trains_on_one(self, place: int) -> bool:
         """Return whether the model can train on a batch with only this record. Batch norm may not support it."""
-        if not self._side_effects.changes:
+        if not (self.side_effects.changes or self.depends_on_batch[0]):
             return True
-        layout, one = self.layout, torch.tensor([place], device=self._a.device)
-        with seeded(0):
-            try:
-                out = torch.empty_like(layout.initial)
-                self._one(layout.initial, one, layout.initial.new_ones(1), out, layout.initial_buffers)
-            except InputError:
-                return False
+        try:
+            self.of_record(self.layout.initial, torch.tensor(place, device=self._a.device))
+        except InputError:
+            return False
         return True
 
-    def _one_by_one(
-        self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor, buffers: torch.Tensor | None = None
-    ) -> torch.Tensor:
-        found, padded = torch.empty_like(x), not bool(weights.all())
-        for row in range(len(x)):
-            own = places[row], weights[row]
-            self._one(x[row], *(_used(*own) if padded else own), found[row], None if buffers is None else buffers[row])
-        return found
+    def of_record(self, x: torch.Tensor, place: torch.Tensor) -> torch.Tensor:
+        """Return the gradient `[dim]` of a single record at `x [dim]`, by `backward()`."""
+        return self.one_by_one(x[None], place.reshape(1, 1), x.new_ones(1, 1), self._training(1))[0]
 
-    def _with_side_effects(
-        self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor, training: Training | torch.Tensor
-    ) -> torch.Tensor:
-        """Return the gradients of a model with side effects, and write its new buffers to `training`."""
-        if isinstance(training, torch.Tensor):
-            with self._evaluating():
-                return self._one_by_one(x, places, weights, training)
-        padded = not bool(weights.all())
-        found = torch.empty_like(x)
-        buffers = torch.empty_like(training.buffers)
-        with seeded():
-            for row, seed in enumerate(training.seeds.tolist()):
-                if self._side_effects.draws:
-                    follow(seed)
-                own = places[row], weights[row]
-                self._one(x[row], *(_used(*own) if padded else own), found[row], training.buffers[row], self._augment)
-                buffers[row] = self.layout.read_buffers()
-        training.buffers = buffers
-        return found
+    def _training(self, rows: int) -> Training | None:
+        """Return fixed seeds and the initial buffers for a trial step, if the model needs them."""
+        buffers = self.layout.initial_buffers.expand(rows, -1)
+        return Training(np.zeros(rows, np.uint64), buffers) if self.side_effects.any else None
 
     def losses(
         self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor, buffers: torch.Tensor | None = None
     ) -> torch.Tensor:
         """Return the losses `[rows]` in evaluation mode. Arguments are as in `gradient`, `buffers [rows, buffers]`."""
-        with torch.no_grad(), self._evaluating():
-            if self.batch_support.alone:
+        with torch.no_grad():
+            if self._losses is None:
                 rows = [None] * len(x) if buffers is None else buffers
-                found = [self._one_loss(*row) for row in zip(x, places, weights, rows, strict=True)]
-                return torch.stack(found)
+                return torch.stack([self._one_loss(*row) for row in zip(x, places, weights, rows, strict=True)])
             total = x.new_zeros(len(x))
-            for rows, own in self._chunks(*weights.shape):
-                chosen = places[rows, own]
-                total[rows] += self._losses(x[rows], self._a[chosen], self._b[chosen], weights[rows, own])
+            with self.layout.evaluating():
+                for rows, own in self._chunks(*weights.shape):
+                    chosen = places[rows, own]
+                    total[rows] += self._losses(x[rows], self._a[chosen], self._b[chosen], weights[rows, own])
             return total
 
-    def outputs(
+    def _one_loss(
+        self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor, buffers: torch.Tensor | None
+    ) -> torch.Tensor:
+        places, weights = _used(places, weights)
+        total = x.new_zeros(())
+        with self.evaluating(x, buffers):
+            if self.why_plain:
+                for chosen, weight in _equally_weighted(places, weights):
+                    total += weight * self.plain.measure(self._a, self._b, chosen, self.evaluation_size)
+                return total
+            for chosen, part in zip(places.split(self.size), weights.split(self.size), strict=True):
+                total += (part * self._per_record(self._read(self._a[chosen]), self._b[chosen])).sum()
+        return total
+
+    def measure(
         self,
         x: torch.Tensor,
-        a: torch.Tensor | Items,
-        buffers: torch.Tensor | None = None,
-        places: torch.Tensor | None = None,
-    ) -> Iterator[tuple[slice | torch.Tensor, torch.Tensor]]:
-        """Yield parts of the records `a` (or only of those at `places`), with the model's output in evaluation mode."""
-        with torch.no_grad(), self._evaluating():
-            self.layout.load(x, buffers)
-            for own in self._parts(len(a) if places is None else len(places)):
-                records = own if places is None else places[own]
-                yield records, self._read(a[records])
+        buffers: torch.Tensor,
+        records: tuple[torch.Tensor | Items, torch.Tensor, torch.Tensor],
+        see: Callable[[Any, torch.Tensor], None],
+    ) -> float:
+        """Return the loss of a model on `records` (inputs, labels, places), and show outputs and labels to `see`."""
+        a, b, places = records
+        with torch.no_grad(), self.evaluating(x, buffers):
+            if self.why_plain:
+                return float(self.plain.measure(a, b, places, self.evaluation_size, see))
+            total = count = 0.0
+            for part in places.split(self.size):
+                output, label = self._read(a[part]), b[part]
+                amounts = self.plain.loss.amounts(label)
+                total += float((self._per_record(output, label).double() * amounts).sum())
+                count += float(amounts.sum())
+                see(output, label)
+        return total / count if count else 0.0
 
     @contextmanager
-    def _evaluating(self) -> Iterator[None]:
-        """Put the model into evaluation mode, with the same random numbers for reading the records every time."""
-        if not self._side_effects.any:
+    def evaluating(self, x: torch.Tensor, buffers: torch.Tensor | None) -> Iterator[None]:
+        """Load a row, and put the model into evaluation mode, with the same random numbers every time."""
+        self.layout.load(x, buffers)
+        # `train()` undoes the merging of adapters only up to rounding.
+        merged = [(tensor, tensor.clone()) for tensor in map(self.layout.tensor, self.side_effects.merged)]
+        with seeded(0) if self.side_effects.draws else ExitStack(), self.layout.evaluating():
             yield
-            return
-        with evaluating(self.layout.model), seeded(0):
-            yield
+        for tensor, before in merged:
+            tensor.data = before
 
     def output(self, x: torch.Tensor, a: torch.Tensor) -> torch.Tensor:
         """Return the output of the model with the parameters `x [dim]` for the records `a`."""
@@ -203,97 +291,26 @@ class RowGradients:
         """Return the weighted loss of one row."""
         return (weights * self._per_record(self.output(x, a), b)).sum()
 
-    def _one(
-        self,
-        x: torch.Tensor,
-        places: torch.Tensor,
-        weights: torch.Tensor,
-        out: torch.Tensor,
-        buffers: torch.Tensor | None = None,
-        augment: Augment | None = None,
-    ) -> None:
-        """Write the gradient of one row to `out [dim]`."""
-        self.layout.load(x, buffers)
-        if not len(places):
-            out.zero_()
-        parts = [slice(0, len(places))] if self._side_effects.changes and len(places) else self._parts(len(places))
-        for part in parts:
-            a = self._a[places[part]] if augment is None else augment(self._a[places[part]])
-            try:
-                self._write_slopes(a, self._b[places[part]], weights[part], out, add=part.start > 0)
-            except ValueError as error:
-                if len(a) > 1 or not self._side_effects.changes:
-                    raise
-                raise InputError(
-                    f"problem.model: batch norm cannot train on a batch of a single record ({error}); {NO_LONE_RECORDS}"
-                ) from error
+    @property
+    def size(self) -> int:
+        """Number of records that fit into the memory."""
+        return max(1, self._room // self.batch_support.record_bytes)
 
-    def _write_slopes(
-        self, a: torch.Tensor, b: torch.Tensor, weights: torch.Tensor, out: torch.Tensor, add: bool
-    ) -> None:
-        """Write the gradient of the loaded model's weighted loss to `out [dim]`, or add it."""
-        with torch.enable_grad():
-            output = self._read(a)
-            if self._written and output.ndim == 2:
-                # The gradient of this product is exactly the slope. torch would import sympy if it received the slope.
-                value = (output * cross_entropy_slope(output.detach(), b, weights)).sum()
-            else:
-                value = (weights * self._per_record(output, b)).sum()
-        del output
-        if self.layout.dim >= LARGE:
-            self._write_by_tensor(value, out, add)
-            return
-        slopes = torch.autograd.grad(value, self.layout.trained, allow_unused=True, materialize_grads=True)
-        flat = [part.reshape(-1) for part in slopes]
-        if add:
-            out += torch.cat(flat)
-        else:
-            torch.cat(flat, out=out)
-
-    def _write_by_tensor(self, value: torch.Tensor, out: torch.Tensor, add: bool) -> None:
-        """Write the gradient of `value` to `out [dim]`, or add it. Each tensor is freed before the next is computed."""
-        parts: dict[torch.Tensor, torch.Tensor] = dict(
-            zip(self.layout.trained, out.split(self.layout.sizes), strict=True)
-        )
-        unused = set(parts)
-
-        def collect(parameter: torch.Tensor) -> None:
-            assert parameter.grad is not None
-            part, gradient = parts[parameter], parameter.grad.reshape(-1)
-            part.add_(gradient) if add else part.copy_(gradient)
-            parameter.grad = None
-            unused.discard(parameter)
-
-        hooks = [parameter.register_post_accumulate_grad_hook(collect) for parameter in parts]
-        try:
-            value.backward(inputs=self.layout.trained)
-        finally:
-            for hook in hooks:
-                hook.remove()
-        if not add:
-            for parameter in unused:
-                parts[parameter].zero_()
-
-    def _one_loss(
-        self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor, buffers: torch.Tensor | None
-    ) -> torch.Tensor:
-        places, weights = _used(places, weights)
-        self.layout.load(x, buffers)
-        total = x.new_zeros(())
-        for part in self._parts(len(places)):
-            total += (weights[part] * self._per_record(self._read(self._a[places[part]]), self._b[places[part]])).sum()
-        return total
+    @property
+    def evaluation_size(self) -> int:
+        """Number of records that the model evaluates at a time."""
+        is_exact = not self.why_plain or (self.plain.division is not None and not self.depends_on_batch[1])
+        return self.size if is_exact else UNDIVIDED * self.size
 
     def _parts(self, records: int) -> Iterator[slice]:
-        size = max(1, self._room // self.batch_support.record_bytes)
-        return (slice(begin, min(begin + size, records)) for begin in range(0, records, size))
+        return (slice(begin, min(begin + self.size, records)) for begin in range(0, records, self.size))
 
     def _chunks(self, rows: int, records: int) -> Iterator[tuple[slice, slice]]:
         """Yield ranges of rows and of records that fit into the memory.
 
         A range never has a single row, except if there is only one.
         """
-        widest = min(records, max(1, self._room // self.batch_support.record_bytes))
+        widest = min(records, self.size)
         per_row = widest * self.batch_support.record_bytes + 4 * self.layout.dim * self.layout.initial.element_size()
         count = min(-(-rows * per_row // self._room), max(1, rows // 2))
         for part in range(count):
@@ -301,91 +318,136 @@ class RowGradients:
             for chunk in self._parts(records):
                 yield chosen, chunk
 
-    def _probe(self) -> BatchSupport:
-        self.batch_support = BatchSupport("not looked at yet", 1 << 20)
-        four = torch.arange(4, device=self._a.device) % len(self._a)
-        if self._read.recurrent:
-            self._read.recurrent = self._trains(four)
-        with self._evaluating():
-            small, large = self._operations(four[:2]), self._operations(four)
-            self._require_per_record_independence()
+    def _choose_shortcuts(self) -> None:
+        """Take every shortcut that is possible for this model and agrees with the plain path."""
+        layout, plain, effects = self.layout, self.plain, self.side_effects
+        self.tolerance = effects.epsilon**0.5
+        facts = independence(layout, plain, self.evaluating, self._a, self._b, self._samples, effects.epsilon**0.4)
+        self.depends_on_batch, why_plain = (not facts.in_training, not facts.in_evaluation), facts.why_not_by_records
+        if plain.loss.of_model or plain.loss.auxiliary:
+            plain.division = "means" if facts.is_mean else None
+        else:
+            plain.division = "outputs" if facts.has_tensor else None
+        # Hooks may be any functions of the gradient of the whole batch.
+        hooks = [m._backward_hooks or m._backward_pre_hooks for m in layout.model.modules()]
+        has_hooks = any(hooks) or any(parameter._backward_hooks for parameter in layout.trained)
+        expected = self._two_steps()
+        self.repeats = facts.repeats
+        self._is_divisible = facts.in_training and not (effects.changes or effects.writes or has_hooks)
+        self.why_plain = why_plain
+        self._read.compiled = not why_plain and self._has_compiled_layers()
+        small, large = self._operations()
         # Some results of operations are views, and not all of them exist at the same time. Half of their total size is
         # a generous estimate.
-        held = max(1, (large.elements - small.elements) // 4 * self.layout.initial.element_size())
-        return BatchSupport(self._why_alone(large.names, four), held)
+        held = max(1, (large.elements - small.elements) // 4 * layout.initial.element_size())
+        self.batch_support = BatchSupport(self.why_plain or "it is not compared yet", held)
+        self._written = self._per_record is cross_entropy
+        if self._read.compiled and self._differs_from(expected):
+            self._read.compiled = False
+        self.why_plain = self.why_plain or self._differs_from(expected)
+        alone = self.why_plain or ("it has hooks on gradients" if has_hooks else self._why_alone(large.names))
+        self.batch_support = BatchSupport(alone, held)
+        if not alone:
+            self.batch_support = BatchSupport(self._choose_rows_together(expected), held)
 
-    def _trains(self, places: torch.Tensor) -> bool:
-        """Return whether the model can train with compiled layers.
+    def _has_compiled_layers(self) -> bool:
+        has_gru = any(isinstance(part, torch.nn.GRU) for part in self.layout.model.modules())
+        return has_gru and self._read.precision is None and self._a.device.type == "cpu"
 
-        It cannot if it uses `torch.utils.checkpoint`, which computes the layers again during the backward pass.
-        """
-        layout = self.layout
-        weights = layout.initial.new_full((len(places),), 1.0 / len(places))
-        with seeded(0):
-            try:
-                self._one(layout.initial, places, weights, torch.empty_like(layout.initial), layout.initial_buffers)
-            except RuntimeError:
-                return False
-            finally:
-                layout.load(layout.initial, layout.initial_buffers)
-        return True
-
-    def _operations(self, places: torch.Tensor) -> Operations:
-        initial = self.layout.initial
-        with Operations() as seen:
-            weights = initial.new_full((len(places),), 1.0 / len(places))
-            self._one(initial, places, weights, torch.empty_like(initial))
+    def _probe(self, count: int) -> Operations:
+        """Return the operations of a gradient of this number of records."""
+        layout, places = self.layout, torch.arange(count, device=self._a.device) % len(self._a)
+        x, buffers = layout.initial, layout.initial_buffers
+        layout.load(x, buffers)
+        with self.evaluating(x, buffers) if self.side_effects.any else ExitStack(), Operations() as seen:
+            self._write(places, x.new_full((count,), 1.0 / count), torch.empty_like(x))
         return seen
 
-    def _require_per_record_independence(self) -> None:
-        """Raise an InputError if the loss of a record depends on other records, because f_i is a mean over records."""
-        eight = torch.linspace(0, len(self._a) - 1, 8).long().to(self._a.device)
-        initial = self.layout.initial
-        noise = torch.randn(len(initial), generator=torch.Generator().manual_seed(0), dtype=torch.float64)
-        x = initial + APART * noise.to(initial)
-        with torch.no_grad():
-            self.layout.load(x)
-            a, b = self._a[eight], self._b[eight]
-            parts = [slice(0, 8), slice(0, 2), slice(2, 4), slice(4, 6), slice(6, 8)]
-            if self._side_effects.draws:
-                parts.append(parts[0])
-            whole, *pairs = (self._per_record(self._read(a[part]), b[part]) for part in parts)
-            if self._side_effects.draws and not torch.equal(whole, pairs.pop()):
-                return  # The loss itself is random, also when the model evaluates, so nothing can be compared.
-        types = {p.dtype for p in self.layout.model.parameters() if p.is_floating_point()}
-        coarsest = max(torch.finfo(dtype).eps for dtype in types | {self._read.precision or self.layout.initial.dtype})
-        in_pairs, tolerance = torch.cat(pairs), coarsest**0.4  # well above the rounding error
-        if not torch.allclose(whole, in_pairs, rtol=tolerance, atol=tolerance, equal_nan=True):
-            raise InputError(
-                f"problem.model: the losses of eight records are {_few(whole)} in one batch, but {_few(in_pairs)} in"
-                " batches of two, even in evaluation mode. They must not depend on the batch. Use a norm with running"
-                " statistics, group norm or layer norm"
-            )
+    def _operations(self) -> tuple[Operations, Operations]:
+        """Return the operations for two and for four records, and drop the shortcuts that fail on them."""
+        while True:
+            try:
+                return self._probe(2), self._probe(4)
+            except FAILURES as error:
+                if self.why_plain:
+                    raise
+                # `torch.utils.checkpoint` computes layers again during the backward pass, without the compiled code.
+                self.why_plain = None if self._read.compiled else f"it fails on single records: {_first_line(error)}"
+                self._read.compiled = False
 
-    def _why_alone(self, names: set[str], places: torch.Tensor) -> str | None:
-        if self._side_effects.any:
-            return "it uses random numbers" if self._side_effects.draws else "training changes its buffers"
-        if self._read.recurrent and self._a.device.type == "cpu":
-            return "it has GRU layers, which are compiled for one row at a time"
-        if self._read.precision is not None and self._a.device.type == "cpu":
-            return "the rounding of products in bfloat16 may depend on the other rows"
-        unknown = sorted(names - KEEPS_BITS)
-        if unknown and self._a.device.type == "cpu":  # other devices are not reproducible, and faster with all rows
-            return f"the rounding of {', '.join(unknown)} may depend on the other rows"
-        if dense_rows(self.layout, self._per_record, self._a, self._b) is not None:
-            return None  # do not try vmap, which would import the compiler of torch
-        initial = self.layout.initial
-        weights, twice = initial.new_full((2, len(places)), 1.0), places.expand(2, -1)
+    def _two_steps(self) -> list[Outcome]:
+        """Return the outcomes of two steps of two nodes, with the shortcuts that are currently chosen."""
+        layout, batches, outcomes = self.layout, self._samples.batches, []
+        # Large models have no memory for several rows.
+        for group in [[batch] for batch in batches] if self.batch_support.alone else [batches]:
+            x, training = layout.initial.expand(len(group), -1).contiguous(), self._training(len(group))
+            places = torch.stack([batch[torch.arange(len(group[0])) % len(batch)] for batch in group])
+            weights = x.new_zeros(places.shape)
+            for row, batch in enumerate(group):
+                amounts = self.plain.loss.amounts(self._b[batch])
+                is_labelled = (amounts > 0) & (not self.why_plain)
+                weights[row, : len(batch)] = torch.where(is_labelled, amounts / amounts.sum(), 1 / len(batch)).to(x)
+            of_rows: list[list[Outcome]] = [[] for _ in group]
+            for step in range(2):
+                g = self.gradient(x, places, weights, training)
+                buffers = x[:, :0] if training is None else training.buffers
+                losses = self.losses(x, places, weights, buffers)
+                for row, steps in enumerate(of_rows):
+                    steps.append(outcome(g[row], layout.sizes, buffers[row], losses[row]))
+                if not step:
+                    length = STEP * layout.initial.norm().clamp(min=1) / g.norm(dim=1, keepdim=True).clamp(min=1e-6)
+                    x = g.mul_(-length).add_(x)
+            outcomes += [step for steps in of_rows for step in steps]
+        return outcomes
+
+    def _differs_from(self, expected: list[Outcome]) -> str | None:
+        """Return how the current shortcuts differ from the plain path, or None if they agree with it."""
         try:
-            with Operations() as seen:
-                self._gradient(initial.expand(2, -1), twice, weights)
-        except (RuntimeError, ValueError, TypeError, NotImplementedError) as error:
-            return f"it cannot be vmapped: {str(error).splitlines()[0]}"
-        if seen.names & SHARED_MATRIX:
-            return (
-                "all rows share a matrix (a layer that is not trained), whose products' bits may depend on their number"
-            )
-        return None
+            with warnings.catch_warnings(action="ignore"):
+                how = difference(expected, self._two_steps(), self.tolerance)
+        except (*FAILURES, NotImplementedError) as error:
+            return f"a shortcut fails: {_first_line(error)}"
+        return how and f"a shortcut gives {how} than a plain training loop"
+
+    def _why_alone(self, names: set[str]) -> str | None:
+        effects, is_cpu = self.side_effects, self._a.device.type == "cpu"
+        unknown = sorted(names - KEEPS_BITS)
+        reasons = {
+            "it uses random numbers": effects.draws,
+            "training changes its buffers": effects.changes,
+            "it changes its parameters itself": effects.writes,
+            "its eval() changes its weights": effects.merged,
+            "the output of a record depends on the batch": self.depends_on_batch[0],
+            "it uses some parameters only for some records": effects.varies,
+            "it stores values outside its buffers": not self.repeats,
+            "it has GRU layers, which are compiled for one row at a time": self._read.compiled,
+            "the rounding of products in bfloat16 may depend on the other rows": self._read.precision and is_cpu,
+            # Other devices are not reproducible, and faster with all rows.
+            f"the rounding of {', '.join(unknown)} may depend on the other rows": unknown and is_cpu,
+        }
+        return next((reason for reason, applies in reasons.items() if applies), None)
+
+    def _choose_rows_together(self, expected: list[Outcome]) -> str | None:
+        """Choose the way to compute all rows at once. Return the reason if there is none."""
+        # Compiled code comes first, because vmap would import the compiler of torch.
+        self._dense = dense_rows(self.layout, self._per_record, self._a, self._b)
+        if self._dense is not None and self._differs_from(expected):
+            self._dense = None
+        if self._dense is None:
+            four = (torch.arange(4, device=self._a.device) % len(self._a)).expand(2, -1)
+            try:
+                with Operations() as seen:
+                    self._gradient(self.layout.initial.expand(2, -1), four, self.layout.initial.new_ones(2, 4))
+            except (*FAILURES, NotImplementedError) as error:
+                return f"it cannot be vmapped: {_first_line(error)}"
+            if seen.names & SHARED_MATRIX:
+                return "all rows share a matrix (a frozen layer), whose products' bits may depend on their number"
+        self._losses = vmap(self.weighted, randomness="error")
+        if not self._differs_from(expected):
+            return None
+        # Some layers take other branches in evaluation mode, which vmap does not support.
+        self._losses = None
+        return self._differs_from(expected)
 
 
 def _room(device: torch.device) -> int:
@@ -396,11 +458,21 @@ def _room(device: torch.device) -> int:
     return max(CHUNK_BYTES, (torch.cuda.mem_get_info(device)[0] + kept) // SHARE)
 
 
-def _few(losses: torch.Tensor) -> str:
-    return ", ".join(f"{loss:.3g}" for loss in losses.tolist())
+def _first_line(error: Exception) -> str:
+    return (str(error) or type(error).__name__).splitlines()[0]
 
 
 def _used(places: torch.Tensor, weights: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the records of one row and their weights, without padding."""
     used = weights != 0
     return places[used], weights[used]
+
+
+def _equally_weighted(places: torch.Tensor, weights: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yield the records that have the same weight, with their total weight. A loss of torch takes no such weights.
+
+    Batches of a node have a single weight. Pooled records of nodes with different weights have several.
+    """
+    for weight in weights.unique():
+        chosen = weights == weight
+        yield places[chosen], weights[chosen].sum()

@@ -7,7 +7,7 @@ from torch import nn
 
 import fedsim
 from fedsim.errors import InputError, Unsupported
-from fedsim.problems.networks import row_gradients
+from fedsim.problems.networks import plain
 
 
 def plain_gradient(model, inputs, labels, dtype=None):
@@ -21,7 +21,7 @@ def plain_gradient(model, inputs, labels, dtype=None):
 @pytest.mark.parametrize("large", [1, 1 << 20])
 def test_gradients_with_mixed_precision_are_those_of_a_torch_loop(large, monkeypatch):
     """Parameters and gradients are float32, and products bfloat16. Large models give the same bits as small ones."""
-    monkeypatch.setattr(row_gradients, "LARGE", large)
+    monkeypatch.setattr(plain, "LARGE", large)
     model, (inputs, labels) = Tied(), texts()
     problem = fedsim.Network(model, (inputs, labels), mixed_precision=torch.bfloat16).problem(1, 0, None)
     x, nodes = problem.initial[None], problem.parts[0]
@@ -43,7 +43,7 @@ def test_a_large_batch_is_computed_in_parts_that_fit_into_the_memory(monkeypatch
     whole = plain_gradient(model, {name: value[nodes] for name, value in inputs.items()}, labels[nodes])
     monkeypatch.setattr(problem._rows, "_room", 5 * problem._rows.batch_support.record_bytes)
     for large in (1, 1 << 20):
-        monkeypatch.setattr(row_gradients, "LARGE", large)
+        monkeypatch.setattr(plain, "LARGE", large)
         with torch.no_grad():
             problem.module.register_forward_pre_hook(
                 lambda _, args, named: sizes.append(len(named["input_ids"])), with_kwargs=True

@@ -155,10 +155,11 @@ class ThisBatch(torch.nn.Sequential):
         super().__init__(torch.nn.Linear(features, 4), norm, torch.nn.Linear(4, outputs))
 
 
-def test_a_model_whose_losses_depend_on_the_batch_is_refused():
-    """Without running statistics there is no loss of a single record, whose mean a node's objective is."""
-    with pytest.raises(InputError, match=r"the losses of eight records are .* They must not depend on the batch"):
-        image_problem(ThisBatch(64, 3), 8)
+def test_a_model_whose_losses_depend_on_the_batch_takes_the_plain_path():
+    """Without running statistics there is no loss of a single record, so the model reads whole batches."""
+    assert (
+        "plain loop: the output of a record depends on the batch" in image_problem(ThisBatch(64, 3), 8).facts()["rows"]
+    )
 
 
 class Shared(torch.nn.Module):

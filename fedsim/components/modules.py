@@ -1,0 +1,71 @@
+"""Copies of users' torch modules."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from functools import partial
+from types import CellType, FunctionType, MethodType
+from typing import Any
+
+import torch
+
+
+def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = False) -> tuple[torch.nn.Module, Any]:
+    """Return copies of a module and of its loss. If the loss refers to the module, its copy refers to the new one.
+
+    Unlike `deepcopy`, this keeps the hooks of parameters, and supports weights that are computed from others, as with
+    pruning.
+
+    Args:
+        share_frozen: whether the frozen parameters of both modules use the same memory.
+    """
+    memo: dict[int, Any] = {}
+    for module in model.modules():
+        for value in (*vars(module).values(), *module._buffers.values()):
+            if isinstance(value, torch.Tensor) and not value.is_leaf:
+                memo[id(value)] = value.detach().clone()
+    for p in model.parameters() if share_frozen else ():
+        if not p.requires_grad and type(p) is torch.nn.Parameter:
+            memo[id(p)] = torch.nn.Parameter(p.detach(), requires_grad=False)
+    twin = deepcopy(model, memo)
+    parts = {id(part): memo[id(part)] for part in (*model.modules(), *model.parameters()) if id(part) in memo}
+    for before, after in zip(model.parameters(), twin.parameters(), strict=True):
+        after.grad = None
+        for hook in (before._backward_hooks or {}).values():
+            after.register_hook(_rebound(hook, parts))
+    for module in twin.modules():
+        for hooks in (module._forward_pre_hooks, module._forward_hooks):
+            hooks.update({key: _rebound(hook, parts) for key, hook in hooks.items()})
+    return twin, deepcopy(loss, memo) if isinstance(loss, torch.nn.Module) else _rebound(loss, parts)
+
+
+def _rebound(function: Any, parts: dict[int, Any]) -> Any:
+    """Return a function that uses the copies in `parts` wherever this one names a layer or a parameter."""
+
+    def new(value: Any) -> Any:
+        return parts.get(id(value), value)
+
+    if isinstance(function, partial):
+        keywords = {name: new(value) for name, value in function.keywords.items()}
+        return partial(_rebound(function.func, parts), *map(new, function.args), **keywords)
+    if isinstance(function, MethodType):
+        return MethodType(function.__func__, new(function.__self__))
+    if not isinstance(function, FunctionType):
+        return function
+    cells = function.__closure__ or ()
+    closure = tuple(CellType(new(_content(cell))) if id(_content(cell)) in parts else cell for cell in cells)
+    names = {name: new(value) for name, value in function.__globals__.items() if id(value) in parts}
+    defaults = function.__defaults__ or ()
+    if not names and not any(id(value) in parts for value in (*map(_content, cells), *defaults)):
+        return function
+    scope = function.__globals__ | names if names else function.__globals__
+    twin = FunctionType(function.__code__, scope, function.__name__, tuple(map(new, defaults)), closure)
+    twin.__kwdefaults__ = function.__kwdefaults__
+    return twin
+
+
+def _content(cell: CellType) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:  # The variable has no value yet.
+        return None

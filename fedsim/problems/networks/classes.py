@@ -1,0 +1,109 @@
+"""How the outputs of a network predict classes. The loss decides this, so fedsim asks it with made-up outputs."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from fedsim.errors import InputError
+from fedsim.problems.networks.losses import FAILURES, Loss
+
+Predict = Callable[[Any], torch.Tensor]
+SETTLE = "If that is wrong, set problem.predict to a function from the outputs to the classes"
+
+
+@dataclass(frozen=True)
+class Classes:
+    """The rule by which outputs predict classes.
+
+    Attributes:
+        axis: axis of the outputs that has a score for each class, or None if there is a single score for each label.
+        threshold: a single score above this number predicts class 1. It is 0 for logits, and 0.5 for probabilities.
+        predict: the user's function from outputs to classes, which replaces this rule.
+        note: a sentence for the user if the loss has not settled the rule.
+    """
+
+    axis: int | None = None
+    threshold: float = 0.0
+    predict: Predict | None = None
+    note: str = ""
+
+    def __call__(self, output: Any, label: torch.Tensor) -> torch.Tensor:
+        """Return the predicted classes, in the shape of the labels."""
+        if self.predict is not None:
+            return torch.as_tensor(self.predict(output), device=label.device).reshape(label.shape).long()
+        if self.axis is None:
+            return (output > self.threshold).reshape(label.shape).long()
+        return output.argmax(dim=self.axis)
+
+
+def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | None) -> Classes | None:
+    """Return the rule for a model with this output for records with these labels, or None if it predicts no classes.
+
+    Raises:
+        InputError: `predict` does not return one class for each label.
+    """
+    if predict is not None:
+        try:
+            Classes(predict=predict)(output, label)
+        except FAILURES as error:
+            raise InputError(
+                f"problem.predict: it must return classes in the shape of the labels, {list(label.shape)}: {error}"
+            ) from None
+        return Classes(predict=predict)
+    if label.is_floating_point() or not isinstance(output, torch.Tensor):
+        return None
+    output = output.detach()
+    if output.numel() == label.numel():
+        return _of_single_score(output, label, loss)
+    axes = [k for k in range(1, output.dim()) if output.shape[:k] + output.shape[k + 1 :] == label.shape]
+    return _among(axes, output, label, loss) if axes else None
+
+
+def _value(loss: Loss, output: torch.Tensor, label: torch.Tensor) -> float:
+    """Return the loss of made-up outputs, or nan if it does not accept them."""
+    try:
+        with torch.no_grad(), warnings.catch_warnings(action="ignore"):
+            return float(loss(output, label))
+    except (*FAILURES, AssertionError):
+        return math.nan
+
+
+def _of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
+    """Return the rule for one score. Negative logits fit class 0 better than 0 does, but probabilities do not."""
+
+    def value(score: float, answer: int) -> float:
+        return _value(loss, torch.full_like(output, score), torch.full_like(label, answer))
+
+    if value(0.1, 0) < value(0.9, 0) and value(0.9, 1) < value(0.1, 1):
+        return Classes(threshold=0.0 if 0 <= value(-0.5, 0) < value(0.0, 0) else 0.5)
+    unknown = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
+    return Classes(note=f"{unknown}. {SETTLE}")
+
+
+def _among(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
+    """Return the rule with the axis on which right answers lower the loss most."""
+    if len(axes) == 1:
+        return Classes(axes[0])
+    count = output.shape[axes[0]]
+    answers = torch.randint(count, label.shape, generator=torch.Generator().manual_seed(0))
+
+    def value(axis: int, classes: torch.Tensor) -> float:
+        scores = torch.full_like(output, 0.1 / count).scatter(axis, classes.unsqueeze(axis), 0.9)
+        return _value(loss, scores, answers)
+
+    gains = {axis: value(axis, (answers + 1) % count) - value(axis, answers) for axis in axes}
+    best = max(axes, key=gains.__getitem__)
+    is_known = gains[best] > 0
+    best = best if is_known else axes[-1]
+    reason = "as the loss does" if is_known else "although the loss does not show this"
+    note = (
+        f"several axes of the outputs {list(output.shape[1:])} of a record could hold the classes. The accuracy takes "
+        f"axis {best} of a batch, {reason}. If that is wrong, set problem.loss, or problem.predict"
+    )
+    return Classes(best, note=note)
