@@ -138,7 +138,7 @@ class ClientBuffers(_Averaged):
         problem, x0 = run.problem, run.start
         self._layers = problem.local_dim
         self._stay = problem.local_dim + problem.buffers - self._sent
-        first = torch.empty(1, 0) if problem.initial_buffers is None else problem.initial_buffers[None].to(x0.device)
+        first = x0.new_empty(1, 0) if problem.initial_buffers is None else problem.initial_buffers[None].to(x0.device)
         self._server = first[:, : self._sent]
         local = first[:, self._sent :]
         layers = x0[:, problem.dim - self._layers :]
