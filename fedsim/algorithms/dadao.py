@@ -10,6 +10,7 @@ import numpy as np
 
 from fedsim.api.algorithm import Auto, Constant, DynamicsAlgorithm, Guarantee, Sampling, Setting
 from fedsim.api.dynamics import Dynamics
+from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Positive
 from fedsim.api.traits import Traits
 from fedsim.errors import InputError
@@ -100,7 +101,7 @@ class DADAO(DynamicsAlgorithm):
             raise InputError(
                 "algorithm.init: theorem4 needs a common starting point. Use init: local, or start: {kind: zeros}"
             )
-        missing = [name for name in FORMULAS if getattr(self, name) == "auto"]
+        missing = [name for name in FORMULAS if field_values(self)[name] == "auto"]
         if not missing:
             return replace(self, init=init)
         if self.nu == "auto" and setting.L is not None and setting.mu == 0:
@@ -114,7 +115,7 @@ class DADAO(DynamicsAlgorithm):
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return eq. (3) as a table. Its rows and columns are x, xt, y, yt, z, zt."""
-        p = {name: float(getattr(self, name)) for name in FORMULAS}
+        p = {name: float(field_values(self)[name]) for name in FORMULAS}
         flow = np.array(
             [
                 [-p["eta"], p["eta"], 0, 0, 0, 0],
@@ -145,7 +146,7 @@ class DADAO(DynamicsAlgorithm):
             Constant("chi2", setting.chi2, "half the largest effective resistance over edges"),
             Constant("c", c, "max(1, sqrt(2 chi1 chi2))"),
         )
-        return head + tuple(Constant(n, float(getattr(self, n)), self._formula(n, setting)) for n in FORMULAS)
+        return head + tuple(Constant(n, float(field_values(self)[n]), self._formula(n, setting)) for n in FORMULAS)
 
     def _formula(self, name: str, setting: Setting) -> str:
         return FORMULAS[name] if self._is_derived(name, setting) else "from the scenario"
@@ -155,7 +156,7 @@ class DADAO(DynamicsAlgorithm):
         if setting.L is None or (name == "nu" and not setting.mu):
             return False
         nu = "auto" if name == "nu" else self.nu
-        return getattr(self, name) == theory(setting, nu)[name]
+        return field_values(self)[name] == theory(setting, nu)[name]
 
     def guarantee(self, setting: Setting) -> Guarantee | None:
         """Return Theorem 4 with the corrected rate: `E sum_i ||x_i - x*||^2` falls by `exp(-rate t)`."""

@@ -12,6 +12,7 @@ from pydantic import Field
 from fedsim.algorithms.federated import ADAM, Federated
 from fedsim.algorithms.optimisers import Optimiser
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting
+from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeFloat, NonNegativeInt, Positive
 from fedsim.api.requests import Mean, Rows, Shared, Sum
 from fedsim.errors import InputError
@@ -174,9 +175,9 @@ class FZooS(Federated):
         """Apply the preset. Raise an error for options that contradict each other."""
         made = super().resolve(setting)
         for few, many in (("active", "candidates"), ("server_active", "server_candidates")):
-            if getattr(made, few) > getattr(made, many):
+            if field_values(made)[few] > field_values(made)[many]:
                 raise InputError(
-                    f"algorithm.{few}: got {getattr(made, few)}. Use at most {many} = {getattr(made, many)}"
+                    f"algorithm.{few}: got {field_values(made)[few]}. Use at most {many} = {field_values(made)[many]}"
                 )
         if made.gamma == "theory" and made.heterogeneity is None:
             raise InputError(

@@ -10,6 +10,7 @@ import numpy as np
 
 from fedsim.api.algorithm import Auto, Constant, DynamicsAlgorithm, Guarantee, Setting
 from fedsim.api.dynamics import Dynamics
+from fedsim.api.frozen import field_values
 from fedsim.api.ranges import NonNegativeFloat, Positive
 
 
@@ -99,7 +100,7 @@ class AcceleratedGossip(_Averaging):
     def resolve(self, setting: Setting) -> Self:
         """Compute the constants that are `auto` from the actual rates."""
         auto = momentum(setting)
-        return replace(self, **{name: value for name, value in auto.items() if getattr(self, name) == "auto"})
+        return replace(self, **{name: value for name, value in auto.items() if field_values(self)[name] == "auto"})
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return the dynamics of x and xt."""
@@ -125,7 +126,7 @@ class AcceleratedGossip(_Averaging):
             Constant("chi1", setting.chi1, "1 / lambda_2(Lam)"),
             Constant("chi2", setting.chi2, "half the largest effective resistance over edges"),
         )
-        values = {name: float(getattr(self, name)) for name in formulas}
+        values = {name: float(field_values(self)[name]) for name in formulas}
         return head + tuple(
             Constant(n, v, formulas[n] if v == auto[n] else "from the scenario") for n, v in values.items()
         )

@@ -10,6 +10,7 @@ import torch
 from fedsim.algorithms.gradient_method import GradientMethod
 from fedsim.algorithms.steps import quality_constants
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Setting
+from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Share
 from fedsim.api.requests import Mix, Rows
 from fedsim.api.traits import Traits
@@ -89,7 +90,9 @@ class LEAD(GradientMethod):
         fitted = super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes), _common=setting.common_start)
         omega = self.compress.usual_omega(fitted._sizes)
         if omega is None:
-            return fitted.derived(**{name: value for name, value in PAPER.items() if getattr(self, name) == "auto"})
+            return fitted.derived(
+                **{name: value for name, value in PAPER.items() if field_values(self)[name] == "auto"}
+            )
         if self.gamma == "auto":
             fitted = fitted.derived(gamma=stable_gamma(omega, self.step, setting))
         return fitted if self.alpha != "auto" else fitted.derived(alpha=min(0.5, 1 / (1 + omega)))
@@ -108,7 +111,9 @@ class LEAD(GradientMethod):
         quality = quality_constants(self.compress.quality(setting.tensor_sizes))
         steps = [
             Constant(
-                name, float(getattr(self, name)), "from the scenario, or the largest value that suits the compressor"
+                name,
+                float(field_values(self)[name]),
+                "from the scenario, or the largest value that suits the compressor",
             )
             for name in PAPER
         ]
@@ -126,9 +131,9 @@ class LEAD(GradientMethod):
                 " such as choco_sgd or beer",
             )
         allowed = {"gamma": stable_gamma(omega, self.step, setting), "alpha": 1 / (1 + omega)}
-        bold = [name for name, value in allowed.items() if float(getattr(self, name)) > 2 * value]
+        bold = [name for name, value in allowed.items() if float(field_values(self)[name]) > 2 * value]
         said = [
-            f"algorithm.{name}: {getattr(self, name):g} is too large for {self.compress.kind} with omega ="
+            f"algorithm.{name}: {field_values(self)[name]:g} is too large for {self.compress.kind} with omega ="
             f" {omega:.3g}, so that the nodes' models may drift apart. Leave {name} out, or take {allowed[name]:.2g}"
             for name in bold
         ]

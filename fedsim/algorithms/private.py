@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Literal
 import torch
 
 from fedsim.api.algorithm import Constant, Oracle, Setting, SyncAlgorithm
+from fedsim.api.frozen import field_values
 from fedsim.api.privacy import Planned, refuse_contradictions
 from fedsim.api.requests import Mean
 from fedsim.errors import InputError
@@ -64,7 +65,7 @@ class PrivateAlgorithm(SyncAlgorithm):
                     f"{self.unit}"
                 )
             for name in self.radii:
-                if getattr(self, name) is None:
+                if field_values(self)[name] is None:
                     raise InputError(
                         f"algorithm.{name}: missing. Set a clipping radius, because the noise depends on it"
                     )

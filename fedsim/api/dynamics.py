@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.api.frozen import field_values
 from fedsim.errors import InputError
 
 Vector = NDArray[np.float64]
@@ -64,7 +65,7 @@ class Dynamics:
             "gossip_jump": (k,), "start": (k, 3), "output": (k,), "gradient_map": (*counts, k, k), "edge_jump": (k,),
             "edge_scale": (0 if self.edge_scale is None else np.size(self.edge_scale),),
         }.items():  # fmt: skip
-            given = getattr(self, name)
+            given = field_values(self)[name]
             if given is None:
                 continue
             array = np.ascontiguousarray(given, dtype=np.float64)

@@ -1,8 +1,9 @@
-"""Copies of frozen dataclasses."""
+"""Copies and fields of frozen dataclasses."""
 
 from __future__ import annotations
 
 import copy
+from dataclasses import fields
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -17,3 +18,8 @@ def with_fields(value: T, /, **changes: Any) -> T:
     for name, change in changes.items():
         object.__setattr__(twin, name, change)
     return twin
+
+
+def field_values(instance: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass by name. Unlike `dataclasses.asdict`, it copies nothing."""
+    return {field.name: getattr(instance, field.name) for field in fields(instance)}

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.api.algorithm import Guarantee
+from fedsim.api.frozen import field_values
 from fedsim.certify.case import Case, RoundCase, read
 from fedsim.certify.certificate import DIGITS, SLOWEST, fastest
 from fedsim.certify.scenarios import quadratics
@@ -70,7 +71,7 @@ class Answer:
 
     def as_dict(self, file: Path | None = None) -> dict[str, Any]:
         """Return the result as plain data for programs."""
-        case, kept = self.case, {name: getattr(self, name) for name in ("speed", "found", "advice")}
+        case, kept = self.case, {name: field_values(self)[name] for name in ("speed", "found", "advice")}
         proved = None if self.speed is None else case.contraction(self.speed)
         known = {"problems": case.problems, "networks": case.networks, "proved": proved, "exact": case.rests}
         return {**known, **kept, "nodes": self.instance and self.instance["topology"]["n"], "file": file}

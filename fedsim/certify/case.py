@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
+from fedsim.api.frozen import field_values
 from fedsim.certify import events
 from fedsim.certify.certificate import DIGITS, SLOWEST, Inequalities, fastest
 from fedsim.certify.decomposition import Direction, rests_at_optimum, split
@@ -66,8 +67,8 @@ class Case(ABC):
     def method(self) -> dict[str, Any]:
         """The `algorithm` section of the scenario, with the actual number for each `auto`."""
         given, used = self.prepared.scenario.make_algorithm(), self.prepared.algorithm
-        values: dict[str, Any] = {f.name: getattr(used, f.name) for f in fields(given) if f.init}  # type: ignore[arg-type]
-        auto = {name: value for name, value in values.items() if getattr(given, name) == "auto"}
+        values: dict[str, Any] = {f.name: field_values(used)[f.name] for f in fields(given) if f.init}  # type: ignore[arg-type]
+        auto = {name: value for name, value in values.items() if field_values(given)[name] == "auto"}
         return {**self.prepared.scenario.algorithm, **auto}
 
     @property

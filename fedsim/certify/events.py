@@ -18,13 +18,14 @@ fedsim.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any, ClassVar
 
 import numpy as np
 
 from fedsim.api.dynamics import Dynamics
+from fedsim.api.frozen import field_values
 from fedsim.certify.exact import Exact, exactly, fractions, identity, invariant_space, solve
 from fedsim.certify.inequalities import (
     ONE,
@@ -65,12 +66,12 @@ class Table:
     def over(self, new: Exact, old: Exact) -> Table:
         """Return the table in new coordinates `new @ variables`. `old` maps them back to the variables."""
         columns = {"gradient": new @ self.gradient, "gossip": new @ self.gossip, "flow": new @ self.flow @ old}
-        rows = {name: getattr(self, name) @ old for name in ("point", "residual", "message", "output")}
+        rows = {name: field_values(self)[name] @ old for name in ("point", "residual", "message", "output")}
         return Table(**columns, **rows)
 
     def rounded(self) -> Table:
         """Return the same table in floating point."""
-        return Table(*(getattr(self, f.name).astype(float) for f in fields(self)))
+        return Table(*(array.astype(float) for array in field_values(self).values()))
 
 
 def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
@@ -139,7 +140,7 @@ class Network:
 
     def rounded(self) -> Network:
         """Return the same constants in floating point."""
-        return Network(*(float(getattr(self, f.name)) for f in fields(self)))
+        return Network(*map(float, field_values(self).values()))
 
 
 @dataclass(frozen=True, eq=False)

@@ -9,6 +9,9 @@ from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from types import UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
+from pydantic.fields import FieldInfo
+
+from fedsim.api.frozen import field_values
 from fedsim.components.factory import Registered, kinds_of
 
 WORDS = {int: "whole number", float: "number", bool: "true | false", str: "text"}
@@ -59,7 +62,7 @@ def keys_of_section(cls: type) -> list[Key]:
 def _name_in_scenarios(name: str, type_: Any) -> str:
     """Return the name of a key in scenarios, which can be a keyword of Python, such as `from`."""
     marks = get_args(type_)[1:] if get_origin(type_) is Annotated else ()
-    return next((mark.alias for mark in marks if getattr(mark, "alias", None)), name)
+    return next((mark.alias for mark in marks if isinstance(mark, FieldInfo) and mark.alias), name)
 
 
 def text_of(documented: Any) -> str:
@@ -133,7 +136,7 @@ def _name(type_: Any) -> str:
 
 def _bounds(marks: list[Any]) -> list[str]:
     """Return the bounds of a number, such as `>= 1, < 10`, as a list with at most one text."""
-    limits = [limit for mark in marks for limit in getattr(mark, "metadata", [mark])]
+    limits = [limit for mark in marks for limit in (mark.metadata if isinstance(mark, FieldInfo) else [mark])]
     bounds = [
         f"{sign} {getattr(limit, name):g}"
         for name, sign in BOUNDS.items()
@@ -152,7 +155,7 @@ def default_of(f: Field[Any]) -> str:
 def _written(value: Any) -> str:
     if is_dataclass(value):
         # Of a component, only write the kind and the keys that differ from its defaults.
-        keys = {f.name: getattr(value, f.name) for f in fields(value) if getattr(value, f.name) != f.default}
+        keys = {f.name: field_values(value)[f.name] for f in fields(value) if field_values(value)[f.name] != f.default}
         kind = getattr(value, "kind", None)
         value = keys if kind is None else {"kind": kind, **keys}
     if isinstance(value, dict):

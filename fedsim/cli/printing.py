@@ -18,7 +18,7 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
         from fedsim.results.plots import preview  # It imports matplotlib and pandas.
 
         files = preview(result)
-    if "sweep" in getattr(result, "facts", {}):
+    if "sweep" in result.facts:
         _print_cells(result)
     if len(result.runs) > 1:
         files = _print_comparison(result, files)

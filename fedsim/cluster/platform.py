@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.api.frozen import field_values
 from fedsim.cluster.churn import Spells, spells
 from fedsim.cluster.devices import devices
 from fedsim.cluster.files import cluster_of
@@ -83,7 +84,9 @@ class Platform:
     def fastest(self, records: Ints) -> Platform:
         """Return the platform of a single node: the one that computes a gradient over its `records` fastest."""
         node = int(np.argmin(self.gradients(records)))
-        own = {name: getattr(self, name)[[node]] for name in ("gradient", "record", "upload", "download", "latency")}
+        own = {
+            name: field_values(self)[name][[node]] for name in ("gradient", "record", "upload", "download", "latency")
+        }
         alone = {"edges": None, "loss": 0.0, "offline": 0.0, "churn": None, "deadline": math.inf}
         return replace(self, **own, **alone)
 
@@ -135,7 +138,9 @@ def platform_of(section: Cluster | Mapping[str, Any], topology: Topology, seed: 
 
 def _slowed_down(p: Platform, factor: float) -> Platform:
     """Return the platform with slower links. Latencies do not change, because they do not depend on the size."""
-    speeds = {name: getattr(p, name) / factor for name in ("upload", "download", "server_upload", "server_download")}
+    speeds = {
+        name: field_values(p)[name] / factor for name in ("upload", "download", "server_upload", "server_download")
+    }
     return replace(p, **speeds, edges=None if p.edges is None else p.edges / factor)
 
 

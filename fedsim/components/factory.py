@@ -26,6 +26,8 @@ from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args, get_type_hints
 
+from pydantic.fields import FieldInfo
+
 from fedsim.components import registry
 from fedsim.errors import InputError, Mistake, did_you_mean, quoted, refusal
 
@@ -237,7 +239,7 @@ def _mistakes(error: ValidationError, cls: type, given: Any, at: Key) -> list[Mi
         path = _path(given, item["loc"], item["type"] == "missing")
         if item["type"] == "value_error":  # raised by the component or by a nested one
             cause: Any = item["ctx"]["error"]  # pyright: ignore[reportTypedDictNotRequiredAccess]
-            raised = getattr(cause, "mistakes", ()) or [((), str(cause))]
+            raised = (isinstance(cause, InputError) and cause.mistakes) or [((), str(cause))]
         else:
             raised = [_described(item, path, cls)]
         for inner, text in raised:
@@ -319,7 +321,7 @@ def _keys(cls: type) -> Iterator[str]:
     """Yield the keys of a dataclass with their names in scenarios."""
     hints = get_type_hints(cls, include_extras=True)
     for one in fields(cls):
-        names = [part.alias for part in get_args(hints[one.name]) if getattr(part, "alias", None)]
+        names = [part.alias for part in get_args(hints[one.name]) if isinstance(part, FieldInfo) and part.alias]
         yield from (names or [one.name]) if one.init else ()
 
 

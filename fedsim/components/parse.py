@@ -94,7 +94,7 @@ def _refuse_long(text: str, name: str, most: Mapping[str, int]) -> None:
                 continue
             values += 1
             if depth == 1 and is_key:
-                section, entries = str(getattr(event, "value", "")), 0
+                section, entries = event.value if isinstance(event, yaml.ScalarEvent) else "", 0
             elif depth == 1:
                 nodes_per_entry = 2 if isinstance(event, yaml.MappingStartEvent) else 1
             elif depth == 2:
@@ -159,17 +159,17 @@ def _text(file: Path) -> str:
 
 
 def _line_of_error(error: yaml.YAMLError, text: str) -> int:
-    mark = getattr(error, "problem_mark", None) or getattr(error, "context_mark", None)
+    mark = error.problem_mark or error.context_mark if isinstance(error, yaml.MarkedYAMLError) else None
     if mark is not None:
         return mark.line + 1
-    return text.count("\n", 0, getattr(error, "position", 0)) + 1
+    return text.count("\n", 0, error.position if isinstance(error, yaml.reader.ReaderError) else 0) + 1
 
 
 def _words(error: yaml.YAMLError) -> str:
     """Return the error message of PyYAML on one line."""
     if isinstance(error, yaml.reader.ReaderError):
         return f"the character {error.character!r} is not allowed" if isinstance(error.character, str) else error.reason
-    parts = (getattr(error, name, None) for name in ("context", "problem"))
+    parts = (error.context, error.problem) if isinstance(error, yaml.MarkedYAMLError) else ()
     found = ", ".join(part for part in parts if part) or str(error)
     hint = ". Indent with spaces, not with tabs" if r"'\t'" in found else ""
     return found + (". Put Windows paths into single quotes" if " escape " in found else hint)

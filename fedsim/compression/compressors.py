@@ -102,6 +102,9 @@ class Identity(Compressor):
         return DensePacket(v, v)
 
 
+FLOATS = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
+
+
 @dataclass(frozen=True)
 class LowPrecision(Compressor):
     """Round every number to a shorter data type. Within its range, `delta = 1 - u^2` with the unit roundoff u.
@@ -123,7 +126,7 @@ class LowPrecision(Compressor):
 
     def compress(self, v: torch.Tensor, rng: Draws, purpose: str, sizes: Sequence[int]) -> Body:
         """Round to the nearest number."""
-        values = v.to(getattr(torch, self.to))
+        values = v.to(FLOATS[self.to])
         return DensePacket(values.to(v.dtype), values)
 
 
@@ -170,7 +173,7 @@ class _Sparse(Compressor):
 
     def narrow(self, values: torch.Tensor) -> torch.Tensor:
         """Return the values in the data type in which they are sent."""
-        return values if self.values == "state" else values.to(getattr(torch, self.values))
+        return values if self.values == "state" else values.to(FLOATS[self.values])
 
 
 @dataclass(frozen=True)

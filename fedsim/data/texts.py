@@ -14,6 +14,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count
 from fedsim.components.text import decoded
 from fedsim.data import catalogue
@@ -45,7 +46,7 @@ class Text(Source):
 
     def read(self, around: LoadContext) -> Data:
         for key in ("normalise", "target", "bias"):
-            if getattr(self, key) not in ("none", "given", False):
+            if field_values(self)[key] not in ("none", "given", False):
                 raise InputError(f"data.{key}: features of text are codes of characters, not quantities; leave it out")
         return records(self.sections(around), self.sequence, self.kind)
 

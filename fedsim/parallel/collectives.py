@@ -83,13 +83,13 @@ def end(error: BaseException | None) -> None:
 
     Errors in the input, and runs that diverge, are found by every rank, or by rank 0 after the run.
     """
-    from fedsim.errors import Diverged, InputError
+    from fedsim.errors import Diverged, FedsimError, InputError
 
     global _left
     if _connected is None or _connected.size == 1 or _left:
         return
     _left = True
-    shared = isinstance(error, InputError | Diverged) or getattr(error, "on_all_ranks", False)
+    shared = isinstance(error, InputError | Diverged) or (isinstance(error, FedsimError) and error.on_all_ranks)
     patience = LONG if error is None else TOGETHER if shared else 0.0
     if patience and _connected.leaves_with_all(patience):  # watched while it waits: who is missing is named
         if _watch is not None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.api.frozen import field_values
 from fedsim.api.problem import Problem, ProblemSpec
 from fedsim.components import factory, registry
 from fedsim.data.files import Arrays, TaskKey
@@ -161,7 +162,7 @@ def _own(spec: Mapping[str, Any], p: Any, n: int, seed: int, base: Path) -> Prob
     cls = factory.chosen("problem", spec["kind"], base)
     if isinstance(p, Records):
         beside = {f.name for f in fields(Records)} - set(list(signature(cls.from_records).parameters)[2:])
-        keys = {f.name: getattr(p, f.name) for f in fields(p) if f.name not in beside}
+        keys = {f.name: field_values(p)[f.name] for f in fields(p) if f.name not in beside}
         data, parts = _split(p, n, seed, base)
         method, problem = "from_records", cls.from_records(data, list(parts), **keys)
     else:
@@ -203,7 +204,7 @@ def _array(name: str, values: list[Any]) -> np.ndarray:
 
 def _rows(name: str, p: Any, n: int) -> np.ndarray:
     """Return the rows of a key, one per node. Raise an InputError if keys of random problems are also set."""
-    array = _array(name, getattr(p, name))
+    array = _array(name, field_values(p)[name])
     if array.ndim != 2 or len(array) != n or not array.shape[1]:
         raise InputError(f"problem.{name}: got the shape {array.shape}. Use [{n}][dim], with one row for each node")
     for key in ("dim", "condition", "heterogeneity", "shape"):

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeInt, Positive
 from fedsim.columns import CLOCKS, CONDITIONS, COUNTS, column_of
 from fedsim.errors import InputError, did_you_mean, refusal
@@ -103,7 +104,7 @@ class Select:
 
     def _check_goal(self) -> None:
         for key in ("metric", "best"):
-            if getattr(self, key) is not None:
+            if field_values(self)[key] is not None:
                 raise refusal([((key,), "does not go with to, which names the metric itself. Remove one of them")])
         if self.at != "end":
             raise refusal([(("at",), "does not go with to, which compares costs. Remove one of them")])

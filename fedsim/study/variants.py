@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fedsim.algorithms.diff2 import DIFF2GD
 from fedsim.algorithms.own_client import OwnClient
 from fedsim.columns import column_of
 from fedsim.components import registry
@@ -158,7 +159,7 @@ def _is_by_node(value: Any, n: int) -> bool:
 
 def _same_phase(p: Prepared) -> list[str]:
     """Return a warning if every observation is in the same phase of the algorithm's restarts."""
-    period, every = getattr(p.algorithm, "restart_period", 1), p.scenario.record["every"]
+    period, every = p.algorithm.restart_period if isinstance(p.algorithm, DIFF2GD) else 1, p.scenario.record["every"]
     if not isinstance(period, int) or period < 2 or every % period:
         return []
     return [

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.api.frozen import field_values
 from fedsim.api.privacy import Perturb, Release
 from fedsim.engine.features.guard import Guard
 from fedsim.engine.features.noise import Noise
@@ -75,7 +76,7 @@ class Noises:
         for kind, own in other.power.items():
             self.power[kind] = _plus(self.power.get(kind, (0.0, 0)), own)
         for name in ("rounds", "coordinates", "workers"):
-            setattr(self, name, _plus(getattr(self, name), getattr(other, name)))
+            setattr(self, name, _plus(field_values(self)[name], field_values(other)[name]))
         return self
 
     def deviations(self) -> dict[str, tuple[float, float]]:

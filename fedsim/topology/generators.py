@@ -10,12 +10,14 @@ import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Annotated, Any
 
 import numpy as np
 from annotated_types import Ge
 from numpy.typing import NDArray
 
+from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeInt, Positive
 from fedsim.components import factory
 from fedsim.errors import InputError, did_you_mean, refusal
@@ -148,7 +150,7 @@ def generate(kind: str, section: Mapping[str, Any], checked: Any | None = None) 
             disconnected or has self-loops, duplicate edges or fewer than 2 nodes.
     """
     make, keys = maker(kind), checked or factory.make(keys_of_kind(kind), section, at=("topology",))
-    given = {name: getattr(keys, name) for name in section if name not in ("name", "order")}
+    given = {name: field_values(keys)[name] for name in section if name not in ("name", "order")}
     if "seed" in parameter_names(make) and given.get("seed") is None:
         given["seed"] = 0
     title = keys.name or _title(kind, given)
@@ -173,12 +175,9 @@ def maker(kind: str) -> Callable[..., Any]:
         return _server
     if kind in SHORT:
         return SHORT[kind]
-    import networkx as nx
-
-    for candidate in (kind, f"{kind}_graph"):
-        found = getattr(nx, candidate, None)
-        if callable(found) and str(getattr(found, "__module__", "")).startswith("networkx.generators"):
-            return found
+    for name in (kind, f"{kind}_graph"):
+        if name in _of_networkx():
+            return _of_networkx()[name]
     from fedsim.topology.search_path import shipped
 
     known = f"{', '.join(sorted(SHORT))}, server, and every generator of networkx by its name"
@@ -188,15 +187,16 @@ def maker(kind: str) -> Callable[..., Any]:
 
 def kinds() -> list[str]:
     """Return the names of all kinds: the generators of fedsim, `server`, and the generators of networkx."""
+    return sorted({*SHORT, "server", *_of_networkx()})
+
+
+@cache
+def _of_networkx() -> dict[str, Callable[..., Any]]:
+    """Return the generators of networkx by name."""
     import networkx as nx
 
-    generators = [
-        name
-        for name in dir(nx)
-        if str(getattr(getattr(nx, name), "__module__", "")).startswith("networkx.generators")
-        and callable(getattr(nx, name))
-    ]
-    return sorted({*SHORT, "server", *generators})
+    functions = inspect.getmembers(nx, callable)
+    return {name: f for name, f in functions if str(getattr(f, "__module__", "")).startswith("networkx.generators")}
 
 
 HIDDEN = frozenset({"create_using", "backend", "backend_kwargs", "pos", "pos_name"})  # unsupported in scenarios

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Finite, Positive, Share
 from fedsim.errors import Mistake, refusal
 
@@ -73,7 +74,7 @@ class Rates:
             vain, why = ("chi1", "chi2"), "fedsim computes this constant for kind: sdp. Remove it"
         else:
             vain, why = ("solver", "prune"), "only has an effect with kind: sdp"
-        mistakes: list[Mistake] = [((key,), why) for key in vain if getattr(self, key) != getattr(Rates, key)]
+        mistakes: list[Mistake] = [((key,), why) for key in vain if field_values(self)[key] != getattr(Rates, key)]
         if (self.chi1 is None) != (self.chi2 is None):
             mistakes.append((("chi1",), "set both chi1 and chi2, or none of them"))
         if mistakes:
@@ -108,7 +109,7 @@ class Mixing:
 
     def __post_init__(self) -> None:
         """Reject several definitions of the matrix, and a budget without matcha."""
-        given = [key for key in ("matrix", "file", "kind") if getattr(self, key) not in (None, "file")]
+        given = [key for key in ("matrix", "file", "kind") if field_values(self)[key] not in (None, "file")]
         mistakes: list[Mistake] = [((key,), f"{given[0]} is also set. Remove one of them") for key in given[1:]]
         if self.kind == "file" and self.file is None:
             mistakes.append((("file",), "missing. Give a file with the matrix, or with one matrix for every round"))

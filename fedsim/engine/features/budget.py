@@ -81,7 +81,7 @@ class Budget:
     def near(self, counts: Counts, most: Mapping[str, int]) -> bool:
         """Return whether a count could reach its bound if this rank's next events cost at most `most`."""
         possible = Counts()
-        possible.restore({name: getattr(counts, name) + most[name] for name in self.bounds})
+        possible.restore({name: counts.as_dict()[name] + most[name] for name in self.bounds})
         return self.reached(possible) is not None
 
 

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.api.frozen import field_values
 from fedsim.api.privacy import Charge, Perturb, PrivateRequest, Release, Spend, Subsample
 from fedsim.api.requests import Request, Sum
 from fedsim.components.registry import comes_with_fedsim
@@ -275,7 +276,7 @@ class Guard(Feature):
         """
         if self.ledger is None or self.privacy is None:
             return
-        promise = {name: getattr(self.privacy, name) for name in ("unit", "relation", "trust", "delta")}
+        promise = {name: field_values(self.privacy)[name] for name in ("unit", "relation", "trust", "delta")}
         header = {**promise, "exposure": self.ledger.exposure.tolist()}
         found = self.ledger.open(folder, again) if self._layout.rank == 0 else ""
         text = self._layout.transport.broadcast(np.frombuffer(found.encode(), np.uint8)).tobytes().decode()

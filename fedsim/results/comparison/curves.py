@@ -84,7 +84,7 @@ def trained_by(frame: pd.DataFrame, cost: str, amount: float) -> int | None:
 
 def at_edges(result: Result | StudyResult) -> dict[str, list[str]]:
     """Return the tuned variants whose selected cell is at an edge of the grid, with a description of the edges."""
-    choices: list[dict[str, Any]] = getattr(result, "facts", {}).get("select", {}).get("choices", [])
+    choices: list[dict[str, Any]] = result.facts.get("select", {}).get("choices", [])
     return {choice["variant"]: choice["edges"] for choice in choices if choice["edges"]}
 
 

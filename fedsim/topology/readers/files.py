@@ -222,7 +222,7 @@ def _cells(reader: Callable[[str, bytes], list[Row]]) -> Reader:
 _xml = _bytes(markup.xml, as_utf8=False)  # XML files specify their encoding
 _matrix = _bytes(formats.matrix, as_utf8=False)
 _pajek, _gml, _json = _text(text_formats.pajek), _bytes(formats.gml), _bytes(formats.json_graph)
-_dimacs, _gdf, _vna, _dl = (_text(getattr(text_formats, name)) for name in ("dimacs", "gdf", "vna", "dl"))
+_dimacs, _gdf, _vna, _dl = map(_text, (text_formats.dimacs, text_formats.gdf, text_formats.vna, text_formats.dl))
 TABLES = (_table, _metis := _text_or_table(text_formats.metis), _sif := _text_or_table(text_formats.sif))
 READERS: dict[str, Reader] = {
     **dict.fromkeys((".txt", ".edges", ".edgelist", ".csv", ".tsv", ".col", ".gr"), _table),
