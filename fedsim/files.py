@@ -18,7 +18,6 @@ from typing import IO
 from fedsim.errors import InputError, RunError
 
 UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
-LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")  # memory limits of a container
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_MMAP_MAX = -1, -3, -4  # of glibc's mallopt
 LARGE_MODEL = 16 << 20  # bytes of a model above which its memory is returned to the system when it is free
 
@@ -242,9 +241,23 @@ def memory() -> int:
     import resource
 
     found = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")] if "SC_PHYS_PAGES" in os.sysconf_names else []
-    for file in map(Path, LIMITS):
-        text = file.read_text(encoding="utf-8").strip() if file.is_file() else ""
-        found += [int(text)] if text.isdigit() else []
+    found += group_limits()
     limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
     found += [limit for limit in limits if limit != resource.RLIM_INFINITY]
     return min(found, default=1 << 33)
+
+
+def group_limits(root: Path = Path("/")) -> list[int]:
+    """Return the memory limits in bytes of this process's control group and its parents, as of a container or a job."""
+    listing = root / "proc/self/cgroup"
+    entries = (
+        [line.split(":", 2) for line in listing.read_text(encoding="utf-8").splitlines()] if listing.is_file() else []
+    )
+    limits = []
+    # The second version of control groups has one tree for all resources, and the first one has one for memory.
+    for controller, name in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
+        group = Path(next((path for _, names, path in entries if controller in names.split(",")), "/").lstrip("/"))
+        for folder in (group, *group.parents):
+            with suppress(OSError, ValueError):
+                limits.append(int((root / "sys/fs/cgroup" / controller / folder / name).read_text(encoding="utf-8")))
+    return limits

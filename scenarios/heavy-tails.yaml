@@ -6,12 +6,11 @@ claim: >-
 topology: {kind: server, n: 10}
 problem: {kind: "heavy_tails.py:HeavyTails", dim: 5}
 algorithm: {kind: median_sgd, eta: 0.01, tau: 0.5, batch: {size: 1}}
-schedule: {horizon: 3000}
+schedule: {horizon: 1500}
 record: {every: 100, metrics: [error]}
-seeds: 3
 variants:
   clipping: {}
   mean: {algorithm.tau: 1.0e+30} # without clipping, the method is SGD
   clipping, corrupted: {adversary: {nodes: [9], strength: 10}}
   mean, corrupted: {adversary: {nodes: [9], strength: 10}, algorithm.tau: 1.0e+30}
-short: {schedule.horizon: 20, record.every: 10, seeds: 1}
+short: {schedule.horizon: 20, record.every: 10}

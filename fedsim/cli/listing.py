@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -23,7 +24,8 @@ def init(
     text = (Path(__file__).parents[1] / "first_scenario.yaml").read_text(encoding="utf-8")
     with writing(file):
         file.write_text(text.replace("FILE", str(file)), encoding="utf-8")
-    print(f"{file}   (next: fedsim check {file}, then fedsim run {file})")
+    argument = shlex.quote(str(file))
+    print(f"{file}   (next: fedsim check {argument}, then fedsim run {argument})")
 
 
 def list_(

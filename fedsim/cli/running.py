@@ -46,7 +46,7 @@ def flower(
         typer.Argument(metavar="APP", help="The folder of a Flower app (with pyproject.toml).", show_default=False),
     ],
     config: Annotated[
-        list[str] | None, typer.Argument(help="Changes of the app's configuration: KEY=VALUE, e.g. learning-rate=0.1.")
+        list[str] | None, typer.Argument(help="Changes of the app's configuration: KEY=VALUE, or a TOML file.")
     ] = None,
     clients: Annotated[
         int | None, typer.Option(min=1, help="Number of clients (default: num-supernodes in pyproject.toml, or 10).")

@@ -1,4 +1,8 @@
-"""Decompression of files (gzip, bzip2, xz or zip). Archives of several files are rejected."""
+"""Decompression of files (gzip, bzip2, xz or zip). Archives of several files are rejected.
+
+A small file can unpack to any size. fedsim therefore unpacks at most 1 GiB, or 200 times the size of the file if that
+is more, through at most four layers of compression.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +15,16 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path, PurePath
-from typing import BinaryIO
+from typing import IO, Any, BinaryIO
 
 from fedsim.errors import InputError, few
 
-PACKERS: dict[bytes, Callable[[bytes], bytes]] = {
-    b"\x1f\x8b": gzip.decompress,
-    b"BZh": bz2.decompress,
-    b"\xfd7zXZ\x00": lzma.decompress,
-}
-"""The first bytes of compressed files, and the function that decompresses them."""
+PACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ\x00": lzma.open}
+"""The first bytes of compressed files, and the function that opens them."""
+
+LARGEST, RATIO, LAYERS = 1 << 30, 200, 4
+PIECE = 1 << 24  # bytes that are unpacked at a time
+DAMAGED = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)
 
 ZIP = (b"PK\x03\x04", b"PK\x05\x06")
 FORMATS = {"[Content_Types].xml", "META-INF/manifest.xml"}
@@ -54,21 +58,58 @@ def decompressed(file: str, data: bytes, where: str) -> tuple[str, bytes]:
         where: what an error message begins with.
 
     Raises:
-        InputError: the file is an archive of several files, is damaged, or has an unsupported compression format.
+        InputError: the file is an archive of several files, is damaged, has an unsupported compression format, or
+            exceeds the limits.
     """
+    size = len(data)
+    for _ in range(LAYERS + 1):
+        inner = _one_layer(file, data, size, where)
+        if inner is None:
+            return file, data
+        file, data = inner
+    raise InputError(f"{where}: this file was compressed more than {LAYERS} times. Unpack it, and name the file inside")
+
+
+def refuse_large(unpacked: int, packed: int, where: str) -> None:
+    """Raise an InputError if a file of `packed` bytes unpacks to more than the limit."""
+    limit = max(LARGEST, RATIO * packed)
+    if unpacked > limit:
+        raise InputError(
+            f"{where}: this file of {packed:,} bytes unpacks to more than {limit / 2**30:.3g} GiB. If you need it,"
+            " unpack it yourself, or save it without compression"
+        )
+
+
+def _one_layer(file: str, data: bytes, size: int, where: str) -> tuple[str, bytes] | None:
+    """Return the name and the content of the file inside, or None if there is none. `size` is that on the disk."""
     unpack = next((unpack for start, unpack in PACKERS.items() if data.startswith(start)), None)
     if unpack is not None:
         try:
-            content = unpack(data)
-        except (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error) as error:
+            return _without_ending(file), _read(lambda: unpack(io.BytesIO(data)), size, where)
+        except InputError:
+            raise
+        except DAMAGED as error:
             raise InputError(f"{where}: the compressed file is damaged ({error}). Save it again") from None
-        return decompressed(_without_ending(file), content, where)
     packer = next((name for start, name in OTHERS.items() if data.startswith(start)), None)
     if packer is not None:
         raise InputError(f"{where}: {packer} has compressed this file. Unpack it, and name the file inside")
     if data[257:262] == b"ustar":
         raise InputError(f"{where}: this is an archive. Unpack it, and name the file inside")
-    return _of_zip(file, data, where) if data.startswith(ZIP) else (file, data)
+    return _of_zip(data, size, where) if data.startswith(ZIP) else None
+
+
+def _read(open_file: Callable[[], IO[bytes]], size: int, where: str) -> bytes:
+    """Return the content of a compressed file. If it grows unusually, its size is checked before it takes memory."""
+    content, unpacked, usual = io.BytesIO(), 0, max(4 * PIECE, 20 * size)
+    with open_file() as file:
+        while piece := file.read(PIECE):
+            unpacked += len(piece)
+            refuse_large(unpacked, size, where)
+            content.write(piece if unpacked <= usual else b"")
+    if unpacked <= usual:
+        return content.getvalue()
+    with open_file() as file:
+        return file.read()
 
 
 def _without_ending(file: str) -> str:
@@ -76,16 +117,19 @@ def _without_ending(file: str) -> str:
     return path.stem if path.suffix.lower() in ENDINGS else file
 
 
-def _of_zip(file: str, data: bytes, where: str) -> tuple[str, bytes]:
+def _of_zip(data: bytes, size: int, where: str) -> tuple[str, bytes] | None:
     """Return the one file in a zip archive. Arrays and spreadsheets are such archives, too, and stay as they are."""
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
+            refuse_large(sum(member.file_size for member in archive.infolist()), size, where)
             names = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
             if FORMATS.intersection(names) or all(name.endswith(".npy") for name in names):
-                return file, data
+                return None
             if len(names) == 1:
-                return decompressed(PurePath(names[0]).name, archive.read(names[0]), where)
-    except (zipfile.BadZipFile, RuntimeError, NotImplementedError, zlib.error) as error:
+                return PurePath(names[0]).name, _read(lambda: archive.open(names[0]), size, where)
+    except InputError:
+        raise
+    except (zipfile.BadZipFile, RuntimeError, NotImplementedError, *DAMAGED) as error:
         raise InputError(f"{where}: the zip file cannot be read ({error}). Unpack it") from None
     raise InputError(
         f"{where}: this is an archive of {len(names)} files ({few(names, 4)}). Unpack it, and name one of them"

@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from fedsim.components.trust import refuse_code
 from fedsim.errors import InputError, did_you_mean
 from fedsim.files import sha256_of
 
@@ -230,6 +231,7 @@ def find(section: str, kind: str | Callable[..., Any], base: Path) -> Any:
     if callable(kind):
         return kind
     if ":" in kind:
+        refuse_code(kind, base)
         return _named(section, kind, base)
     if in_full(section, kind):
         return find(section, ALIASES[section][kind].kind, base)
@@ -246,6 +248,8 @@ def find(section: str, kind: str | Callable[..., Any], base: Path) -> Any:
 def _named(section: str, path: str, base: Path | None) -> Any:
     """Import `module:Class`. For custom classes, `base` is the folder of the scenario."""
     module, _, name = path.rpartition(":")
+    if not module or (module.startswith(".") and not module.endswith(".py")):
+        raise InputError(f"{section}.kind: {path!r} names no module. Use package.module:Class or file.py:Class")
     try:
         loaded = importlib.import_module(module) if base is None else _users(module, base)
     except ModuleNotFoundError as error:

@@ -7,6 +7,7 @@ import csv
 import re
 import unicodedata
 from collections.abc import Collection, Iterable, Sequence
+from typing import Any
 
 from fedsim.errors import InputError
 
@@ -206,3 +207,9 @@ def _bare(line: str) -> str:
     comment = COMMENT.match(line) if "#" in line else None
     bare = (comment[1] if comment else line).strip(" ")  # a tab may stand after an empty cell
     return "" if bare.startswith("%") else bare
+
+
+def no_formula(cell: Any) -> Any:
+    """Return a cell of a CSV file, with an apostrophe before a text that a spreadsheet would read as a formula."""
+    is_formula = isinstance(cell, str) and cell[:1] in ("=", "+", "-", "@", "\t", "\r")
+    return f"'{cell}" if is_formula else cell

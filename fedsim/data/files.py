@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from fedsim.components.compressed import DAMAGED, refuse_large
 from fedsim.data.in_memory import as_data
 from fedsim.data.missing import Missing, complete_records, filled, missing_cells, places_of
 from fedsim.data.readers.arrow import frame_columns
@@ -170,11 +171,15 @@ def _npz_arrays(path: Path) -> dict[str, NDArray[Any]]:
     name = ""
     try:
         with np.load(path, allow_pickle=False) as archive:
+            unpacked = sum(member.file_size for member in archive.zip.infolist())
+            refuse_large(unpacked, path.stat().st_size, f"data.file: {path}")
             arrays = dict[str, NDArray[Any]]()
             for name in archive.files:
                 arrays[name] = archive[name]
             return arrays
-    except (ValueError, OSError, AttributeError, TypeError, zipfile.BadZipFile) as error:
+    except (*DAMAGED, AttributeError, TypeError, RuntimeError, zipfile.BadZipFile) as error:
+        if isinstance(error, InputError):
+            raise
         if name and "pickle" in str(error):
             raise InputError(
                 f"data.file: {path} is not an NPZ file of plain arrays: {name!r} contains Python objects. Save text as"

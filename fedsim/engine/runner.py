@@ -23,6 +23,7 @@ class Runner(Protocol):
         spent: the condition of `stop` that the next round or event would exceed; None: the run can continue.
         reason: why the run ends, if that is more than the name of this condition.
         seconds_per_unit: seconds of real time in one unit of time; None: time is simulated.
+        start_seconds: real time of the work that `open` has done before the first round.
         ends_alone: whether the run usually ends before its horizon, so that its remaining time is unknown.
     """
 
@@ -30,6 +31,7 @@ class Runner(Protocol):
     spent: str | None = None
     reason: str | None = None
     seconds_per_unit: float | None = None
+    start_seconds: float = 0.0
     ends_alone: bool = False
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,6 +27,7 @@ class AppFolder:
         components: the objects `serverapp` and `clientapp`, as `module:name`.
         config: the configuration of a run with dotted keys, as the app reads it from `context.run_config`.
         clients: number of clients that the project file gives for Flower's own simulation, or None.
+        node_config: further entries of `context.node_config`. In texts, `{node}` is the number of the client.
     """
 
     path: Path
@@ -33,6 +35,7 @@ class AppFolder:
     components: Mapping[str, str]
     config: Mapping[str, bool | int | float | str] = field(default_factory=dict)
     clients: int | None = None
+    node_config: Mapping[str, bool | int | float | str] = field(default_factory=dict)
 
     @property
     def packages(self) -> frozenset[str]:
@@ -50,6 +53,8 @@ class AppFolder:
         Args:
             error: type and message of the exception.
         """
+        if re.match(r"(ModuleNotFound|Import|Attribute)Error: .*(named|from|module) 'flwr\b", error):
+            return f". The installed flwr lacks this name. Install the oldest flwr that {self.path / PROJECT} allows"
         if error.startswith("ModuleNotFoundError: "):
             return f". Install the dependencies that {self.path / PROJECT} lists"
         file = re.search(r"'([^']+)'$", error)
@@ -71,10 +76,7 @@ def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
         raise InputError(f"problem.app: there is no folder {path}. Give the folder of a Flower app")
     if not file.is_file():
         raise InputError(f"problem.app: {path} has no {PROJECT}. Give the folder of a Flower app")
-    try:
-        content = tomllib.loads(file.read_text(encoding="utf-8"))
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise InputError(f"problem.app: {file} is not valid TOML ({error}). Correct this file") from error
+    content = read_toml(file, "problem.app")
     flower = content.get("tool", {}).get("flwr", {})
     app, federations = flower.get("app", {}), flower.get("federations", {})
     components = app.get("components", {})
@@ -83,29 +85,42 @@ def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
             f"problem.app: {file} does not define {' and '.join(missing)} in [tool.flwr.app.components]. Give the "
             "folder of a Flower app. Scripts that call start_simulation must be converted to an app first"
         )
-    config = _changed(_flat(app.get("config", {})), _flat(changes))
+    config = _changed(flat(app.get("config", {})), flat(changes))
     name = content.get("project", {}).get("name", path.resolve().name)
-    clients = _flat(federations).get(f"{federations.get('default')}.options.num-supernodes")
+    clients = flat(federations).get(f"{federations.get('default')}.options.num-supernodes")
     return AppFolder(path.resolve(), name, components, config, clients if type(clients) is int else None)
 
 
+def read_toml(file: Path, key: str) -> dict[str, Any]:
+    """Return the content of a TOML file. Errors begin with `key`."""
+    try:
+        return tomllib.loads(file.read_text(encoding="utf-8"))
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise InputError(f"{key}: {file} is not valid TOML ({error}). Correct this file") from error
+    except OSError as error:
+        raise InputError(f"{key}: {file} cannot be read ({error.strerror}). Give an existing file") from error
+
+
 def _changed(config: dict[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the configuration with changes of the same types."""
+    """Return the configuration with changes. Like Flower, it accepts values of other types than the defaults."""
     for key, value in changes.items():
         if key not in config:
             known = f"It has {few(sorted(config))}" if config else "It has no configuration"
             raise InputError(f"problem.config.{key}: the app has no such key{did_you_mean(key, config)}. {known}")
         kind = type(config[key])
         converted = float(value) if kind is float and type(value) is int else value
-        if type(converted) is not kind:
-            raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {WORDS.get(kind, kind.__name__)}")
+        usual = WORDS.get(kind, kind.__name__)
+        if type(converted) not in (*WORDS, kind):
+            raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {usual}")
+        if type(converted) is not kind and {kind, type(converted)} != {int, float}:
+            warnings.warn(f"problem.config.{key}: got {quoted(value)}, but the default is {usual}", stacklevel=2)
         config[key] = converted
     return config
 
 
-def _flat(section: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+def flat(section: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return nested sections as one dictionary with dotted keys, as Flower does."""
-    flat: dict[str, Any] = {}
+    dotted: dict[str, Any] = {}
     for key, value in section.items():
-        flat |= _flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
-    return flat
+        dotted |= flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
+    return dotted

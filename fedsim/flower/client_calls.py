@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+import time
 import traceback
 from collections.abc import Container, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, NamedTuple, Protocol
 
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from fedsim.components.generators import seeded
 from fedsim.flower import internals
+from fedsim.flower.app_folder import AppFolder
 from fedsim.flower.components import Component
+from fedsim.flower.scratch_files import writing_to_copies
 
 FIRST = 1000  # number of the node that has partition 0
 
@@ -26,7 +30,8 @@ class Call(NamedTuple):
         firsts: for each kind of message that the client has received, the value of `earlier` at the first of them.
         message: the encoded message.
         state: the encoded records that the client keeps between its messages.
-        rehearsal: whether the call only prepares a process; see `FirstCalls`.
+        repeated: whether the call only prepares a process; see `FirstCalls`.
+        rehearsal: whether such a call ends at its first step of an optimiser.
     """
 
     client: int
@@ -36,6 +41,7 @@ class Call(NamedTuple):
     message: bytes
     state: bytes
     rehearsal: bool = False
+    repeated: bool = False
 
 
 class Reply(NamedTuple):
@@ -50,6 +56,7 @@ class Reply(NamedTuple):
         error: the exception of a client that failed, or an empty text.
         silent: whether the client has failed without a reply: it took too long, or its process has ended.
         late: whether the reply came after the app's timeout. The app does not receive it then.
+        seconds: real duration of the call, if it was made in this run.
     """
 
     message: bytes
@@ -60,6 +67,7 @@ class Reply(NamedTuple):
     error: str
     silent: bool = False
     late: bool = False
+    seconds: float = 0.0
 
 
 class Caller(Protocol):
@@ -85,7 +93,7 @@ class FirstCalls:
 
     Many apps load their data in the first call, and keep them in global variables. If this samples numbers, such as the
     owner of each record, then the data depend on the call. Every process therefore repeats two calls before it makes
-    others. The replies are not used.
+    others. The replies are not used, and neither are the files that these calls write.
 
     - The first call of the whole run creates what all clients share. A process that starts with another client would
       sample other numbers.
@@ -119,7 +127,7 @@ class FirstCalls:
                 changes = {"client": call.client, "earlier": earlier, "state": state, "rehearsal": True}
                 repeated.append(messages[kind]._replace(**changes))
             self._made.add((call.client, kind))
-        return repeated
+        return [call._replace(repeated=True) for call in repeated]
 
 
 class _Rehearsed(BaseException):
@@ -135,14 +143,18 @@ class ClientCalls(Caller):
     Args:
         component: the ClientApp.
         clients: number of clients.
-        config: configuration of the run.
+        app: the app, with the configuration of the run and of its nodes.
         seed: seed of the run.
     """
 
-    def __init__(self, component: Component, clients: int, config: Mapping[str, Any], seed: int) -> None:
-        self._component, self._clients, self._config, self._seed = component, clients, config, seed
+    def __init__(self, component: Component, clients: int, app: AppFolder, seed: int) -> None:
+        self._component, self._clients, self._app, self._seed = component, clients, app, seed
         self._steps, self._rehearses = 0, False
-        self._hook = register_optimizer_step_post_hook(self._count_step)
+        self._depth = 0  # number of steps of optimisers that have begun inside each other
+        self._hooks = (
+            register_optimizer_step_pre_hook(self._begin_step),
+            register_optimizer_step_post_hook(self._count_step),
+        )
         self._trace = ""
         self._first = FirstCalls()
 
@@ -156,15 +168,20 @@ class ClientCalls(Caller):
 
     def reply(self, call: Call) -> tuple[Reply, str]:
         """Return the reply to a call, and the traceback of a client that has failed."""
-        with self._component.active():
-            return self._reply(call), self._trace
+        with self._component.active(), writing_to_copies() if call.repeated else nullcontext():
+            begun = time.perf_counter()
+            return self._reply(call)._replace(seconds=time.perf_counter() - begun), self._trace
 
     def _reply(self, call: Call) -> Reply:
         message, node = internals.decoded(call.message), FIRST + call.client
-        partition = {"partition-id": call.client, "num-partitions": self._clients}
-        context = internals.Context(internals.RUN, node, partition, internals.unpacked(call.state), dict(self._config))
+        partition: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._clients}
+        for key, value in self._app.node_config.items():
+            partition[key] = value.replace("{node}", str(call.client)) if isinstance(value, str) else value
+        context = internals.Context(
+            internals.RUN, node, partition, internals.unpacked(call.state), dict(self._app.config)
+        )
         self._steps, self._trace, state, error = 0, "", call.state, ""
-        self._rehearses = call.rehearsal
+        self._rehearses, self._depth = call.rehearsal, 0
         internals.act_as(node)
         try:
             with seeded(seed_of(self._seed, "client", call.client, call.earlier)):
@@ -172,7 +189,8 @@ class ClientCalls(Caller):
                 state = internals.packed(context.state)
         except _Rehearsed:
             return Reply(b"", b"", 0, 0, 0, "")
-        except Exception as failure:  # Flower reports it to the strategy, which continues without this client.
+        # Flower reports it to the strategy, which continues without this client.
+        except (Exception, SystemExit) as failure:
             error, self._trace = f"{type(failure).__name__}: {failure}", traceback.format_exc()
             reply = internals.decoded(internals.failure(message, error))
         finally:
@@ -184,10 +202,16 @@ class ClientCalls(Caller):
 
     def close(self) -> None:
         """Stop counting steps of optimisers."""
-        self._hook.remove()
+        for hook in self._hooks:
+            hook.remove()
+
+    def _begin_step(self, *_: Any) -> None:
+        self._depth += 1
 
     def _count_step(self, *_: Any) -> None:
-        self._steps += 1
+        # An optimiser may call the step of its base class, or of another optimiser. That is one step.
+        self._depth -= 1
+        self._steps += self._depth == 0
         if self._rehearses:
             raise _Rehearsed
 

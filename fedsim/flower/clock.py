@@ -25,12 +25,14 @@ class AppClock:
     Attributes:
         late: number of replies that came after the app's timeout.
         idle: whether clients have trained without taking any time.
+        has_waited: whether the app has polled for replies, and received all at once although some arrived earlier.
     """
 
     def __init__(self, platform: Platform, topology: Topology, seed: int) -> None:
         self._clocks = NodeClocks(platform, topology.edges, seed)
         self._by_samples = bool(platform.record.any())
-        self.late, self.idle = 0, False
+        self.late, self.idle, self.has_waited = 0, False, False
+        self._begun = 0.0  # when the server has sent its last messages
 
     @property
     def seconds(self) -> float:
@@ -42,13 +44,11 @@ class AppClock:
         clients = np.array([call.client for call in exchange.calls], np.int64)
         order = np.argsort(clients)
         who, nothing = clients[order], np.zeros(0, np.int64)
-        steps, samples, sizes = (
-            np.array([getattr(reply, name) for reply in replies], np.int64)[order]
-            for name in ("steps", "samples", "size")
-        )
-        begun = self._clocks.server
+        steps, samples, sizes = np.array([(r.steps, r.samples, r.size) for r in replies], np.int64)[order].T.copy()
+        before = self._clocks.server
+        begun = self._begun = self._clocks.server = self._begun if exchange.follows else before
         self._clocks.play(Step(ROUND, nothing, nothing, nothing))
-        self._clocks.play(Step(DOWN, who, nothing, np.array([max(exchange.sizes)])))
+        self._clocks.play(Step(DOWN, who, nothing, np.array(exchange.sizes, np.int64)[order]))
         works = samples > 0 if self._by_samples else steps > 0
         self.idle |= exchange.trains and not works.any()
         if works.any():
@@ -60,4 +60,6 @@ class AppClock:
         if is_late.any():
             self._clocks.server = begun + limit
             self.late += int(is_late.sum())
+        self._clocks.server = max(self._clocks.server, before)
+        self.has_waited |= exchange.is_polled and bool(np.ptp(self._clocks.now[who]))
         return is_late

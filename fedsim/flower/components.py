@@ -41,11 +41,11 @@ class Component:
         with self.active(), seeded(seed):
             try:
                 self.app: Any = attrgetter(attribute)(importlib.import_module(module))
-            except Exception as error:
+            except (Exception, SystemExit) as error:
                 raise InputError(self._explained(app, name, error)) from error
 
     @staticmethod
-    def _explained(app: AppFolder, name: str, error: Exception) -> str:
+    def _explained(app: AppFolder, name: str, error: BaseException) -> str:
         """Return the message for a component that cannot be imported."""
         line, text = own_line(error), f"{type(error).__name__}: {error}"
         if str(app.path) not in line:  # The module, or the object in it, does not exist.

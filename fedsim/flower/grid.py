@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -33,6 +34,9 @@ class Exchange:
         trains: whether the messages ask for training.
         timeout: seconds that the app waits, or None.
         asked: hash of these and all earlier messages.
+        strategies: number of times that the app has started a strategy so far.
+        follows: whether the messages were sent together with those of the exchange before, to the same clients.
+        is_polled: whether the app asks for the replies later, and could use each one as soon as it arrives.
     """
 
     round: int
@@ -42,6 +46,9 @@ class Exchange:
     trains: bool
     timeout: float | None
     asked: str
+    strategies: int = 0
+    follows: bool = False
+    is_polled: bool = False
 
 
 class SimulatedGrid(internals.Grid):
@@ -50,13 +57,16 @@ class SimulatedGrid(internals.Grid):
     Args:
         clients: number of clients.
         answer: returns the replies to an exchange.
+        results: the objects in which the app's strategies collect metrics, one for each start of a strategy.
 
     Attributes:
         public: hash of all messages and replies, without the keys of secure aggregation.
         averages: the latest metrics of the clients, averaged, by column name.
+        answered: for each type of message that was sent, whether any client has returned a result.
     """
 
-    def __init__(self, clients: int, answer: Callable[[Exchange], Sequence[Reply]]) -> None:
+    def __init__(self, clients: int, answer: Callable[[Exchange], Sequence[Reply]], results: Sequence[Any]) -> None:
+        self._results, self._strategies = results, 0
         self._answer, self._nodes = answer, {FIRST + client: client for client in range(clients)}
         self._states, self._received = [internals.packed(internals.RecordDict())] * clients, [0] * clients
         self._firsts: list[dict[str, int]] = [{} for _ in range(clients)]
@@ -67,6 +77,7 @@ class SimulatedGrid(internals.Grid):
         self._expected, self._batch, self._of_batch = 0, [], {}
         self.public = hashlib.sha256()
         self.averages: dict[str, float] = {}
+        self.answered: dict[str, bool] = {}
 
     def set_run(self, run: Any) -> None:
         """Do nothing; there is a single run."""
@@ -91,7 +102,7 @@ class SimulatedGrid(internals.Grid):
 
     def push_messages(self, messages: Iterable[Any]) -> list[str]:
         sent = list(messages)
-        replies = self._exchange(sent, sent[0].metadata.ttl if sent else None)
+        replies = self._exchange(sent, sent[0].metadata.ttl if sent else None, is_polled=True)
         self._replies |= {reply.metadata.reply_to_message_id: reply for reply in replies}
         return [message.metadata.message_id for message in sent]
 
@@ -122,15 +133,26 @@ class SimulatedGrid(internals.Grid):
         nodes = [message.metadata.dst_node_id for message in messages]
         return [self._of_batch[node] for node in nodes if node in self._of_batch]
 
-    def _exchange(self, messages: list[Any], timeout: float | None) -> list[Any]:
-        """Send messages to clients, and return their replies."""
-        if len({message.metadata.dst_node_id for message in messages}) < len(messages):
-            # A client answers its messages one after another, since each may change its state.
-            return [reply for message in messages for reply in self._exchange([message], timeout)]
+    def _exchange(self, messages: list[Any], timeout: float | None, is_polled: bool = False) -> list[Any]:
+        """Send messages to clients, and return their replies in the same order."""
         if not messages:
             return []
         self._asked = 0
         self._count_round(messages[0])
+        # A client answers its messages one after another, since each may change its state. Different clients work at
+        # the same time. So there is a wave with the first message of each client, one with the second, and so on.
+        waves: dict[int, list[Any]] = {}
+        earlier: Counter[int] = Counter()
+        for message in messages:
+            waves.setdefault(earlier[message.metadata.dst_node_id], []).append(message)
+            earlier[message.metadata.dst_node_id] += 1
+        replies = {}
+        for number, wave in waves.items():
+            replies |= self._wave(wave, timeout, number > 0, is_polled)
+        return [replies[name] for message in messages if (name := message.metadata.message_id) in replies]
+
+    def _wave(self, messages: list[Any], timeout: float | None, follows: bool, is_polled: bool) -> dict[str, Any]:
+        """Send messages to different clients, and return the replies that come in time, by the id of the message."""
         calls, sizes = [], []
         for number, message in enumerate(messages):
             internals.address(message, f"{self._exchanges}.{number}")
@@ -144,20 +166,25 @@ class SimulatedGrid(internals.Grid):
             self._received[client] += 1
         label = int(self._label) if self._label.isdigit() else self._round
         trains = messages[0].metadata.message_type.startswith("train")
-        exchange = Exchange(self._round, label, calls, sizes, trains, timeout, self._hash.hexdigest())
+        asked = self._hash.hexdigest()
+        exchange = Exchange(
+            self._round, label, calls, sizes, trains, timeout, asked, self._strategies, follows, is_polled
+        )
         self._exchanges += 1
-        replies = []
+        replies = {}
         for call, message, reply in zip(calls, messages, self._answer(exchange), strict=True):
             self._states[call.client] = reply.state
+            received, kind = internals.decoded(reply.message), call.kind.partition(".")[0]
+            self.answered[kind] = self.answered.get(kind, False) or received.has_content()
             if reply.late:
                 self._note("late", message, b"")
                 continue
-            replies.append(internals.decoded(reply.message))
-            content = replies[-1].content if replies[-1].has_content() else None
+            replies[message.metadata.message_id] = received
+            content = received.content if received.has_content() else None
             self._note(reply.error, message, internals.packed(content) if content is not None else b"")
         kind = messages[0].metadata.message_type.partition(".")[0]
         if kind in ("train", "evaluate"):
-            averages = internals.averaged_metrics([reply for reply in replies if reply.has_content()])
+            averages = internals.averaged_metrics([reply for reply in replies.values() if reply.has_content()])
             self.averages |= {f"{kind}.{name}": value for name, value in averages.items()}
         return replies
 
@@ -176,10 +203,13 @@ class SimulatedGrid(internals.Grid):
     def _count_round(self, message: Any) -> None:
         """Start a new round if the message belongs to one.
 
-        Strategies write the number of the round into their messages. Without it, every training starts a round.
+        Strategies write the number of the round into their messages. Without it, every training starts a round. A
+        strategy that is started again counts from 1 again.
         """
         configs = message.content.config_records.values()
         numbers = (config["server-round"] for config in configs if "server-round" in config)
         label = str(message.metadata.group_id or next(numbers, ""))
-        if label != self._label if label else message.metadata.message_type.startswith("train"):
+        is_new = label != self._label or self._strategies < len(self._results)
+        self._strategies = len(self._results)
+        if is_new if label else message.metadata.message_type.startswith("train"):
             self._round, self._label = self._round + 1, label

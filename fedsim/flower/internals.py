@@ -21,7 +21,6 @@ os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 RUN = 1  # the number that messages give to the run
 SERVER = 1  # the number of the server; those of clients start above it
 EXAMPLES = "num-examples", "num_examples"  # names of the number of examples in the metrics of a client
-CLIENT_FAILED = 3  # Flower's code for an exception in a ClientApp
 # Records of secure aggregation, whose keys come from the system's randomness and differ between equal runs.
 SECRET = "secaggplus_configs"
 
@@ -50,19 +49,21 @@ Context = _first("flwr.app:Context", "flwr.common:Context")
 Error = _first("flwr.app:Error", "flwr.common.message:Error")
 Grid: Any = _first("flwr.serverapp:Grid", "flwr.server:Grid")
 _Run = _first("flwr.supercore.run:Run", "flwr.common.typing:Run")
-_serde = importlib.import_module("flwr.common.serde")
+_to_proto, _from_proto = (_first(f"flwr.common.serde:message_{way}_proto") for way in ("to", "from"))
+_records_to_proto, _records_from_proto = (_first(f"flwr.common.serde:recorddict_{way}_proto") for way in ("to", "from"))
+CLIENT_FAILED = _first("flwr.common.constant:ErrorCode").CLIENT_APP_RAISED_EXCEPTION
 _MessageProto = _first("flwr.proto.message_pb2:Message")
 _RecordsProto = _first("flwr.proto.recorddict_pb2:RecordDict")
 
 
 def encoded(message: Any) -> bytes:
     """Return a message in the format in which Flower sends it."""
-    return _serde.message_to_proto(message).SerializeToString(deterministic=True)
+    return _to_proto(message).SerializeToString(deterministic=True)
 
 
 def decoded(data: bytes) -> Any:
     """Return the message that `encoded` has written."""
-    return _serde.message_from_proto(_MessageProto.FromString(data))
+    return _from_proto(_MessageProto.FromString(data))
 
 
 def failure(message: Any, error: str) -> bytes:
@@ -72,12 +73,12 @@ def failure(message: Any, error: str) -> bytes:
 
 def packed(records: Any) -> bytes:
     """Return a `RecordDict` in the format in which Flower sends it. Its length is the cost of a message."""
-    return _serde.recorddict_to_proto(records).SerializeToString(deterministic=True)
+    return _records_to_proto(records).SerializeToString(deterministic=True)
 
 
 def unpacked(data: bytes) -> Any:
     """Return the `RecordDict` that `packed` has written."""
-    return _serde.recorddict_from_proto(_RecordsProto.FromString(data))
+    return _records_from_proto(_RecordsProto.FromString(data))
 
 
 def examples_in(records: Any) -> int:
@@ -111,6 +112,8 @@ def act_as(node: int) -> None:
 def address(message: Any, number: str) -> None:
     """Complete the metadata of a message from the server, as Flower's network does."""
     vars(message.metadata).update(_message_id=number, _run_id=RUN, _src_node_id=SERVER)
+    if (message.metadata.message_id, message.metadata.run_id, message.metadata.src_node_id) != (number, RUN, SERVER):
+        raise InputError(f"problem.kind: fedsim cannot address the messages of flwr {VERSION}. Install another version")
 
 
 def run_facts() -> Any:
@@ -129,8 +132,8 @@ def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
         gather: called with the number of messages that several threads are about to send.
         clients: number of clients.
     """
+    originals = {name: _first(f"flwr.server.server:{name}") for name in ("fit_clients", "evaluate_clients")}
     server, manager = importlib.import_module("flwr.server.server"), _first("flwr.server:SimpleClientManager")
-    originals = {name: getattr(server, name) for name in ("fit_clients", "evaluate_clients")}
     wait_for = manager.wait_for
 
     def ordered(original: Callable[..., Any]) -> Callable[..., Any]:

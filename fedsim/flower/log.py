@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
 from pathlib import Path
 
 LOG = "app.log"
+
+
+def last_error(file: Path, start: int) -> str:
+    """Return the first line of the last error that flwr has written after the byte `start`, or an empty text."""
+    text = file.read_bytes()[start:].decode(errors="replace") if file.is_file() else ""
+    return next(reversed(re.findall(r"^[\d :,-]+ ERROR (.*)", text, re.MULTILINE)), "")
 
 
 def log_to(file: Path) -> Callable[[], None]:

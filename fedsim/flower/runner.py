@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -29,7 +30,7 @@ from fedsim.flower.client_calls import Call, Reply, seed_of
 from fedsim.flower.clock import AppClock
 from fedsim.flower.components import Component
 from fedsim.flower.grid import Abandoned, Exchange, SimulatedGrid
-from fedsim.flower.log import LOG, log_to
+from fedsim.flower.log import LOG, last_error, log_to
 from fedsim.flower.ranks import Ranks
 from fedsim.flower.reply_log import ReplyLog
 from fedsim.flower.workers import Setup, Workers
@@ -71,7 +72,9 @@ class AppRunner(Runner):
         self._exchanges: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
         self._replies: SimpleQueue[Sequence[Reply] | None] = SimpleQueue()
         self._next: Exchange | None = None
-        self._round = self._label = self._resumed = 0
+        self._round = self._label = self._strategies = self._resumed = 0
+        self._futility = ""  # why the run has achieved nothing so far, if this is so
+        self._overdue = ""  # note on a client that took longer than the app's timeout
         self._results: list[Any] = []
         self._names: dict[str, None] = {}
         self._metrics: dict[str, float | None] = {}
@@ -108,6 +111,8 @@ class AppRunner(Runner):
         transport = self._layout.transport
         setup = Setup(self._app, seed_of(self._data_seed, "import"), self._seed, self._layout.n, folder / LOG)
 
+        self._messages = setup.log, setup.log.stat().st_size if setup.log.exists() else 0
+
         def start() -> dict[str, Any]:
             self._log = log = ReplyLog(folder, self._app.fingerprint(), again)
             self._resources.callback(lambda: log.close(self._finished))
@@ -130,7 +135,9 @@ class AppRunner(Runner):
         self._resources.callback(self._calls.close)
         if self._thread is not None:
             self._thread.start()
+        begun = time.perf_counter()
         self._finish_round()
+        self.start_seconds = time.perf_counter() - begun
         self.advance(self._resumed)
 
     def advance(self, until: float) -> None:
@@ -156,6 +163,11 @@ class AppRunner(Runner):
         return {"messages": np.frombuffer(self._grid.public.digest(), np.uint8)}
 
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, np.ndarray]]:
+        """Return no tables. Raise a RunError if the run ends without any result of a client."""
+        if finished and self._futility:
+            error = RunError(f"problem.app: {self._futility}")
+            error.on_all_ranks = True
+            raise error
         self._finished = finished
         return {}
 
@@ -169,7 +181,12 @@ class AppRunner(Runner):
             "the clients took no step of a torch optimiser, so their training takes no simulated time. To count the "
             "examples that they report, set cluster.compute.sample_seconds instead of gradient_seconds"
         )
-        return [*failed, *missing, *([idle] if self._clock and self._clock.idle else [])]
+        waited = (
+            "the app polls for replies with pull_messages, but fedsim delivers those of one push_messages together,"
+            " when the last one has arrived. An asynchronous server therefore runs synchronously"
+        )
+        of_clock = [] if self._clock is None else [idle] * self._clock.idle + [waited] * self._clock.has_waited
+        return [*failed, *missing, *of_clock, *([self._overdue] if self._overdue else [])]
 
     def close(self) -> None:
         self._abandoned = True
@@ -181,7 +198,7 @@ class AppRunner(Runner):
     def _serve(self, server: Any) -> None:
         """Run the ServerApp in its thread."""
         try:
-            self._grid = SimulatedGrid(self._layout.n, self._answer)
+            self._grid = SimulatedGrid(self._layout.n, self._answer, self._results)
             context = internals.Context(internals.RUN, 0, {}, internals.RecordDict(), dict(self._app.config))
             with (
                 internals.in_order(self._grid.gather, self._layout.n),
@@ -209,7 +226,7 @@ class AppRunner(Runner):
         else:
             try:
                 self._answer_messages()
-                result = self.reason, self._collected_metrics()
+                result = self.reason, self._collected_metrics(), self._why_futile()
             except FedsimError as error:
                 error.on_all_ranks = True
                 self._calls.tell(error)
@@ -217,7 +234,7 @@ class AppRunner(Runner):
             self._calls.tell(result)
         if isinstance(result, FedsimError):
             raise result
-        self.reason, self._metrics = result
+        self.reason, self._metrics, self._futility = result
 
     def _answer_messages(self) -> None:
         """Answer the messages of the current round."""
@@ -232,7 +249,7 @@ class AppRunner(Runner):
             if exchange.round > self._round:
                 self._next = exchange
                 return
-            self._label = exchange.label
+            self._label, self._strategies = exchange.label, exchange.strategies
             self._replies.put(self._call(exchange))
 
     def _call(self, exchange: Exchange) -> list[Reply]:
@@ -253,6 +270,11 @@ class AppRunner(Runner):
                 self._openers.setdefault(call.kind, call)
             if reply.error:
                 self._failures[call.client, reply.error] += 1
+            if exchange.timeout is not None and reply.seconds > exchange.timeout:
+                self._overdue = (
+                    f"client {call.client} took longer than the app's timeout of {exchange.timeout:g} s, which refers"
+                    " to simulated time, so fedsim has waited for it. To limit the real time, use --client-timeout"
+                )
         sent, received = sum(exchange.sizes), sum(reply.size for reply in replies)
         self.counts.charge_sum(len(replies), len(replies), received, sent)
         self.counts.exchanges += 2
@@ -275,7 +297,9 @@ class AppRunner(Runner):
 
     def _collected_metrics(self) -> dict[str, float | None]:
         """Return the app's metrics of the current round. Columns that have existed once remain."""
-        rows = (internals.metrics_of(result, self._label) for result in reversed(self._results))
+        # A strategy that has started since the last messages belongs to the next round.
+        results = self._results if self.reason or not self._round else self._results[: self._strategies]
+        rows = (internals.metrics_of(result, self._label) for result in reversed(results or self._results))
         row = next(filter(None, rows), {})
         if not self._results:
             # The app has no strategy that averages the metrics of its clients.
@@ -294,7 +318,29 @@ class AppRunner(Runner):
         if isinstance(error, FedsimError):
             return error
         text = f"{type(error).__name__}: {error}"
-        return RunError(f"problem.app: the ServerApp failed in {own_line(error)}: {text}{self._app.advice(text)}")
+        advice = self._app.advice(text) + self._commonest_failure()
+        return RunError(f"problem.app: the ServerApp failed in {own_line(error)}: {text}{advice}")
+
+    def _commonest_failure(self) -> str:
+        """Return a sentence about the most frequent error of a client, or an empty text if none has failed."""
+        for (client, error), _ in self._failures.most_common(1):
+            lacks_key = error.startswith("KeyError") and "node_config[" in self._messages[0].read_text(errors="replace")
+            advice = ". If this is a key of context.node_config, set problem.node_config" if lacks_key else ""
+            return f". Client {client} failed with {error} (see {LOG}){self._app.advice(error) or advice}"
+        return ""
+
+    def _why_futile(self) -> str:
+        """Return why the run has no result if it ends now, or an empty text. Flower continues after all failures."""
+        answered = self._grid.answered
+        if answered and not answered.get("train", any(answered.values())):
+            what = "training" if any(answered.values()) else "call"
+            return f"every {what} of a client has failed{self._commonest_failure() or f' (see {LOG})'}"
+        if self.reason == ENDED and not self._round:
+            error = last_error(*self._messages)
+            if error or not answered:
+                reported = f"Flower reports: {error}" if error else "It has sent no message to a client"
+                return f"the app has ended without a round. {reported} (see {LOG})"
+        return ""
 
     def _refuse_incomplete_installation(self, replies: Sequence[Reply]) -> None:
         """Raise an error if all clients lack a package, a file or a data set. The app would continue without them."""

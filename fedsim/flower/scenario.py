@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, ClassVar
 
@@ -15,6 +15,7 @@ from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Minibatch, Nodes, Problem
 from fedsim.api.ranges import Count
 from fedsim.components.factory import make
+from fedsim.components.trust import refuse_code
 from fedsim.errors import Unsupported
 from fedsim.flower.app_folder import AppFolder, read
 
@@ -29,6 +30,7 @@ class AppKeys:
     Attributes:
         app: folder of the app.
         config: changes of the app's configuration.
+        node_config: further entries of `context.node_config`. In texts, `{node}` is the number of the client.
         processes: number of processes that call clients.
         client_timeout: seconds after which a client without a reply has failed. By default, there is no limit.
     """
@@ -37,6 +39,7 @@ class AppKeys:
     config: dict[str, Any] | None = None
     processes: Count = 1
     client_timeout: Timeout | None = None
+    node_config: dict[str, bool | int | float | str] | None = None
 
 
 class FlowerProblem(Problem):
@@ -57,7 +60,9 @@ class FlowerProblem(Problem):
     def from_scenario(cls, parameters: Mapping[str, Any], n: int, seed: int, base: Path) -> FlowerProblem:
         """Return the problem for a section with the keys of `AppKeys`."""
         keys = make(AppKeys, parameters, base, at=("problem",))
-        return cls(read(base / keys.app, keys.config or {}), n, seed, keys.processes, keys.client_timeout)
+        refuse_code(keys.app, base)
+        app = replace(read(base / keys.app, keys.config or {}), node_config=keys.node_config or {})
+        return cls(app, n, seed, keys.processes, keys.client_timeout)
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         raise Unsupported(

@@ -45,7 +45,7 @@ class Setup:
     def calls(self) -> ClientCalls:
         """Import the app, and return an object that calls its clients in this process."""
         client = Component(self.app, "clientapp", self.import_seed)
-        return ClientCalls(client, self.clients, self.app.config, self.seed)
+        return ClientCalls(client, self.clients, self.app, self.seed)
 
 
 class Workers(Caller):

@@ -10,6 +10,7 @@ import struct
 import sys
 import time
 from collections.abc import Collection, Iterator
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -19,6 +20,7 @@ from fedsim.parallel.transport import Transport
 HELLO = struct.Struct("<32si")  # token, rank
 # Request of Linux for the IPv4 address of a network card.
 SIOCGIFADDR = 0x8915
+BOOT = "/proc/sys/kernel/random/boot_id"  # differs between machines
 REACH = 10.0  # seconds until all connections must be open
 
 
@@ -33,12 +35,15 @@ class Peer(NamedTuple):
 def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     """Return connections to those of `peers` that can be reached, by rank. All processes of the job call this.
 
-    Every process listens, and in each pair the higher rank connects to the lower one.
+    Every process listens, and in each pair the higher rank connects to the lower one. If all of them are on one host,
+    they listen on the loopback address only.
     """
     mine = np.frombuffer(secrets.token_bytes(32), np.uint8) if transport.rank == 0 else None
     token, host = transport.broadcast(mine).tobytes(), socket.gethostname()
-    with socket.create_server(("", 0), backlog=transport.size) as server:
-        note = "\n".join([str(server.getsockname()[1]), str(os.getpid()), host, *_addresses(host)]).encode()
+    is_local = len({part.tobytes() for part in transport.all_gather(np.frombuffer(_network(host), np.uint8))}) == 1
+    with socket.create_server(("127.0.0.1" if is_local else "", 0), backlog=transport.size) as server:
+        addresses = [] if is_local else _addresses(host)
+        note = "\n".join([str(server.getsockname()[1]), str(os.getpid()), host, *addresses]).encode()
         notes = [part.tobytes().decode().split("\n") for part in transport.all_gather(np.frombuffer(note, np.uint8))]
         hello = HELLO.pack(token, transport.rank)
         found = {rank: _call(notes[rank], hello) for rank in peers if rank < transport.rank}
@@ -49,6 +54,13 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     for connection in reached.values():
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return {rank: Peer(connection, int(notes[rank][1]), notes[rank][2]) for rank, connection in reached.items()}
+
+
+def _network(host: str) -> bytes:
+    """Return a name of this process's loopback network. Containers may share a host name, but not this network."""
+    with contextlib.suppress(OSError):
+        return f"{host} {os.readlink('/proc/self/ns/net')} ".encode() + Path(BOOT).read_bytes()
+    return host.encode()
 
 
 def _call(note: list[str], hello: bytes) -> socket.socket | None:

@@ -39,6 +39,9 @@ class TorchTransport(Transport):
         import torch.distributed as dist
 
         self._dist: Any = dist
+        # By default, gloo listens on the address of the host's name, which other hosts can reach.
+        if sys.platform == "linux" and os.environ.get("LOCAL_WORLD_SIZE", "") == os.environ.get("WORLD_SIZE"):
+            os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         if not dist.is_initialized():
             dist.init_process_group("gloo", timeout=timedelta(seconds=timeout))
         self._group, self._leaving = (dist.new_group(backend="gloo", timeout=LIFE) for _ in range(2))

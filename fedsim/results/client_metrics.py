@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def write_clients(folder: Path, arrays: Mapping[str, NDArray[Any]]) -> None:
     """Write the final metrics of each client: one array `[n]` for each column."""
     with whole(folder / CLIENTS) as file:
-        np.savez_compressed(file, allow_pickle=False, **arrays)  # type: ignore[arg-type]
+        np.savez_compressed(file, **arrays)  # type: ignore[arg-type]
 
 
 def read_clients(folder: Path, facts: Mapping[str, Any]) -> pd.DataFrame:

@@ -129,7 +129,7 @@ def written(frame: pd.DataFrame, format: str = "markdown") -> str:
     if len(frame) > SHOWN:
         notes = [f"the first {SHOWN} of {len(frame)} clients; --format csv has all", *notes]
     if format == "latex":
-        return "\n".join([*tabular(Section("", head, rows)), *(f"% {note}" for note in notes)])
+        return "\n".join([*tabular(Section("", head, rows)), *(f"% {tables.one_line(note)}" for note in notes)])
     title = f"**{frame.attrs['metric']} of each client on its own held-out records**"
     return "\n".join([title, "", *lines_of(head, rows), "", *notes])
 

@@ -54,11 +54,11 @@ def write_mean(
     if fixed:
         once = {FIXED + name: (t.view(torch.int16) if t.dtype == UNKNOWN else t).numpy() for name, t in fixed.items()}
         with whole(folder / FROZEN) as file:
-            np.savez(file, allow_pickle=False, **once)  # type: ignore[arg-type]
+            np.savez(file, **once)  # type: ignore[arg-type]
         with suppress(OSError):  # Some file systems do not support links.
             _share(folder / FROZEN)
     with whole(folder / MEAN) as file:
-        np.savez(file, allow_pickle=False, mean=mean, tensors=np.array(json.dumps(tensors)))
+        np.savez(file, mean=mean, tensors=np.array(json.dumps(tensors)))
 
 
 def _share(file: Path) -> None:
@@ -81,7 +81,7 @@ def write_points(folder: Path, in_user_units: Callable[[torch.Tensor], torch.Ten
             points[which] = in_user_units(torch.from_numpy(kept["mean"] if which == "mean" else kept))
     if points["mean"] is not None:
         with whole(folder / POINTS) as opened:
-            np.savez(opened, allow_pickle=False, **{which: rows.numpy() for which, rows in points.items()})
+            np.savez(opened, **{which: rows.numpy() for which, rows in points.items()})
 
 
 def write_rows(file: Path, rows: NDArray[Any], order: NDArray[np.int64] | None = None) -> None:

@@ -2,16 +2,21 @@
 
 A folder is trusted if the user owns it and if it is the original. `run.json` and `study.json` contain its inode number,
 which differs in copies and unpacked archives.
+
+`components/trust.py` stops the code of other folders at the places where it would run, inside `guarded`. `traps` only
+looks ahead, so that users are asked before a run has started.
 """
 
 from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.components.trust import Code, distrusting, reason, refusal
 from fedsim.errors import InputError
 from fedsim.results.folder import RUN, SCENARIO, write_facts
 from fedsim.results.result import STUDY, Result, StudyResult, load
@@ -31,18 +36,35 @@ def is_own(found: Result | StudyResult) -> bool:
     return found.facts.get("inode") == place.st_ino and owner == place.st_uid
 
 
-def refuse_traps(folder: str | Path, plays: bool = False) -> None:
+def guarded(folder: str | Path, allowed: Iterable[Code] = (), is_trusted: bool | None = None) -> AbstractContextManager:
+    """Return a context in which a copied or foreign folder cannot run code.
+
+    Args:
+        folder: the folder of a run or a study.
+        allowed: code that the user has named.
+        is_trusted: the result of `is_own`, if the caller knows it.
+    """
+    is_trusted = is_own(load(folder)) if is_trusted is None else is_trusted
+    return nullcontext() if is_trusted else distrusting(folder, allowed)
+
+
+def named_by_user(sections: Any, base: Path) -> list[Code]:
+    """Return the code that the user's own sections or overrides may refer to."""
+    return [(name, base) for name in _named(sections)]
+
+
+def refuse_traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> None:
     """Raise an error if `traps` finds a reason not to use the folder.
 
     Raises:
         InputError: contains the reason, and the command to trust the folder.
     """
-    found = traps(folder, plays)
-    if found:
-        raise InputError(f"{found}. If you trust it, `fedsim resume --trust {folder}` makes the folder yours")
+    danger = traps(folder, plays, allowed)
+    if danger:
+        raise refusal(folder, danger)
 
 
-def traps(folder: str | Path, plays: bool = False) -> str:
+def traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> str:
     """Return the reason why a copied or foreign folder is not safe to use, or an empty text if it is safe.
 
     It may contain links to other places, to which fedsim would write, or refer to code that fedsim would run.
@@ -50,16 +72,16 @@ def traps(folder: str | Path, plays: bool = False) -> str:
     Args:
         folder: the folder of a run or a study.
         plays: whether the caller will run the code that the scenarios refer to.
+        allowed: code that the user has named.
     """
     found = load(folder)
     if is_own(found):
         return ""
     links = list(_links(found.folder))
-    named = sorted(set(_code(found))) if plays else []
-    whose = f"{folder}: this folder was copied or belongs to another user, and"
+    named = sorted(set(_code(found)) - {name for name, _ in allowed}) if plays else []
     if links:
-        return f"{whose} its link {links[0]} points outside of it"
-    return f"{whose} its scenario would run this code: {', '.join(named)}" if named else ""
+        return reason(folder, f"its link {links[0]} points outside of it")
+    return reason(folder, f"its scenario would run this code: {', '.join(named)}") if named else ""
 
 
 def saved_scenario(run: Result) -> Scenario:
@@ -72,7 +94,8 @@ def saved_scenario(run: Result) -> Scenario:
 
     refuse_objects(run.folder, run.facts)
     refuse_traps(run.folder, plays=True)
-    return load_study(run.folder / SCENARIO, base=run.base).runs[0]
+    with guarded(run.folder):
+        return load_study(run.folder / SCENARIO, base=run.base).runs[0]
 
 
 def refuse_objects(folder: Path, facts: Mapping[str, Any]) -> None:
@@ -143,20 +166,26 @@ def _links(folder: Path) -> Iterator[Path]:
 
 
 def _code(found: Result | StudyResult) -> Iterator[str]:
-    """Yield the code that a folder's scenarios refer to: `file.py:name`, `module:name` or a command."""
+    """Yield the texts in a folder's scenarios that look like code: `file.py:name`, `module:name`, apps, commands."""
     if isinstance(found, StudyResult) and "source" in found.facts:
-        yield from _named(found.facts["source"])
-        return
-    for run in found.runs:
-        yield from _named(run.settings)
+        source = found.facts["source"]
+        yield from (name for part in ("source", "overrides") for name in _in_sections(source.get(part)))
+    for run in (*found.runs, *(found.tuning.runs if found.tuning else ())):
+        yield from _in_sections(run.settings)
+
+
+def _in_sections(sections: Any) -> Iterator[str]:
+    if isinstance(sections, Mapping):
+        yield from _named({key: value for key, value in sections.items() if key not in ("name", "claim")})
 
 
 def _named(value: Any, key: str = "") -> Iterator[str]:
     if isinstance(value, Mapping):
         for name, inner in value.items():
-            yield from () if name in ("name", "claim") else _named(inner, str(name).rpartition(".")[2])
-    elif isinstance(value, list):
+            if name != "name" or not isinstance(inner, str):
+                yield from _named(inner, str(name).rpartition(".")[2])
+    elif isinstance(value, list | tuple):
         for inner in value:
             yield from _named(inner, key)
-    elif isinstance(value, str) and (":" in value or key == "command"):
+    elif isinstance(value, str) and (":" in value or key in ("command", "app")):
         yield value

@@ -62,7 +62,7 @@ def read_queries(folder: Path) -> pd.DataFrame:
 
 def _packed(columns: dict[str, NDArray]) -> NDArray[np.uint8]:
     file = io.BytesIO()
-    np.savez(file, allow_pickle=False, **columns)  # type: ignore[arg-type]
+    np.savez(file, **columns)  # type: ignore[arg-type]
     return np.frombuffer(file.getvalue(), np.uint8)
 
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from fedsim.components.registry import find
+from fedsim.components.trust import trusting
 from fedsim.errors import InputError, own_line, printable
 from fedsim.results.folder import CHECKPOINT
 
@@ -80,7 +81,8 @@ class Watchers:
             self._try(name, self._find, name, Path(named["base"]))
 
     def _find(self, name: str, base: Path) -> None:
-        hook = find("hook", name, base)
+        with trusting():
+            hook = find("hook", name, base)
         # Every run gets a separate object, which can store data of this run.
         self._named[name] = hook() if isinstance(hook, type) else hook
 

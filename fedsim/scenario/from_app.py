@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fedsim.flower.app_folder import read
+from fedsim.flower.app_folder import flat, read, read_toml
 from fedsim.scenario.apps import KIND
 from fedsim.scenario.overrides import parsed
 
@@ -25,13 +25,16 @@ def scenario_of(
 
     Args:
         app: the folder of the app.
-        config: changes of its configuration, as KEY=VALUE.
+        config: changes of its configuration, as KEY=VALUE or as TOML files. Later ones have priority.
         clients: number of clients. None: the number in the app's project file, or 10.
         seed: seed of the run.
         processes: number of processes that call clients.
         client_timeout: seconds after which a client without a reply has failed, or None.
     """
-    changes = parsed(config)
+    changes: dict[str, Any] = {}
+    for text in config:
+        is_file = text.endswith(".toml") and "=" not in text
+        changes |= flat(read_toml(Path(text), "problem.config")) if is_file else parsed([text])
     options = {"processes": processes} if processes > 1 else {}
     options |= {} if client_timeout is None else {"client_timeout": client_timeout}
     app_folder = read(app, changes)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from os import PathLike
 from pathlib import Path
@@ -14,7 +16,7 @@ from fedsim.errors import InputError
 from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.folder import RUN, SCENARIO, RunFolder
-from fedsim.results.ownership import adopt, needed_again, refuse_objects, refuse_traps
+from fedsim.results.ownership import adopt, guarded, is_own, named_by_user, needed_again, refuse_objects, refuse_traps
 from fedsim.results.result import STUDY, Result, StudyResult, load
 from fedsim.runtime.play import Progress
 from fedsim.scenario.load import Study, load_study
@@ -67,17 +69,19 @@ def run(
         Diverged: a value is not finite any more. The results so far are in the folder `error.folder`.
     """
     prepare_machine()
-    transport = connected()
+    connected()
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
     sections |= {name: value for name, value in given.items() if value is not None}
     if isinstance(scenario, Mapping):
         scenario, sections = None, {**scenario, **sections}
-    earlier: dict[str, Result] = {}
     if isinstance(scenario, str | PathLike):
         scenario = located(scenario)
     if isinstance(scenario, Path) and scenario.is_dir():
-        study, earlier = _runs_of(scenario, {**sections, **parsed(overrides)}, short)
-    elif isinstance(scenario, Study):
+        changes = {**sections, **parsed(overrides)}
+        with _guarded(scenario, changes):
+            study, earlier = _runs_of(scenario, changes, short)
+            return _run(study, folder, progress, earlier)
+    if isinstance(scenario, Study):
         if sections or overrides or short:
             raise InputError("run: a loaded study cannot be changed. Pass sections, overrides and short to load_study")
         study = scenario
@@ -87,6 +91,26 @@ def run(
         study = load_study(
             scenario, overrides={**sections, **parsed(overrides)}, short=short, base=_base_of(Path(scenario))
         )
+    return _run(study, folder, progress, {})
+
+
+def _guarded(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextManager[None]:
+    """Return the context for work on a result folder, in which a copy can only run the code of the changes."""
+
+    def look() -> dict[str, Any]:
+        results = load(folder)
+        return {"is_own": is_own(results), "bases": sorted({str(run.base) for run in results.runs if changes})}
+
+    facts = compute_on_root(look, connected())
+    allowed = [code for base in facts["bases"] for code in named_by_user(changes, Path(base))]
+    return guarded(folder, allowed, facts["is_own"])
+
+
+def _run(
+    study: Study, folder: str | Path | None, progress: Progress | None, earlier: Mapping[str, Result]
+) -> Result | StudyResult:
+    """Run a loaded study. `earlier` has finished runs from which it may take the results."""
+    transport = connected()
     refuse_disagreement((*study.tuning, *study.runs), transport)
     _refuse_missing_ranks(study, transport.size)
     if study.is_sweep:
@@ -136,7 +160,8 @@ def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Stud
     refuse_traps(folder, plays=True)
     found, runs, earlier = load(folder), [], {}
     if not found.runs:
-        raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `fedsim resume {folder}`")
+        command = f"fedsim resume {shlex.quote(str(folder))}"
+        raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `{command}`")
     for result in found.runs:
         facts = result.facts
         refuse_objects(result.folder, facts)
@@ -186,7 +211,16 @@ def resume(
     compute_on_root(lambda: _refuse_unusable(folder, trust), transport)
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
     given, own = plain({name: value for name, value in given.items() if value is not None}), plain(variants or {})
-    root, changes = Path(folder), parsed(overrides)
+    changes = parsed(overrides)
+    with _guarded(folder, changes):
+        return _resume(Path(folder), changes, given, own, progress)
+
+
+def _resume(
+    root: Path, changes: dict[str, Any], given: dict[str, Any], own: dict[str, Any], progress: Progress | None
+) -> Result | StudyResult:
+    """Resume a folder, with the Python objects for all runs (`given`) and for each variant (`own`)."""
+    transport = connected()
     waiting: list[tuple[Scenario, Path]] = []
     with attach_folder_to_errors(root, own=False), readable_everywhere(root, transport) as place:
         found, objects = load(place), {}

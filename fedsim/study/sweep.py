@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.curves import outcomes
 from fedsim.results.folder import RUN
-from fedsim.results.result import STUDY, StudyResult
+from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_traps
+from fedsim.results.result import STUDY, StudyResult, load
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import parsed
 from fedsim.study.driver import numbered, run_study
@@ -91,8 +94,27 @@ def run_sweep(
         raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
     root = Path(folder or Path("runs") / study.name)
     compute_on_root(lambda: _refuse_unusable(root), connected())
-    with attach_folder_to_errors(root, own=not folder):
+    with _guarded(study, root), attach_folder_to_errors(root, own=not folder):
         return run_study(study, root, progress, cell=cell, workers=workers)
+
+
+def _guarded(study: Study, root: Path) -> AbstractContextManager[None]:
+    """Return a context in which the cells of a copied sweep can only run the code that the study names."""
+
+    def look() -> dict[str, Any]:
+        # The caller may already guard the folder, from which the study then comes.
+        if is_distrusting():
+            return {"is_safe": True}
+        folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
+        copies = [folder for folder in folders if not is_own(load(folder))]
+        for folder in copies:
+            refuse_traps(folder, plays=True, allowed=allowed)
+        return {"is_safe": not copies}
+
+    runs = (*study.tuning, *study.runs)
+    allowed = {code for run in runs for code in named_by_user(run.sections, run.base)}
+    allowed |= {code for run in runs[:1] for code in named_by_user(study.source, run.base)}
+    return guarded(root, allowed, compute_on_root(look, connected())["is_safe"])
 
 
 def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:

@@ -167,8 +167,7 @@ def test_an_app_does_not_wait_for_clients_that_do_not_exist(app, tmp_path):
     ("changes", "message"),
     [
         ({"rat": 1}, "problem.config.rat: the app has no such key .did you mean 'rate'... It has broken, dim, noise"),
-        ({"rounds": 2.5}, "problem.config.rounds: got 2.5. Use a whole number"),
-        ({"rate": "fast"}, "problem.config.rate: got 'fast'. Use a number"),
+        ({"rate": [1]}, r"problem.config.rate: got \[1\]. Use a number"),
         ({"rate": {"first": 1}}, "problem.config.rate.first: the app has no such key"),
     ],
 )

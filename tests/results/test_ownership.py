@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -110,3 +111,80 @@ def test_results_that_one_can_only_read_are_drawn_elsewhere(made, tmp_path):
     for write_to in (lambda out: fedsim.plot(found, out=out), lambda out: write(found.folder, out)):
         with pytest.raises(InputError, match=r"file.* cannot be written: .*; give another place \(--out\)"):
             write_to(tmp_path / "file" / "a.svg")
+
+
+MARK = """
+from pathlib import Path
+
+from fedsim.algorithms.dproxsgt import GradientTracking as Mine
+
+Path(__file__).with_name("ran").touch()
+
+
+def clients(k, n, rng):
+    return [0]
+"""
+PLAIN = {**SCENARIO, "algorithm": {"kind": "gradient_tracking", "eta": 0.01}, "sweep": {"algorithm.eta": [0.01]}}
+
+
+@pytest.fixture
+def marked(tmp_path, monkeypatch):
+    """Work in a folder with code that leaves a mark, and return the mark."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mark.py").write_text(MARK)
+    return tmp_path / "ran"
+
+
+@pytest.mark.slow
+def test_a_variant_called_name_needs_trust_but_the_same_sweep_of_the_user_does_not(marked):
+    """The printed command is quoted for the shell, and the user's sweep does not make the copy trusted."""
+    mine = PLAIN | {"variants": {"name": {"algorithm": {"kind": "mark.py:Mine", "eta": 0.01}}}}
+    fedsim.sweep(mine, folder="one")
+    shutil.copytree("one", "a b;c")
+    assert fedsim.sweep(mine, overrides={"sweep.algorithm.eta": [0.01, 0.02]}, folder="a b;c").status == "finished"
+    marked.unlink()
+    with pytest.raises(InputError, match=r"mark.py:Mine. .*`fedsim resume --trust 'a b;c'`"):
+        fedsim.resume("a b;c")
+    assert not marked.exists()
+
+
+@pytest.mark.slow
+def test_code_in_a_cell_of_a_copied_sweep_does_not_run(marked):
+    """Neither `run`, `resume` nor `sweep` runs it, even if the file of the study is missing."""
+    fedsim.sweep(PLAIN, folder="one")
+    copy = Path(shutil.copytree("one", "copy"))
+    (file,) = copy.glob("*/scenario.yaml")
+    file.write_text(file.read_text().replace("kind: gradient_tracking", "kind: mark.py:Mine"))
+    calls = [lambda: fedsim.resume(copy), lambda: fedsim.run(copy, overrides=["record.every=2"], folder="new")]
+    calls += [lambda: fedsim.sweep(PLAIN, folder=copy), lambda: (copy / "study.json").unlink() or calls[2]()]
+    for call in calls:
+        with pytest.raises(InputError, match=r"would run this code: mark\.py:Mine"):
+            call()
+    assert not marked.exists()
+
+
+SERVER = {"topology": {"kind": "server", "n": 2}, "problem": {"kind": "quadratic", "dim": 2}}
+FEDAVG = {"kind": "fedavg", "local_steps": 1, "optimiser": {"kind": "sgd", "step": 0.1}}
+
+
+@pytest.mark.parametrize(
+    "sections",
+    [
+        {"algorithm": {**FEDAVG, "participants": "mark.py:clients"}},
+        {"algorithm": {"kind": "fedzo"}, "problem": {"kind": "command", "command": "touch ran", "dim": 1}},
+        {"problem": {"kind": "flower", "app": "."}},
+    ],
+    ids=["function", "command", "app"],
+)
+def test_code_is_stopped_where_it_would_start(sections, marked, monkeypatch):
+    """This holds if the look ahead misses it, and for later attempts. The user's own overrides need no trust."""
+    fedsim.run(**SERVER, algorithm=FEDAVG, schedule={"horizon": 1}, folder="one")
+    copy = Path(shutil.copytree("one", "copy"))
+    fedsim.run(copy, overrides={"algorithm.participants": "mark.py:clients"}, folder="mine")
+    marked.unlink()
+    (copy / "scenario.yaml").write_text(json.dumps(SERVER | {"schedule": {"horizon": 1}} | sections))
+    monkeypatch.setattr("fedsim.results.ownership._code", lambda _: ())
+    for _ in range(2):
+        with pytest.raises(InputError, match="would run this code"):
+            fedsim.run(copy, overrides=["seed=1"], folder="new")
+    assert not marked.exists()

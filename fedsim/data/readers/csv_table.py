@@ -5,7 +5,9 @@ from __future__ import annotations
 import io
 import mmap
 import re
-from collections.abc import Callable, Collection, Sequence
+import sys
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
@@ -64,12 +66,23 @@ def csv_columns(
 
     name = name or f"data.file: {source}"
     try:
-        with opened(source, name) as file:
+        with opened(source, name) as file, _without_reports_of_decoding():
             return _columns(file, name, header, label, drop, quote)
     except (pyarrow.ArrowException, OSError, EOFError, UnicodeError, ValueError) as error:
         if isinstance(error, InputError):
             raise
         raise InputError(f"{name} is not a readable CSV file: {_reason(error)}") from None
+
+
+@contextmanager
+def _without_reports_of_decoding() -> Iterator[None]:
+    """Hide the traceback that pyarrow prints if a wrong row is not UTF-8. It also raises an error for this row."""
+    report = sys.unraisablehook
+    sys.unraisablehook = lambda failure: None if failure.exc_type is UnicodeDecodeError else report(failure)
+    try:
+        yield
+    finally:
+        sys.unraisablehook = report
 
 
 def _columns(

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.components.compressed import ENDINGS, opened
+from fedsim.components.spreadsheets import first_sheet
 from fedsim.data.readers.arrow import arrow_columns, frame_columns
 from fedsim.data.readers.csv_table import csv_columns
 from fedsim.errors import InputError
@@ -74,8 +75,11 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
     ending = next((end.lower() for end in reversed(path.suffixes) if end.lower() not in ENDINGS), "")
     where = f"data.file: {path}"
     if ending in CONVERSIONS:
-        command = CONVERSIONS[ending].format(file=path.name, stem=path.stem)
-        raise InputError(f"{where}: fedsim does not read {ending} files. Convert it:\n  {command}")
+        # The name stands inside quotes of the shell and of another language, where no escaping suits all of them.
+        is_plain = re.fullmatch(r"\w[\w .,+()-]*", path.name)
+        file, advice = (path, "Convert it") if is_plain else (Path(f"table{ending}"), f"Name it table{ending}, and run")
+        command = CONVERSIONS[ending].format(file=file.name, stem=file.stem)
+        raise InputError(f"{where}: fedsim does not read {ending} files. {advice}:\n  {command}")
     if ending in (".npz", ".svm", ".libsvm", ".svmlight"):
         raise InputError(f"{where} is not a CSV file. Set data.kind: {'npz' if ending == '.npz' else 'libsvm'}.")
     if ending in (".json", ".jsonl", ".ndjson"):
@@ -86,7 +90,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
         return _of_arff(path, where)
     if ending in EXCEL:
         # Excel sheets may have titles, empty rows and totals, which the CSV reader handles.
-        rows = _frame(path, where, "read_excel", {"header": None})
+        rows = _frame(path, where, "read_excel", {})
         content = rows.to_csv(index=False, header=False).encode()
         return csv_columns(content, name=where, header=header, label=label, drop=drop)
     if ending in ARROW:
@@ -129,6 +133,9 @@ def _frame(path: Path, where: str, function: str, arguments: dict[str, Any]) -> 
 
     read: Callable[..., Any] = getattr(pd, function)
     try:
+        if function == "read_excel":
+            with opened(path, where) as file:
+                return first_sheet(file.read(), where)
         if path.suffix.lower() in ENDINGS:
             with opened(path, where) as file:
                 return read(io.BytesIO(file.read()), **arguments)
@@ -209,6 +216,8 @@ def _of_arff(path: Path, where: str) -> Columns:
     places = [f"column {place}" for place in range(len(attributes))]
     content = "\n".join([",".join(places), *rows]).encode()
     read, columns = csv_columns(content, name=where, header=True, quote="'" if '"' not in body else '"'), Columns()
+    if any(place not in read for place in places):
+        raise InputError(f"{where}: it has {len(places)} attributes, but other numbers of values. Correct the file.")
     for place, (quoted_name, kind) in zip(places, attributes, strict=True):
         name, values = quoted_name.strip("'\"").replace("\\'", "'"), read[place]
         if kind.startswith("{") and values.dtype.kind in "fiu":

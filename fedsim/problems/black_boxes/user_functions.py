@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from fedsim.api.problem import Nodes
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive
 from fedsim.components.generators import seeded
+from fedsim.components.trust import refuse_code
 from fedsim.errors import InputError
 from fedsim.problems.black_boxes.base import BlackBox, Failures
 from fedsim.problems.black_boxes.constraints import Box, Constraints, own_function
@@ -106,6 +107,7 @@ class CommandParameters(OwnParameters):
 
     def problem(self, n: int, seed: int, base: Path) -> OwnBlackBox:
         """Return the problem. This does not run the command."""
+        refuse_code(self.command, base)
         try:
             # Backslashes separate folders on Windows, so they must not escape the next character.
             own = self.command.replace("\\", "\\\\") if sys.platform == "win32" else self.command

@@ -12,6 +12,7 @@ import numpy as np
 import pandas as pd
 
 from fedsim.columns import column_of
+from fedsim.components.text import no_formula
 from fedsim.results.comparison.latex import (
     COLUMN,
     GAP,
@@ -48,7 +49,9 @@ PART = re.compile(r".*(_q1|_q3|_vs|_vs_p)$")
 def written(frame: pd.DataFrame, format: Format = "markdown") -> str:
     """Format a table of `compare` with medians, quartiles, paired comparisons and notes. CSV has all columns."""
     if format == "csv":
-        return frame.rename(index=lambda name: _no_formula(str(name))).to_csv()
+        texts = frame.select_dtypes(exclude=["number", "bool"])
+        escaped = frame.assign(**{name: texts[name].map(no_formula, na_action="ignore") for name in texts})
+        return escaped.rename(index=no_formula, columns=no_formula).rename_axis(index=no_formula).to_csv()
     return markdown(frame) if format == "markdown" else latex(frame)
 
 
@@ -60,11 +63,6 @@ def as_json(frame: pd.DataFrame) -> str:
     return json.dumps(parts, indent=2)
 
 
-def _no_formula(name: str) -> str:
-    """Escape names that a spreadsheet would read as a formula."""
-    return f"'{name}" if name[:1] in ("=", "+", "-", "@", "\t", "\r") else name
-
-
 def markdown(frame: pd.DataFrame) -> str:
     """Return the table as Markdown. Variants that missed the goal have the text `not reached (n of m)`."""
     lines = [f"**{frame.attrs['question']}**", ""]
@@ -72,12 +70,12 @@ def markdown(frame: pd.DataFrame) -> str:
         lines += ["", f"*{table.title}*", ""] if table.title else []
         lines += lines_of(table.heads, table.rows if table.spans else map(_said_once, table.rows))
     notes = frame.attrs.get("notes", [])
-    return "\n".join([*lines, *([""] if notes else []), *(f"- {_one_line(note)}" for note in notes)])
+    return "\n".join([*lines, *([""] if notes else []), *(f"- {one_line(note)}" for note in notes)])
 
 
 def lines_of(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
     """Return the lines of a table in Markdown."""
-    texts = [[_one_line(text).replace("|", r"\|") for text in row] for row in (head, *rows)]
+    texts = [[one_line(text).replace("|", r"\|") for text in row] for row in (head, *rows)]
     lines = ["| " + " | ".join(row) + " |" for row in texts]
     return [lines[0], "|" + "---|" * len(head), *lines[1:]]
 
@@ -88,7 +86,8 @@ def _said_once(cells: Sequence[str]) -> list[str]:
     return ["-" if again else text for text, again in zip(cells, repeated, strict=True)]
 
 
-def _one_line(text: str) -> str:
+def one_line(text: str) -> str:
+    """Return a text without line breaks, after which the rest of a LaTeX comment would be code."""
     return " ".join(text.splitlines())
 
 
@@ -115,7 +114,7 @@ def latex(frame: pd.DataFrame) -> str:
     count = f"{runs[0]} runs" if len(runs) == 1 else f"{runs[0]} to {runs[-1]} runs"
     spread = " [quartiles]" if any(" [" in cell for row in values.rows for cell in row[1:]) else ""
     said = "" if runs == [1] else f", medians over {count}{spread}"
-    head = [f"% {_one_line(frame.attrs['question'])}{said}; needs \\usepackage{{booktabs}}"]
+    head = [f"% {one_line(frame.attrs['question'])}{said}; needs \\usepackage{{booktabs}}"]
     if any(OTHER in line for line in lines):
         head.append(PREAMBLE[0])
         lines.insert(0, PREAMBLE[1])

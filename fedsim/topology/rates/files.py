@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.text import decoded
+from fedsim.components.text import decoded, no_formula
 from fedsim.errors import InputError
 from fedsim.topology import search_path
 from fedsim.topology.readers import files
@@ -29,7 +29,8 @@ def read_rates(file: str, topology: Topology, base: Path | None = None) -> Vecto
         raise InputError(f"rates: no file {file!r}")
     if place.suffix in (".yaml", ".yml"):
         return _listed_rates(place, topology)
-    number = {name: i for i, name in enumerate(topology.names)}
+    number = {no_formula(name): i for i, name in enumerate(topology.names)}
+    number |= {name: i for i, name in enumerate(topology.names)}
     edge = {(int(u), int(v)): e for e, (u, v) in enumerate(topology.edges)}
     rates = np.full(topology.m, np.nan)
     listed = edge_list(place.name, decoded(place.read_bytes(), place.name))
@@ -63,7 +64,7 @@ def write_rates(place: Path, topology: Topology, rates: Vector) -> None:
     Raises:
         InputError: the file cannot be written.
     """
-    ends = [(topology.label(int(u)), topology.label(int(v))) for u, v in topology.edges]
+    ends = [[no_formula(topology.label(int(node))) for node in edge] for edge in topology.edges]
     lines = [f"{files.quoted(u)},{files.quoted(v)},{rate!r}" for (u, v), rate in zip(ends, rates.tolist(), strict=True)]
     try:
         place.write_text("\n".join(["u,v,rate", *lines]) + "\n", encoding="utf-8")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.components.spreadsheets import first_sheet
 from fedsim.components.text import Row, decoded, separator
 from fedsim.errors import InputError
 from fedsim.topology.readers.listed import ListedGraph
@@ -287,7 +288,10 @@ def array(file: str, data: bytes) -> Any:
         )
     try:
         if data.startswith(b"%%MatrixMarket"):
-            return scipy_io.mmread(io.BytesIO(data))
+            # SciPy's reader crashes the process at a null byte, and if a damaged last line has no end.
+            if b"\0" in data:
+                raise ValueError("it contains a null byte")
+            return scipy_io.mmread(io.BytesIO(data + b"\n"))
         if data.startswith(b"MATLAB") or file.lower().endswith(".mat"):
             return _of_matlab(file, scipy_io.loadmat(io.BytesIO(data)))
         if data.startswith(b"PK"):
@@ -323,9 +327,7 @@ def spreadsheet(file: str, data: bytes) -> list[Row]:
     Raises:
         ImportError: pandas needs another package to read the file.
     """
-    import pandas as pd
-
-    frame = pd.read_excel(io.BytesIO(data), header=None, dtype=str, keep_default_na=False)
+    frame = first_sheet(data, f"topology {file!r}", dtype=str)
     return [(place + 1, [_cell(cell).strip() for cell in row]) for place, row in enumerate(frame.to_numpy().tolist())]
 
 

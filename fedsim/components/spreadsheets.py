@@ -1,0 +1,57 @@
+"""Reads the first sheet of a spreadsheet, for tables and for graphs."""
+
+from __future__ import annotations
+
+import io
+import warnings
+from typing import Any
+
+from fedsim.errors import InputError, few
+
+
+def first_sheet(data: bytes, where: str, **options: Any) -> Any:
+    """Return all cells of the first sheet as a pandas frame, and warn if there are others. Texts stay texts.
+
+    Raises:
+        ImportError: pandas needs another package to read the file.
+        InputError: the file is damaged, or has formulas without their values.
+    """
+    import pandas as pd
+
+    try:
+        with pd.ExcelFile(io.BytesIO(data)) as book:
+            names, is_excel = [str(name) for name in book.sheet_names], book.engine == "openpyxl"
+            frame: Any = pd.read_excel(book, 0, header=None, keep_default_na=False, **options)
+        uncomputed = _uncomputed(data) if is_excel else None
+    except (ImportError, MemoryError):
+        raise
+    # Every library for spreadsheets has its own errors for damaged files.
+    except Exception as error:
+        raise InputError(f"{where} is not a readable spreadsheet ({error}). Save it again") from None
+    if uncomputed:
+        raise InputError(
+            f"{where}: cell {uncomputed} has a formula without a value. Open and save the file in a spreadsheet"
+            " program, which computes the values"
+        )
+    if len(names) > 1:
+        others = few(map(repr, names[1:]))
+        warnings.warn(f"{where}: fedsim reads the first sheet, {names[0]!r}, and not {others}", stacklevel=2)
+    return frame
+
+
+def _uncomputed(data: bytes) -> str | None:
+    """Return the first cell with a formula in the first sheet of an Excel file, if no formula has a stored value."""
+    from openpyxl import load_workbook  # pyright: ignore[reportMissingModuleSource]
+
+    def cells(data_only: bool) -> Any:
+        sheet = load_workbook(io.BytesIO(data), read_only=True, data_only=data_only).worksheets[0]
+        return (cell for row in sheet.iter_rows() for cell in row)
+
+    first = None
+    for written, stored in zip(cells(False), cells(True), strict=True):
+        if written.data_type == "f":
+            # A formula whose value is an empty text has another type than a number.
+            if stored.value is not None or stored.data_type != "n":
+                return None
+            first = first or written.coordinate
+    return first

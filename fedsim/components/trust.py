@@ -1,0 +1,71 @@
+"""Keeps the code that a copied result folder names from running, at the places where code is imported or started.
+
+While fedsim works on such a folder, `refuse_code` rejects everything but the code that the user has named. The state is
+an environment variable, so that threads and the processes of a sweep have it, too. `results/ownership.py` decides which
+folders are trusted.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from fedsim.errors import InputError
+
+UNTRUSTED = "FEDSIM_UNTRUSTED"
+Code = tuple[str, Path]  # a name such as `file.py:Class`, a command or an app, and the folder in which it is looked up
+
+
+@contextmanager
+def distrusting(folder: str | Path, allowed: Iterable[Code] = ()) -> Iterator[None]:
+    """Reject all code except for the `allowed` one in this context, because it may come from this folder."""
+    with _state(
+        json.dumps({"folder": str(folder), "allowed": [[name, str(base.resolve())] for name, base in allowed]})
+    ):
+        yield
+
+
+@contextmanager
+def trusting() -> Iterator[None]:
+    """Allow all code in this context, whose names come from the user."""
+    with _state(""):
+        yield
+
+
+@contextmanager
+def _state(text: str) -> Iterator[None]:
+    before = os.environ.get(UNTRUSTED, "")
+    os.environ[UNTRUSTED] = text
+    try:
+        yield
+    finally:
+        os.environ[UNTRUSTED] = before
+
+
+def is_distrusting() -> bool:
+    """Return whether fedsim works on a folder that is not trusted."""
+    return bool(os.environ.get(UNTRUSTED))
+
+
+def refuse_code(name: str, base: Path) -> None:
+    """Raise an InputError if a folder that is not trusted may have named this code. Call it before the code runs."""
+    if is_distrusting():
+        state = json.loads(os.environ[UNTRUSTED])
+        if [name, str(base.resolve())] not in state["allowed"]:
+            raise refusal(state["folder"], reason(state["folder"], f"its scenario would run this code: {name}"))
+
+
+def reason(folder: str | Path, danger: str) -> str:
+    """Return the sentence that says why a folder is not safe to use."""
+    return f"{folder}: this folder was copied or belongs to another user, and {danger}"
+
+
+def refusal(folder: str | Path, why: str) -> InputError:
+    """Return the error for a folder that is not safe to use, with the command to trust it."""
+    return InputError(
+        f"{why}. If you trust it, `fedsim resume --trust {shlex.quote(str(folder))}` makes the folder yours"
+    )
