@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
@@ -90,13 +91,15 @@ class Formula(Problem):
         return torch.stack([loss(point) for loss, point in pairs])
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
-        return self._signs * torch.stack([vjp(*row)[1] for row in zip(self._losses(nodes, batch), x, strict=True)])
+        gradients: list[Any] = [vjp(*row)[1] for row in zip(self._losses(nodes, batch), x, strict=True)]
+        return self._signs * torch.stack(gradients)
 
     def hessian_product(
         self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None
     ) -> torch.Tensor:
         rows = zip(self._losses(nodes, batch), x, v, strict=True)
-        return self._signs * torch.stack([vhp(loss, point, direction.clone())[1] for loss, point, direction in rows])
+        products: list[Any] = [vhp(loss, point, direction.clone())[1] for loss, point, direction in rows]
+        return self._signs * torch.stack(products)
 
     def _losses(self, nodes: Nodes, batch: Minibatch | None) -> Iterator[Callable[[torch.Tensor], torch.Tensor]]:
         """Yield the loss of each row as a function of its point `[dim]`."""

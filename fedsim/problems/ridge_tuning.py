@@ -59,7 +59,7 @@ class TuningParameters(Records):
 
         metrics = {
             "outer_loss": lambda x, _: outer_loss(x),
-            "hypergradient": lambda x, _: torch.autograd.functional.vjp(outer_loss, x)[1].square().sum(),
+            "hypergradient": lambda x, _: torch.func.grad(outer_loss)(x).square().sum(),
         }
         functions = {"inner": Formula(inner, n, sizes, records=[len(part) for part in train])}
         tuning = Formula(outer, n, sizes, records=[len(part) for part in check], functions=functions, metrics=metrics)

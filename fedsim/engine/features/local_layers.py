@@ -57,11 +57,13 @@ class LocalLayers(Feature):
 
         def server(uploads: torch.Tensor, nodes: Any) -> tuple[torch.Tensor | None, Any]:
             replies, memory = first.of(self._padded(uploads, first.v), nodes)
-            widths.append(None if replies is None else _uncompressed(replies).shape[1])
-            return self._cut(replies) if widths[0] == first.v.shape[1] else replies, memory
+            if replies is None:
+                return None, memory
+            widths.append(_uncompressed(replies).shape[1])
+            return self._cut(replies) if widths == [first.v.shape[1]] else replies, memory
 
         answers = pass_on([replace(r, v=self._cut(_uncompressed(r.v)), of=server) for r in requests])
-        if widths[0] != first.v.shape[1]:
+        if widths != [first.v.shape[1]]:
             return answers
         return [(self._completed(reply, r.v), memory) for (reply, memory), r in zip(answers, requests, strict=True)]
 
@@ -113,7 +115,8 @@ class ServerLayers(LocalLayers):
         shortened = super()._shortened(request)
         if not isinstance(request, Collect):
             return shortened
-        return replace(shortened, of=lambda rows: self._cut(request.of(self._completed(rows, request.v))[None])[0])
+        v = dense(request.v)
+        return replace(shortened, of=lambda rows: self._cut(request.of(self._completed(rows, v))[None])[0])
 
     def _completed(self, answer: torch.Tensor, v: torch.Tensor) -> torch.Tensor:
         return self._padded(answer, v)

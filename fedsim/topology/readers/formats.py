@@ -13,7 +13,7 @@ import numpy as np
 
 from fedsim.components.spreadsheets import first_sheet
 from fedsim.components.text import Row, decoded, separator
-from fedsim.errors import InputError
+from fedsim.errors import InputError, quoted
 from fedsim.topology.readers.listed import ListedGraph
 from fedsim.topology.readers.matrices import of_matrix
 
@@ -246,6 +246,8 @@ def _end(file: str, link: Any, *names: str) -> Any:
 
 def hashable(name: Any) -> Hashable:
     """Return a node's name from a file. Lists become tuples, because networkx saves tuples as lists."""
+    if isinstance(name, dict | set):
+        raise InputError(f"topology: got {quoted(name)} as the name of a node. Use a number or a text")
     return tuple(map(hashable, name)) if isinstance(name, list) else name
 
 
