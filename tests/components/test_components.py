@@ -26,15 +26,16 @@ def markers(hint):
     ]
 
 
-def levels(cls):
+def levels(cls, outer=()):
     """Yield (path, section) for every place inside a component that takes keys; each section has one unknown key."""
     yield ("wrong",), {"wrong": 1}
     hints = get_type_hints(cls, include_extras=True)
-    for key in (f.name for f in fields(cls) if f.init):
+    # A robust rule may contain one of its own class.
+    for key in (f.name for f in fields(cls) if f.init and cls not in outer):
         sections = markers(hints[key])
         inside = [(kind, registry.find(s, kind, Path())) for s in sections for kind in registry.kinds(s)]
         for kind, part in inside or [(kind, c) for c in dataclasses_in(hints[key]) for kind in kinds_of(c) or (None,)]:
-            for path, section in levels(part):
+            for path, section in levels(part, (*outer, cls)):
                 yield (key, *path), {key: section if kind is None else {"kind": kind, **section}}
 
 
