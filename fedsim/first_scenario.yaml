@@ -16,9 +16,9 @@ problem:
 # The method. `fedsim list algorithm` shows more than fifty of them.
 algorithm: {kind: extra}
 
-# 200 rounds, with an observation in every fifth.
+# 200 rounds, with an observation in every fifth. The loss reads all records, so it is only computed in every twentieth.
 schedule: {horizon: 200}
-record: {every: 5}
+record: {every: 5, intervals: {loss: 20}}
 
 # Each variant changes some settings. All variants share the graph, the data and the random numbers.
 variants:

@@ -18,6 +18,7 @@ from fedsim.api.algorithm import (
     SyncAlgorithm,
 )
 from fedsim.api.rows import separate
+from fedsim.engine import sampling
 from fedsim.flower.scenario import FlowerMethod, FlowerProblem
 from fedsim.parallel.layout import Layout
 from fedsim.runtime.prepared import RunKind
@@ -91,6 +92,7 @@ def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
 
     assert isinstance(p.algorithm, ServerAlgorithm)
     assert p.platform is not None
+    sampling.check(p.algorithm.declared_batch, p.problem)
     s, common = p.scenario, p.setting.common_start
     unit = s.schedule.get("unit")
     adversary = p.setting.adversary and Adversary(p.setting.adversary, s.base)

@@ -15,6 +15,7 @@ from contextlib import suppress
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+from fedsim.errors import Stopped
 from fedsim.parallel.machine import prepare
 
 prepare()
@@ -49,7 +50,7 @@ def main():
         SEEN["in several processes"] += len(waiting)
         waiting.clear()
 
-    with suppress(KeyboardInterrupt):
+    with suppress(KeyboardInterrupt, Stopped):
         for done, number in enumerate(itertools.islice(itertools.count(options.first), options.count), start=1):
             outcome = attempt(f"scenario {number}", explore, number, options.count == 1)
             if outcome and options.mpi and SEEN["finished"] % options.mpi == 0:

@@ -93,7 +93,7 @@ def ends_for_a_reason(scenario, result):
     clock = columns.get("round") or columns["time"]
     assert result.status == "finished"
     # Function values of a round that a budget has ended stay counted, in a further row. So do rare metrics.
-    times = list(zip(clock, columns["queries"], np.isnan(np.sum([*columns.values()], axis=0)), strict=True))
+    times = list(zip(clock, columns["queries"], np.isnan([*columns.values()]).sum(axis=0), strict=True))
     assert clock == sorted(clock)
     assert len(set(times)) == len(times), f"rows repeat: {clock}"
     assert clock[-1] == HORIZON if reason == "horizon" else scenario.get("stop") or "privacy" in scenario, reason

@@ -8,6 +8,7 @@ not know, such as the name of a function, or that would take too long.
 import copy
 import json
 from functools import cache
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,6 +55,7 @@ NOT_DRAWN = {"L", "file", "devices", "trace", "secure_noise", "regret", "chi1", 
 # Values without which a plain scenario would diverge or take long. They are used if its kind has the key.
 SMALL = {
     "algorithm": {"eta": 0.03, "step": 0.03, "local_steps": 2, "buffer": 2, "restart_period": 3, "initial": 3}
+    | {"m": 4, "k": 2}
     | {"features": 20, "candidates": 5, "server_candidates": 5, "server_active": 2, "active": 1, "length_scale": 0.5},
     "problem": {"dim": 3, "condition": 3, "l2": 0.1, "records": 40, "hidden": [3], "iterations": 5, "tokens": 48}
     | {"sequence": 4, "validation": 2, "d_model": 4, "heads": 1, "d_dense": 4, "d_expert": 2, "moe_layers": 1}
@@ -71,6 +73,7 @@ GRAPHS = [
     {"kind": "server", "n": 7},
     {"kind": "grid", "rows": 2, "columns": 3},
     {"kind": "exponential", "n": 6, "directed": True},
+    {"kind": "complete", "n": 6},
 ]
 LAYERS = {"kind": "module", "model": f"{CUSTOM}:Layers"}
 CLUSTER = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}}
@@ -190,7 +193,8 @@ def plain_scenarios(algorithm, problem, data, topology):
 def accepted_plain(is_accepted, algorithm, problem, data, graph):
     """Return a plain scenario of these parts that `is_accepted`, or None."""
     # Most parts do not fit together. The first graph of a class shows this, and `is_accepted` remembers its answer.
-    typical = next(g for g in GRAPHS if all((key in str(g)) == (key in str(graph)) for key in ("server", "directed")))
+    classes = "server", "directed", "complete"
+    typical = next(g for g in GRAPHS if all((name in str(g)) == (name in str(graph)) for name in classes))
     for topology in (typical, graph):
         plain = next(filter(is_accepted, plain_scenarios(algorithm, problem, data, topology)), None)
         if plain is None:
@@ -212,8 +216,8 @@ def drafts(draw, kind, is_accepted):
     # Networks have most features, so they are drawn more often.
     for name in draw(st.permutations([*sorted(PROBLEMS), *["module"] * 3, *["layers"] * 6])):
         problem = LAYERS if name == "layers" else draw(sections("problem", name))
-        data = draw(st.sampled_from(DATA))
-        for graph in draw(st.permutations(GRAPHS)) if problem else ():
+        tables, graphs = draw(st.permutations(DATA)), draw(st.permutations(GRAPHS))
+        for data, graph in product(tables, graphs) if problem else ():
             if plain := accepted_plain(is_accepted, algorithm, problem, data, graph):
                 return Draft({**plain, "seed": seed}, draw(changes_of(plain)))
     raise AssertionError(f"{kind} accepts none of the problems. Add to SMALL what it needs")
