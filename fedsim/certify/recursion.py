@@ -16,6 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Sampling, SyncAlgorithm
+from fedsim.api.frozen import field_values
 from fedsim.api.problem import Pass, Problem
 from fedsim.api.requests import Mean, Mix, Request, Sum
 from fedsim.compression.compressors import Compressor, Quality
@@ -350,5 +351,5 @@ class _Compressor(Compressor):
 
 def _with_probes(algorithm: SyncAlgorithm) -> SyncAlgorithm:
     """Return the algorithm with replacements for its compressors."""
-    values = {f.name: getattr(algorithm, f.name) for f in dataclasses.fields(algorithm)}  # type: ignore[arg-type]
+    values = field_values(algorithm)
     return algorithm.derived(**{name: _Compressor(v) for name, v in values.items() if isinstance(v, Compressor)})

@@ -20,6 +20,7 @@ os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 
 RUN = 1  # the number that messages give to the run
 SERVER = 1  # the number of the server; those of clients start above it
+PARTS = "train", "evaluate", "server"  # prefixes of the columns of metrics
 EXAMPLES = "num-examples", "num_examples"  # names of the number of examples in the metrics of a client
 # Records of secure aggregation, whose keys come from the system's randomness and differ between equal runs.
 SECRET = "secaggplus_configs"
@@ -194,15 +195,15 @@ def collected_results(results: list[Any]) -> Iterator[None]:
 def metrics_of(result: Any, k: int) -> dict[str, Any]:
     """Return the metrics of round k in a `Result` or a `History`, by column name."""
     row: dict[str, Any] = {}
-    if hasattr(result, "train_metrics_clientapp"):
-        parts = {"train": "train_metrics_clientapp", "evaluate": "evaluate_metrics_clientapp"}
-        for name, part in {**parts, "server": "evaluate_metrics_serverapp"}.items():
-            row |= {f"{name}.{key}": value for key, value in dict(getattr(result, part).get(k) or {}).items()}
+    if isinstance(result, _first("flwr.serverapp.strategy:Result")):
+        by_round = result.train_metrics_clientapp, result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
+        for name, part in zip(PARTS, by_round, strict=True):
+            row |= {f"{name}.{key}": value for key, value in dict(part.get(k) or {}).items()}
         return row
-    for name, part in {"evaluate": "losses_distributed", "server": "losses_centralized"}.items():
-        row |= {f"{name}.loss": value for number, value in getattr(result, part) if number == k}
-    parts = {"train": "metrics_distributed_fit", "evaluate": "metrics_distributed", "server": "metrics_centralized"}
-    for name, part in parts.items():
-        for key, values in getattr(result, part).items():
+    for name, losses in zip(PARTS[1:], (result.losses_distributed, result.losses_centralized), strict=True):
+        row |= {f"{name}.loss": value for number, value in losses if number == k}
+    by_key = result.metrics_distributed_fit, result.metrics_distributed, result.metrics_centralized
+    for name, part in zip(PARTS, by_key, strict=True):
+        for key, values in part.items():
             row |= {f"{name}.{key}": value for number, value in values if number == k}
     return row

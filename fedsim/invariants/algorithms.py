@@ -12,13 +12,14 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Algorithm, EventAlgorithm, ServerAlgorithm, SyncAlgorithm
+from fedsim.api.frozen import field_values
+from fedsim.api.requests import Gathered, Request, Routed
 from fedsim.certify.answer import at_once
 from fedsim.errors import InputError, RunError
 from fedsim.invariants.report import Report, generators, no_own_generators
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
-    from fedsim.api.requests import Request
     from fedsim.engine.runner import Runner
     from fedsim.topology.topology import Topology
 
@@ -327,7 +328,7 @@ def _parts(answer: Any) -> list[torch.Tensor | NDArray[Any]]:
         return [answer]
     if isinstance(answer, tuple):
         return [part for each in answer for part in _parts(each)]
-    return [value for value in getattr(answer, "__dict__", {}).values() if isinstance(value, torch.Tensor | np.ndarray)]
+    return list(field_values(answer).values()) if isinstance(answer, Gathered | Routed) else []
 
 
 def _version(array: torch.Tensor | NDArray[Any]) -> int:

@@ -25,7 +25,7 @@ class Formula(Problem):
         parts: sizes of the parts of x, by name.
         maximised: names of the parts that are maximised. Their gradient has the opposite sign.
         private: whether every node has a separate last part, which it never sends.
-        records: number of records of each node. By default there are none, and therefore no minibatches.
+        records: number of records, for all nodes or for each. By default there are none, and therefore no minibatches.
         solution: the solution `[dim]`, or `[n, dim]` if the last part is private. It enables the metric `distance`.
         functions: further formulas of the same parts, by name, for `f.of(name)`.
         metrics: functions of the parts of the mean model that are recorded, by name.
@@ -44,7 +44,7 @@ class Formula(Problem):
         parts: Mapping[str, int],
         maximised: Sequence[str] = (),
         private: bool = False,
-        records: Sequence[int] | None = None,
+        records: int | Sequence[int] | None = None,
         solution: torch.Tensor | None = None,
         functions: Mapping[str, Problem] | None = None,
         metrics: Mapping[str, Callable[..., torch.Tensor | float]] | None = None,
@@ -52,7 +52,7 @@ class Formula(Problem):
         self._value, self._parts, self._metrics = value, dict(parts), dict(metrics or {})
         self.n, self.dim, self.functions = n, sum(parts.values()), dict(functions or {})
         self.local_dim = self.tensor_sizes[-1] if private else 0
-        self.records = np.zeros(n, np.int64) if records is None else np.asarray(records, np.int64)
+        self.records = np.full(n, records or 0, np.int64) if np.ndim(records) == 0 else np.asarray(records, np.int64)
         self.goal = "bilevel" if "inner" in self.functions else "equilibrium" if maximised or private else "minimum"
         self._signs = torch.ones(self.dim, dtype=torch.float64)
         for name in [maximised] if isinstance(maximised, str) else maximised:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fedsim import __version__
+from fedsim.components.trust import UNTRUSTED
 from fedsim.errors import InputError, RunError, Stopped
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import prepare
@@ -55,7 +56,7 @@ class Task:
         folders: absolute paths of the runs.
         until: the budget at which runs pause, if any.
         objects: the pickled Python objects of the runs, by folder.
-        hooks: the hooks that the command has named.
+        environment: the variables with the hooks that the command has named, and the code that a copied folder may run.
         version: the version of fedsim that has submitted the task.
         token: distinguishes repeated tasks, which Dask would otherwise answer from its cache.
     """
@@ -63,7 +64,7 @@ class Task:
     folders: tuple[str, ...]
     until: Until | None
     objects: bytes
-    hooks: str | None
+    environment: Mapping[str, str]
     version: str
     token: str
 
@@ -140,7 +141,8 @@ def _task(runs: Mapping[Path, Scenario], until: Until | None) -> Task:
     objects = {
         str(folder.resolve()): {name: vars(run.provided)[name] for name in run.objects} for folder, run in runs.items()
     }
-    return Task(tuple(objects), until, _pickled(objects), os.environ.get(NAMED), __version__, uuid.uuid4().hex)
+    environment = {name: os.environ[name] for name in (NAMED, UNTRUSTED) if name in os.environ}
+    return Task(tuple(objects), until, _pickled(objects), environment, __version__, uuid.uuid4().hex)
 
 
 def _pickled(objects: Mapping[str, Mapping[str, Any]]) -> bytes:
@@ -237,13 +239,12 @@ def advance(task: Task) -> str:
 
 
 def _set_up(task: Task) -> None:
-    """Name the hooks of the task. In a job of submitit, save a checkpoint when it announces the time limit."""
+    """Set the task's variables. In a job of submitit, save a checkpoint when it announces the time limit."""
     if "SUBMITIT_EXECUTOR" in os.environ and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGUSR2, lambda *_: signal.raise_signal(signal.SIGTERM))
-    if task.hooks:
-        os.environ[NAMED] = task.hooks
-    else:
-        os.environ.pop(NAMED, None)
+    for name in (NAMED, UNTRUSTED):
+        os.environ.pop(name, None)
+    os.environ.update(task.environment)
 
 
 def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:

@@ -79,6 +79,13 @@ def test_a_formula_checks_its_shapes():
         Formula(lambda i, x: x * x, 4, {"x": 2}).loss(torch.zeros(1, 2), np.arange(4))
 
 
+def test_one_number_of_records_applies_to_all_nodes():
+    """The function then returns one loss for each record."""
+    problem = Formula(lambda i, x: x * torch.arange(3), 4, {"x": 1}, records=3)
+    assert problem.records.tolist() == [3] * 4
+    assert problem.loss(torch.ones(1, 1, dtype=torch.float64), np.arange(4)).tolist() == [1] * 4
+
+
 def test_a_wrong_optimum_is_not_hidden(tmp_path):
     """`suboptimality` becomes negative, and a note says why."""
     problem = Formula(lambda i, x: x @ x, 4, {"x": 2}, solution=torch.ones(2))

@@ -5,14 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
+from fedsim.api.problem import Problem
 from fedsim.engine.feature import Feature, Run
-
-if TYPE_CHECKING:
-    from fedsim.api.problem import Problem
 
 COSTLY = ("gradient", "hessian_product", "dual_gradient", "local_prox", "loss", "values")
 ADVICE = "Call the oracle `f` instead, or count the work by f.charge(gradients, samples)"
@@ -38,16 +36,15 @@ class UncountedWork(Feature):
         problem = vars(self._run.problem).get("smooth", self._run.problem)
         others = problem.functions.values() if isinstance(problem.functions, Mapping) else ()
         with ExitStack() as watches:
-            for watched in (problem, *others):
+            for watched in (problem, *(other for other in others if isinstance(other, Problem))):
                 watches.enter_context(self._watching(watched))
             yield
 
     @contextmanager
     def _watching(self, problem: Problem) -> Iterator[None]:
         """Hide the methods of the class behind attributes of the object, unless it has such attributes itself."""
-        attributes = getattr(problem, "__dict__", {})
-        methods = {name: getattr(type(problem), name, None) for name in COSTLY if name not in attributes}
-        watched = [name for name, method in methods.items() if callable(method)]
+        attributes = vars(problem)
+        watched = [name for name in COSTLY if name not in attributes]
         attributes |= {name: self._watcher(COSTLY.index(name), getattr(problem, name)) for name in watched}
         try:
             yield
