@@ -324,7 +324,7 @@ class AppRunner(Runner):
     def _commonest_failure(self) -> str:
         """Return a sentence about the most frequent error of a client, or an empty text if none has failed."""
         for (client, error), _ in self._failures.most_common(1):
-            lacks_key = error.startswith("KeyError") and "node_config[" in self._messages[0].read_text(errors="replace")
+            lacks_key = error.startswith("KeyError") and b"node_config[" in self._messages[0].read_bytes()
             advice = ". If this is a key of context.node_config, set problem.node_config" if lacks_key else ""
             return f". Client {client} failed with {error} (see {LOG}){self._app.advice(error) or advice}"
         return ""

@@ -456,7 +456,7 @@ def test_shipped_baselines_use_what_the_guide_documents():
     methods = ["extra", "lead", "local_steps", "admm", "momentum", "directed", "clipped_gossip"]
     shared = ["gradient_method", "variance_reduction", "steps"]  # written as methods are, of the same things
     root = Path(fedsim.__file__).parents[1]
-    page = (root / "docs/guide/custom-algorithms.md").read_text()
+    page = "".join((root / "docs/guide" / name).read_text() for name in ("custom-algorithms.md", "recipes.md"))
     documented = set(re.findall(r"\w+", " ".join(re.findall(r"```.*?```|`[^`]+`", page, re.DOTALL))))
     used = set()
     for name in methods + shared:
@@ -469,4 +469,4 @@ def test_shipped_baselines_use_what_the_guide_documents():
             elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
                 used |= {node.attr} if node.value.id in ("f", "rng", "setting", "packet", "heard") else set()
     assert {"gradient", "Mix", "require", "offsets"} <= used
-    assert used <= documented, f"custom-algorithms.md does not say what these are: {sorted(used - documented)}"
+    assert used <= documented, f"the guide does not say what these are: {sorted(used - documented)}"
