@@ -161,7 +161,8 @@ class ByteLanguage(Problem):
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the loss on the validation text without biases, which is the same for every node."""
         zero = np.zeros((self.shape.layers, self.shape.experts))
-        return torch.full((len(nodes),), self.evaluate(x[0, : self.dim], zero, "")["loss"], dtype=torch.float64)
+        losses = [self.evaluate(row[: self.dim], zero, "")["loss"] for row in x]
+        return torch.tensor(losses, dtype=torch.float64).expand(len(nodes))
 
     def facts(self) -> dict[str, Any]:
         """Return the corpus, its hash (Python's own text differs between versions), and the sizes."""

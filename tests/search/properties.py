@@ -92,8 +92,9 @@ def ends_for_a_reason(scenario, result):
     columns, reason = table(result), result.facts["stopped_by"]
     clock = columns.get("round") or columns["time"]
     assert result.status == "finished"
-    # Function values of a round that a budget has ended stay counted, in a further row. So do rare metrics.
-    times = list(zip(clock, columns["queries"], np.isnan([*columns.values()]).sum(axis=0), strict=True))
+    # Function values and releases of a round that a budget has ended stay counted, in a further row. Rare metrics, too.
+    missing = np.isnan([*columns.values()]).sum(axis=0)
+    times = list(zip(clock, columns["queries"], columns.get("epsilon", clock), missing, strict=True))
     assert clock == sorted(clock)
     assert len(set(times)) == len(times), f"rows repeat: {clock}"
     assert clock[-1] == HORIZON if reason == "horizon" else scenario.get("stop") or "privacy" in scenario, reason

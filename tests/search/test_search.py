@@ -60,6 +60,9 @@ FINISH = {
         f"{SGD}cluster: {{}}\nproblem: {{kind: quadratic, composite: {{kind: l1, weight: 0.1}}}}"
     ),
     "budget below one round": scenario(f"{QUADRATIC}{SGD}cluster: {{}}\nstop: {{cluster_seconds: 0.01}}"),
+    "budget among simultaneous gradients": scenario(
+        f"{QUADRATIC}algorithm: {{kind: dadao}}\ncluster: {{}}\nstop: {{gradients: 17}}"
+    ),
     "attack on a black box": scenario(f"{SGD}problem: {{kind: synthetic_quadratic, dim: 3}}\nadversary: {{nodes: 1}}"),
     "attack on compressed gossip": scenario(
         f"{QUADRATIC}algorithm: {{kind: choco_sgd, eta: 0.01, compress: {{kind: sign}}}}\n"

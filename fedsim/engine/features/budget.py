@@ -68,15 +68,15 @@ class Budget:
         parts = self._layout.transport.all_gather(as_bytes(own))
         events = np.concatenate([part.view(np.float64).reshape(-1, own.shape[1]) for part in parts])
         events = events[np.argsort(events[:, 0], kind="stable")]
-        first: tuple[int, float, str] | None = None
+        times, ends = events[:, 0], []
         for column, (name, bound) in enumerate(self.bounds.items(), start=1):
             spent = before[name] + np.cumsum(events[:, column])
-            full = np.flatnonzero(spent >= bound)
-            if len(full) and (first is None or full[0] < first[0]):
-                place = int(full[0])
-                inside = place if spent[place] == bound else place - 1
-                first = place, float(events[inside, 0]) if inside >= 0 else -np.inf, name
-        return None if first is None else first[1:]
+            for place in np.flatnonzero(spent >= bound)[:1]:
+                # On a cluster, events can have the same time. The budget allows all of them or none.
+                first, end = np.searchsorted(times, times[place]), np.searchsorted(times, times[place], side="right")
+                inside = place if spent[end - 1] == bound else first - 1
+                ends.append((float(times[inside]) if inside >= 0 else -np.inf, name))
+        return min(ends, key=lambda end: end[0], default=None)
 
     def near(self, counts: Counts, most: Mapping[str, int]) -> bool:
         """Return whether a count could reach its bound if this rank's next events cost at most `most`."""
