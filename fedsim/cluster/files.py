@@ -62,7 +62,7 @@ def _completed(section: Mapping[str, Any], base: Path) -> dict[str, Any]:
         hint = f"{did_you_mean(name, known)}. Give the path of a file, or one of {', '.join(known)}"
         text = f"found neither a file {name!r} in the scenario's folder nor a cluster of that name{hint}"
         raise refusal([(("cluster", "file"), text)])
-    content, _ = read_yaml(place)
+    content, _ = read_yaml(place, otherwise="this file describes no cluster. Write the sections compute: and links:")
     kept = {key: value for key, value in content.items() if key not in ABOUT}
     return _merged(kept, {key: value for key, value in section.items() if key != "file"})
 

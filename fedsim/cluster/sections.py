@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
@@ -16,7 +17,8 @@ def in_unit(unit: str) -> BeforeValidator:
     def number(given: Any) -> Any:
         for one in given if isinstance(given, list) else [given]:
             if isinstance(one, str):
-                raise ValueError(f"got {one!r}. Give a number in {unit}, without the unit")
+                extra = "the quotes" if re.fullmatch(r"[\d.eE+-]+", one) else "the unit"
+                raise ValueError(f"got {one!r}. Give a number in {unit}, without {extra}")
         return given
 
     return BeforeValidator(number)

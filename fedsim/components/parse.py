@@ -19,6 +19,7 @@ DIGITS = 400  # largest number of digits, which is more than the largest float h
 # YAML 1.2's numbers: `1e-3` is one, which PyYAML alone reads as a string, and `010` is ten, not eight.
 _FLOAT = re.compile(r"^[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?$|^[-+]?\.(inf|Inf|INF)$|^\.(nan|NaN|NAN)$")
 _INT = re.compile(r"^[-+]?[0-9]+$|^0x[0-9a-fA-F]+$")
+NO_SCENARIO = "this is not a scenario. Write sections such as name:, topology: and problem:"
 
 
 class _Loader(yaml.SafeLoader):
@@ -60,12 +61,15 @@ class Lines:
         return None
 
 
-def read_yaml(file: Path, most: Mapping[str, int] | None = None) -> tuple[dict[str, Any], Lines]:
+def read_yaml(
+    file: Path, most: Mapping[str, int] | None = None, otherwise: str = NO_SCENARIO
+) -> tuple[dict[str, Any], Lines]:
     """Return the mapping in a file, and the lines of its keys.
 
     Args:
         file: the file.
         most: largest number of entries of some sections.
+        otherwise: the message if the file has no mapping.
 
     Raises:
         InputError: there is no such file, it cannot be read, it is too long, not UTF-8, not YAML, or not a mapping.
@@ -75,7 +79,7 @@ def read_yaml(file: Path, most: Mapping[str, int] | None = None) -> tuple[dict[s
         _refuse_long(text, str(file), most or {})
     found = _read(text, str(file), lines)
     if not isinstance(found, dict):
-        raise InputError(f"{file}: this is not a scenario. Write sections such as name:, topology: and problem:")
+        raise InputError(f"{file}: {otherwise}")
     return found, lines
 
 

@@ -345,3 +345,14 @@ def test_running_statistics_make_messages_longer_and_add_none(tmp_path):
     result = fedsim.run(**sections, schedule={"horizon": 3}, folder=tmp_path / "run")
     sent = result.facts["totals"]["bytes"] / 4
     assert result.metrics["cluster_seconds"].iloc[-1] == pytest.approx(3 * 0.1 + sent / 125_000)
+
+
+def test_quoted_numbers_and_empty_files_get_advice_that_fits(tmp_path):
+    """A number in quotes has no unit to leave out, and the file of a cluster is no scenario."""
+    from fedsim.cluster.files import cluster_of
+
+    (tmp_path / "empty.yaml").write_text("")
+    with pytest.raises(InputError, match="without the quotes"):
+        cluster_of({"links": {"latency": "0.015"}})
+    with pytest.raises(InputError, match="describes no cluster"):
+        cluster_of({"file": "empty.yaml"}, tmp_path)
