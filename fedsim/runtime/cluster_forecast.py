@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import cache
@@ -16,6 +17,7 @@ from fedsim.cluster.forecast import by_round, forecast
 from fedsim.cluster.server import ServerEvents
 from fedsim.engine.rounds.pooled import PooledRounds
 from fedsim.engine.rounds.run import Rounds
+from fedsim.errors import Diverged
 from fedsim.problems.regularised import Regularised
 
 if TYPE_CHECKING:
@@ -45,7 +47,9 @@ def on_cluster(p: Prepared) -> dict[str, Any]:
     player = replace(p, problem=without_gradients(p.problem), algorithm=with_cheap_steps(p.algorithm)).player()
     assert isinstance(player, Rounds | PooledRounds)
     player.start()
-    player.advance(rounds)
+    # The numbers that replace the gradients may make a method diverge, which changes nothing about its messages.
+    with suppress(Diverged):
+        player.advance(rounds)
     clock = player.feature("clock")
     clock.seconds()
     steps = list(by_round(clock.record.steps()))

@@ -29,7 +29,11 @@ def explore(number, shrinks=True, figures_every=20):
     def holds(draft):
         outcomes.append(draft and check_all(draft, figures_every))
 
-    holds()
+    try:
+        holds()
+    except Exception as error:
+        error.add_note(f"This is scenario {number}.")
+        raise
     return outcomes[-1]
 
 

@@ -1,4 +1,7 @@
-"""Random combinations of features have the properties of `properties.py`, and so have those that once failed."""
+"""Random combinations of features have the properties of `properties.py`, and so have those that once failed.
+
+Shrinking takes minutes. To shrink a failure of the number N, run `make search SEARCH="--first N --count 1"`.
+"""
 
 import pytest
 import yaml
@@ -17,7 +20,7 @@ QUICK = 24
 @pytest.mark.parametrize("number", NUMBERS[:QUICK])
 def test_random_scenarios_have_all_properties(number):
     """A scenario is rejected by `check` and `run`, diverges, or ends for a reason and does not depend on the engine."""
-    explore(number, figures_every=50)
+    explore(number, shrinks=False, figures_every=50)
 
 
 @pytest.mark.slow
@@ -25,7 +28,7 @@ def test_random_scenarios_have_all_properties(number):
 @pytest.mark.parametrize("size", [2, 3])
 def test_random_scenarios_do_not_depend_on_the_processes(size):
     """All other methods have these properties, too, and give the same digests and metrics under mpirun."""
-    outcomes = [outcome for number in NUMBERS[QUICK + size % 2 :: 2] if (outcome := explore(number))]
+    outcomes = [outcome for number in NUMBERS[QUICK + size % 2 :: 2] if (outcome := explore(number, shrinks=False))]
     assert len(outcomes) > 20
     compare_processes(outcomes, size)
 
