@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from sysconfig import get_path
 from traceback import FrameSummary, extract_tb, format_list
+from typing import Any
 
 Mistake = tuple[tuple[str, ...], str]  # path of a key, and description of the error
 
@@ -53,7 +54,13 @@ class RunError(FedsimError):
 
 
 class Diverged(RunError):
-    """The run diverges: its state is infinite, nan or extremely large. The message says when fedsim has noticed it."""
+    """The run diverges: its state is infinite, nan or extremely large. The message says when and where that began.
+
+    Attributes:
+        result: the run or study with its observations so far, as `fedsim.load` returns it. It can be plotted.
+    """
+
+    result: Any = None
 
 
 def refusal(mistakes: Sequence[Mistake]) -> InputError:

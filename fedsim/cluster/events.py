@@ -200,7 +200,9 @@ class ClusterEvents(Events):
                     body = body[size:]
 
     def _charge(self, entries: Entries) -> None:
-        exchanges = int(np.count_nonzero(entries.kind == ACCEPT))
+        edges = entries.edge[entries.kind == ACCEPT]
+        exchanges = len(edges)
+        np.add.at(self._traffic, edges, 2.0 * self._problem.dim * self.state.v.itemsize)
         steps, counts = int(np.count_nonzero(entries.kind == APPLY)), self.counts
         counts.gradients += steps
         counts.samples += int(self._underway.spent[0])

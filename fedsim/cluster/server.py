@@ -135,10 +135,7 @@ class ServerEvents(Runner):
             # The quotient could be rounded to just below `until`.
             self._now = end / self.unit if self.spent else until
         if not bool(self._server.x.isfinite().all()):
-            raise Diverged(
-                f"the server's model is not finite at time {self._now:g}. The step size is probably too large for this"
-                " problem. Reduce it"
-            )
+            raise Diverged(f"the server's model is not finite at time {self._now:g}")
 
     def _push(self, t: float, client: int, what: int) -> None:
         heapq.heappush(self._events, (t, self._number, client, what))

@@ -93,6 +93,13 @@ class Runner(Protocol):
         """Return notes about the course of the run that readers of the result need."""
         return []
 
+    def traffic(self) -> np.ndarray:
+        """Return the bytes that this rank has counted on each edge, float64 `[m]`. Only runs with frames are asked.
+
+        Checkpoints do not contain them, so only their increase has a meaning after `load`.
+        """
+        raise NotImplementedError
+
     def write_trace(self, folder: Path) -> None:
         """Save the events that real clocks have caused so far."""
 

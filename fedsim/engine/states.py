@@ -156,10 +156,7 @@ def refuse_divergence(states: Sequence[Any], nodes: Sequence[Ints], number: int)
                 continue
             bad = ~value.reshape(len(value), -1).isfinite().all(dim=1)
             whose = f" of node {int(own[int(bad.nonzero()[0, 0])])}" if is_rows else ""
-            raise Diverged(
-                f"{name}{whose} is no longer finite after round {number}: the run diverges."
-                " The step size is probably too large for this problem's L. Reduce it"
-            )
+            raise Diverged(f"{name}{whose} is no longer finite after round {number}: the run diverges")
 
 
 def _finite(value: torch.Tensor) -> bool:

@@ -213,10 +213,7 @@ class LiveEvents(Events):
         ]
         wanted, got = self._rates.sum() * elapsed, sum(part[0] for part in parts)
         if not all(part[1] for part in parts):
-            raise Diverged(
-                f"at time {until:g}, a value is not finite. The step size is probably too large for this problem's L,"
-                " or the gossip rates are below those that the algorithm's theory needs (see run.json)"
-            )
+            raise Diverged(f"at time {until:g}, a value is not finite")
         if not self._given and wanted > ENOUGH and got < SUSTAINED * wanted:
             factor = min(wanted / max(got, 1.0), 4.0)
             self._unit, self.stretched = self._unit * factor, self.stretched * factor
@@ -228,6 +225,7 @@ class LiveEvents(Events):
         counts.bytes += 2 * exchanges * self._problem.dim * self.state.v.itemsize
         counts.exchanges = int(self.state.depth.max())
         self._done = self._done + done
+        self._traffic += done * 2 * self._problem.dim * self.state.v.itemsize
         self._events += exchanges
 
     def write_trace(self, folder: Path) -> None:

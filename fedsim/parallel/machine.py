@@ -90,7 +90,7 @@ class Compilation:
         return self._depth > 0
 
     def watch(self) -> None:
-        """Register with numba to measure compilations. Reading from numba's cache does not count."""
+        """Register with numba to measure compilations, and the loading of compiled code from its cache."""
         from numba.core import event
 
         owner = self
@@ -102,7 +102,8 @@ class Compilation:
             def on_end(self, event: Any) -> None:
                 owner._end()
 
-        event.register("numba:compile", Listener())
+        # numba holds this lock for both.
+        event.register("numba:compiler_lock", Listener())
 
     @contextmanager
     def counted(self) -> Iterator[None]:

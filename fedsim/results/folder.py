@@ -34,10 +34,11 @@ WORDS = ("inf", "-inf", "nan")
 # The mean model, the models of all nodes, the best mean model, the shared untrained tensors, and points in user units.
 MODELS = ("model.npz", "nodes.npy", "best.npy", "frozen.npz", "points.npz")
 CLIENTS = "clients.npz"  # final metrics of each client on its own held-out records
+FRAMES = "frames.npz"  # errors of nodes and traffic of edges
 NAMES = ("name", "variant", "folder", "claim")
 WRITTEN = (  # what runs and studies write into their folder
     *(RUN, SCENARIO, CHECKPOINT, *MODELS, "study.json", "ledger.jsonl", "metrics.arrows", "metrics.parquet"),
-    *("queries.parquet", "activity.npz", REPLIES, CLIENTS, "trace", "plots"),
+    *("queries.parquet", "activity.npz", REPLIES, CLIENTS, FRAMES, "trace", "plots"),
 )
 
 

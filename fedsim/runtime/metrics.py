@@ -249,6 +249,13 @@ class Observer:
             return float(squared_distances(rows[:1], centre)[0])
         return float(self._mean_number(squared_distances(rows, centre)))
 
+    def errors(self, x: torch.Tensor, mean: torch.Tensor) -> NDArray[np.float64]:
+        """Return the terms of `distance` for each row, or without an optimum those of `consensus`."""
+        point, dim = self._with_private(mean, x) if self.optimum is None else self.optimum, self._problem.dim
+        if self._private:
+            return squares(x[:, :dim] - point[..., :dim]).numpy(force=True)
+        return squared_distances(x.numpy(force=True), point.numpy(force=True).reshape(-1)[:dim])
+
     def _is_of_a_node(self, name: str) -> bool:
         family, _, node = name.partition(".")
         return family in self._local and (node in OVER_NODES or (node.isdigit() and int(node) < self._layout.n))

@@ -8,6 +8,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -35,7 +36,9 @@ from fedsim.results.ownership import resuming
 from fedsim.results.query_log import write_queries
 from fedsim.results.result import Result
 from fedsim.runtime.checkpoints import Checkpoints
+from fedsim.runtime.divergence import Growth
 from fedsim.runtime.drift import drift_note, naming_the_compressor
+from fedsim.runtime.framing import TRAFFIC, Framer
 from fedsim.runtime.metric_times import MetricTimes
 from fedsim.runtime.metrics import Observer
 from fedsim.runtime.run_json import final_digest, initial_facts, non_private_facts
@@ -93,7 +96,7 @@ def play(
 
     try:
         saved = broadcast_arrays(lambda: journal.saved if journal else None, layout) if again else None
-        done, wall = 0, 0.0
+        done, wall, traffic = 0, 0.0, saved.pop(TRAFFIC, None) if saved else None
         if saved:
             done, wall = int(saved.pop("journal.rows")), float(saved.pop("journal.wall_seconds"))
             player.load(local_shard(saved, player.row_names, layout))
@@ -105,7 +108,9 @@ def play(
             watchers.start()
         keeper = Keeper(prepared, observer, folder, done)
         checkpoints = Checkpoints(prepared.scenario.checkpoint, player.now)
-        running = _Running(prepared, player, observer, keeper, journal, folder, watchers, wall, checkpoints)
+        framer = Framer(prepared, observer, player, folder, done, traffic)
+        parts = keeper, framer, Growth(prepared, observer.names), journal, folder, watchers
+        running = _Running(prepared, player, observer, *parts, wall, checkpoints)
         timeout, problem = float(prepared.scenario.engine["timeout"]), prepared.problem
         # The clients of an app may train for longer than a rank may be without progress, so time counts as progress.
         work_done = (lambda: problem.evaluations) if prepared.kind.has_models else time.monotonic_ns
@@ -113,6 +118,7 @@ def play(
             watched(timeout, lost, work_done),
             handle_signals() as stopping,
             naming_the_compressor(prepared),
+            running.describing(),
         ):
             facts["stopped_by"] = running.to_the_end(done, stopping, until)
         facts["totals"] = reduce_counts(player.counts.as_dict(), layout)
@@ -167,6 +173,8 @@ class _Running:
     player: Runner
     observer: Observer
     keeper: Keeper
+    framer: Framer
+    growth: Growth
     journal: Journal | None
     folder: Path
     progress: Progress | None
@@ -178,6 +186,18 @@ class _Running:
         """The round or time at which the run ends at the latest."""
         scenario = self.prepared.scenario
         return min(float(scenario.schedule["horizon"]), *((scenario.stop or {}).get(c, math.inf) for c in CLOCKS))
+
+    @contextmanager
+    def describing(self) -> Iterator[None]:
+        """Write the frames however the run ends, and explain a divergence in its error."""
+        try:
+            yield
+            self.framer.ended()
+        except Diverged as error:
+            error.args = (f"{str(error).removesuffix('.')}. {self.growth.explanation()}",)
+            raise
+        finally:
+            self.framer.write()
 
     def to_the_end(self, done: int, stopping: GracefulShutdown, until: tuple[str, float] | None) -> str:
         """Continue the run after its first `done` observations, and return the reason why it ended."""
@@ -252,7 +272,11 @@ class _Running:
         p, player, observer = self.prepared, self.player, self.observer
         conditions, skipped = p.scenario.stop or {}, () if now >= self.horizon else observer.times.skipped_at(now)
         row: dict[str, Any] = {p.kind.clock: round(now) if p.kind.in_rounds else float(now)}
-        row |= observer(player.outputs(), skipped)
+        models = player.outputs()
+        row |= observer(models, skipped)
+        self.framer.observed(models, now)
+        self.growth.observed(models, row)
+        del models
         row |= {**player.state_metrics(), **reduce_counts(player.counts.as_dict(), p.layout), "wall_seconds": self.wall}
         reason = _fulfilled(conditions, row) or player.reason or _spent(conditions, player)
         if reason and skipped:
@@ -285,8 +309,9 @@ class _Running:
 
     def _save(self, saved: dict[str, NDArray[Any]]) -> None:
         whole = gather_state(saved, self.player.row_names, self.prepared.layout)
+        traffic = self.framer.saved()
         if self.journal and whole is not None:
-            self.journal.checkpoint(whole, self.wall)
+            self.journal.checkpoint(whole | traffic, self.wall)
 
     def _warn(self, why: str) -> None:
         if self.prepared.layout.rank == 0:
@@ -408,6 +433,5 @@ def _refuse_divergence(row: dict[str, Any], constrained: bool) -> None:
         taken = row["gradients"] + row["dual_gradients"]
         raise Diverged(
             f"{bad[0]} is {row[bad[0]]:.3g} {when} ({taken:,} gradients, {row['communications']:,} communications): the"
-            " run diverges. The likely cause is a step size that is too large for this problem's L, or gossip rates"
-            " below those that the algorithm's theory needs (`fedsim check` prints both)"
+            " run diverges"
         )

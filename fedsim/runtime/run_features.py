@@ -1,4 +1,4 @@
-"""Builds the features that the sections of a scenario ask for: guard, adversary, clock, deadline and pace."""
+"""Builds the features that the sections of a scenario ask for: guard, adversary, clock, deadline, pace and traffic."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from fedsim.engine.features.order import sections
+from fedsim.engine.features.traffic import Traffic
 from fedsim.parallel.layout import Layout
+from fedsim.runtime.framing import most_frames
 
 if TYPE_CHECKING:
     from fedsim.cluster.clock import ClusterClock
@@ -46,6 +48,8 @@ def features_of(p: Prepared) -> Iterator[Feature]:
     pace = pace_of(p.scenario, p.layout)
     if pace is not None:
         yield pace
+    if most_frames(p):
+        yield Traffic()
 
 
 def guard_of(p: Prepared) -> Guard | None:

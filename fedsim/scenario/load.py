@@ -232,7 +232,9 @@ class _Reader:
             if part.value:
                 method = methods[0 if select else k] or self.name
                 first = replace(first, reported_as={"method": method, "value": part.value})
-            tuned = replace(first, sections=self._up_to_budget(first, select, errors)) if select else first
+            tuned = (
+                replace(first, sections=self._up_to_budget(first, select, errors), is_tuning=True) if select else first
+            )
             _refuse_late_halving(tuned, select, errors)
             runs += [_seeded(first, merged, seed, variant if select else title) for seed in plan.seeds]
             tuning += [_seeded(tuned, merged, seed, title) for seed in plan.tuning_seeds]

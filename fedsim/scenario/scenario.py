@@ -27,6 +27,7 @@ SECTIONS = (
     *(entry.name for entry in FEATURES if entry.section),
 )
 NOT_IN_DIGEST = ("name", "claim", "record", "keep", "checkpoint", "engine")
+NOT_IN_KEY = ("transport", "block", "player", "timeout", "frames")  # keys of `engine`
 
 
 @dataclass(frozen=True, eq=False)
@@ -48,6 +49,7 @@ class Scenario:
         folder: name of the run's folder in the study.
         of: in a sweep, the variant to which this cell belongs.
         cell: in a sweep, the values of the swept keys.
+        is_tuning: whether this run only serves to select a cell.
         provided: Python objects that replace sections.
         given: these sections as the script has passed them.
         sources: hashes of the custom code that the sections refer to.
@@ -70,6 +72,7 @@ class Scenario:
     folder: str = "run"
     of: str | None = None
     cell: Mapping[str, Any] = field(default_factory=dict)
+    is_tuning: bool = False
     provided: ProvidedObjects = field(default_factory=ProvidedObjects)
     given: Mapping[str, Any] = field(default_factory=dict)
     sources: Mapping[str, str] = field(default_factory=dict)
@@ -118,11 +121,12 @@ class Scenario:
 
     def identity(self) -> dict[str, Any]:
         """Return the entries of `run.json` that distinguish this run from the others of its study."""
-        cell = {"of": self.of, "cell": dict(self.cell)} if self.cell else {}
+        cell: dict[str, Any] = {"of": self.of, "cell": dict(self.cell)} if self.cell else {}
         own = {"name": self.name, "variant": self.variant, "seed": self.seed, "base": str(self.base)}
         objects = {"objects": list(self.objects), "weights": self.weights} if self.objects else {}
         dropped = {"dropped": dict(self.dropped)} if self.dropped else {}
         reported = {"reported_as": dict(self.reported_as)} if self.reported_as else {}
+        cell |= {"is_tuning": True} if self.is_tuning else {}
         return {**own, **cell, **objects, **dropped, **reported}
 
     def marks(self) -> dict[str, Any]:
@@ -136,7 +140,7 @@ class Scenario:
         In addition to `digest`, it covers recorded metrics, relevant engine options, used files, the content of Python
         objects, and fedsim's version.
         """
-        engine = {k: v for k, v in (self.engine or {}).items() if k not in ("transport", "block", "player", "timeout")}
+        engine = {name: value for name, value in (self.engine or {}).items() if name not in NOT_IN_KEY}
         parts = (
             self.digest(),
             dict(self.record or {}),

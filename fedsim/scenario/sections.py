@@ -116,6 +116,7 @@ class Engine:
         gradient_seconds: minimum duration of each gradient in seconds, to imitate large models. Real time only.
         slow: slowdown factors of single processes, to imitate stragglers: `{1: 5}` makes process 1 five times slower.
             Real time only.
+        frames: whether a run on a graph records the error of each node and the traffic of each edge, for reports.
     """
 
     transport: Literal["auto", "local", "mpi", "torch"] = "auto"
@@ -125,6 +126,7 @@ class Engine:
     timeout: Positive = 120.0
     gradient_seconds: Positive | None = None
     slow: dict[int, Annotated[float, Field(ge=1, allow_inf_nan=False)]] | None = None
+    frames: bool = True
 
 
 PLAIN: dict[str, Any] = {

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.errors import InputError
+from fedsim.errors import Diverged, InputError
 from fedsim.files import UNWRITABLE, unwritable
 from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.privacy.joint_spending import composed
@@ -112,6 +112,9 @@ def attach_folder_to_errors(root: Path, own: bool) -> Iterator[None]:
             raise unwritable(Path(error.filename or root), error) from error
     except BaseException as error:
         error.folder = root  # type: ignore[attr-defined]
+        if isinstance(error, Diverged):
+            with suppress(InputError):  # The folder may be on the disk of another rank.
+                error.result = load(root)
         if own and isinstance(error, InputError) and connected().rank == 0:
             with suppress(OSError):
                 root.rmdir()

@@ -94,6 +94,7 @@ class Events(Runner):
         self._algorithm, self._problem, self._layout, self._x0, self._seed = algorithm, problem, layout, x0, seed
         self._sampling, self._output, self._ends = sampling, output, setting.edges
         self._rates = np.asarray(rates, dtype=np.float64)
+        self._traffic = np.zeros(len(self._ends))
         self._table = algorithm.table(setting) if isinstance(algorithm, DynamicsAlgorithm) else None
         if self._table is not None and self._table.edge_scale is not None and len(self._table.edge_scale) != len(rates):
             raise InputError(
@@ -333,7 +334,9 @@ class Events(Runner):
         bad = self._player(batch)
         # An exchange is counted on the rank of its first end.
         own = batch.a >= 0 if bad < 0 else batch.a[: bad + 1] >= 0
-        exchanges, counts = int(np.count_nonzero(own & (batch.b[: len(own)] != NO_PEER))), self.counts
+        edges = batch.edge[: len(own)][own & (batch.b[: len(own)] != NO_PEER)]
+        exchanges, counts = len(edges), self.counts
+        np.add.at(self._traffic, edges, 2.0 * self._travels * self.state.v.itemsize)
         counts.communications += exchanges
         counts.messages += 2 * exchanges
         counts.bytes += 2 * exchanges * self._travels * self.state.v.itemsize
@@ -351,10 +354,11 @@ class Events(Runner):
             time, node, number = everywhere(time, node, lambda t: self._events + _earlier(batch, t), self._layout)
         if time < math.inf:
             raise Diverged(
-                f"event {number} at time {time:g}, node {self._layout.topology.label(node)!r}: a value is not finite."
-                " The step size is probably too large for this problem's L, or the gossip rates are below those that"
-                " the algorithm's theory needs (`fedsim check` prints both)"
+                f"event {number} at time {time:g}, node {self._layout.topology.label(node)!r}: a value is not finite"
             )
+
+    def traffic(self) -> NDArray[np.float64]:
+        return self._traffic
 
     def outputs(self) -> torch.Tensor:
         """Return every node's model `[rows, dim]` in position order, without counting or changing anything."""

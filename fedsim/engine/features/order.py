@@ -97,6 +97,7 @@ FEATURES = (
     ),
     Entry("function_values", "fedsim.engine.features.queries:FunctionValues", waits_for="query"),
     Entry("packets", "fedsim.engine.features.packet_costs:PacketStatistics", waits_for="compressed"),
+    Entry("traffic", "fedsim.engine.features.traffic:Traffic"),
     Entry("pace", "fedsim.engine.features.pace:Pace"),
 )
 

@@ -235,6 +235,9 @@ class Rounds(Runner):
         """Return the columns of features, and the means over all nodes of the algorithm's own metrics."""
         return self._features.merged("columns") | self._outputs.metrics(self._states)
 
+    def traffic(self) -> NDArray[np.float64]:
+        return self.feature("traffic").total()
+
     def facts(self) -> dict[str, Any]:
         return self._features.merged("facts")
 

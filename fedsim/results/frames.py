@@ -1,0 +1,104 @@
+"""The frames of a run on a graph: the error of each node and the traffic of each edge, at some observations."""
+
+from __future__ import annotations
+
+import zipfile
+import zlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedsim.files import whole
+from fedsim.results.folder import FRAMES
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+# Largest number of nodes for which a layout is optimised. That of larger graphs is a projection, which is faster.
+OPTIMISED = 150
+PIVOTS = 30  # nodes from which the distances of this projection are measured
+
+
+@dataclass(frozen=True)
+class Frames:
+    """The content of `frames.npz`. Nodes and edges have the numbers of the topology.
+
+    Attributes:
+        rows: `[frames]`, the row of each frame in the table of metrics.
+        clock: `[frames]`, its round or time.
+        log_error: `[frames, n]`, decimal logarithm of the squared distance to the optimum, or else to the mean model.
+        bytes: `[frames, m]`, the bytes that each edge has carried so far, in both directions.
+        edges: `[m, 2]`, the ends of the edges.
+        places: `[n, 2]`, the coordinates of the nodes. It is empty if the topology has none.
+        names: `[n]`, the names of the nodes. It is empty if they only have numbers.
+        byzantine: numbers of the Byzantine nodes.
+        metric: `distance` or `consensus`, which is the mean error of the other nodes.
+    """
+
+    rows: NDArray[np.int64]
+    clock: NDArray[np.float64]
+    log_error: NDArray[np.float16]
+    bytes: NDArray[np.float32]
+    edges: NDArray[np.int32]
+    places: NDArray[np.float32]
+    names: NDArray[np.str_]
+    byzantine: NDArray[np.int64]
+    metric: str
+
+    def write(self, folder: Path) -> None:
+        """Replace the file in the folder of a run."""
+        with whole(folder / FRAMES) as file:
+            np.savez(file, **vars(self))
+
+    def at(self, clock: float) -> int:
+        """Return the number of the last frame up to a round or time."""
+        return max(int(np.searchsorted(self.clock, clock, side="right")) - 1, 0)
+
+    def layout(self) -> NDArray[np.float64]:
+        """Return coordinates `[n, 2]` for a drawing."""
+        return self.places.astype(float) if len(self.places) else layout_of(self.log_error.shape[1], self.edges)
+
+    def span(self) -> tuple[float, float]:
+        """Return the lowest and the highest logarithm for a colour scale.
+
+        It leaves out Byzantine nodes, rounding errors, and the huge values of a run that diverges.
+        """
+        errors = np.delete(self.log_error, self.byzantine, axis=1).astype(float)
+        known = errors[np.isfinite(errors)]
+        if not len(known):
+            return 0.0, 1.0
+        start = next(frame[np.isfinite(frame)].max() for frame in errors if np.isfinite(frame).any())
+        return max(float(np.quantile(known, 0.005)), start - 24), min(known.max(), start + 6)
+
+
+def read_frames(folder: Path) -> Frames | None:
+    """Return the frames of a run, or None if it has none or their file is damaged."""
+    try:
+        with (folder / FRAMES).open("rb") as file, np.load(file, allow_pickle=False) as saved:
+            return Frames(**{**saved, "metric": str(saved["metric"])})
+    except (OSError, ValueError, KeyError, TypeError, EOFError, zipfile.BadZipFile, zlib.error):
+        return None
+
+
+def layout_of(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
+    """Return coordinates `[n, 2]` whose distances resemble those in the graph. They are the same in every call."""
+    if n <= OPTIMISED:
+        import networkx as nx
+
+        graph = nx.empty_graph(n)
+        graph.add_edges_from(edges.tolist())
+        return np.array([*nx.kamada_kawai_layout(graph).values()])
+    from scipy.sparse import csr_array
+    from scipy.sparse.csgraph import shortest_path
+
+    # Pivot MDS (Brandes & Pich, 2006). Each pivot is the node that is farthest from the earlier ones.
+    matrix, distances = csr_array((np.ones(len(edges)), tuple(edges.T.astype(np.int32))), (n, n)), []
+    for _ in range(PIVOTS):
+        pivot = int(np.min(distances, axis=0).argmax()) if distances else 0
+        distances.append(shortest_path(matrix, directed=False, unweighted=True, indices=pivot))
+    hops = np.array(distances).T
+    squares = np.minimum(hops, hops[np.isfinite(hops)].max() + 1) ** 2
+    centred = squares - squares.mean(0) - squares.mean(1, keepdims=True) + squares.mean()
+    return centred @ np.linalg.svd(centred, full_matrices=False)[2][:2].T

@@ -1,0 +1,98 @@
+"""Explains why a run diverges: when its growth began, in which node and layer, and which step size to try.
+
+At the end, all numbers of such a run are huge. The place is therefore taken from the first observation that is clearly
+worse than the start.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import fields, is_dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.api.rows import alike
+from fedsim.columns import column_of
+from fedsim.errors import InputError
+from fedsim.parallel.transport import as_bytes
+
+if TYPE_CHECKING:
+    import torch
+
+    from fedsim.runtime.prepared import Prepared
+
+GROWN = 10  # A metric has grown if it is this many times its lowest value, and above its first one.
+
+
+class Growth:
+    """Follows the first error metric of a run. All ranks call it with the same rows.
+
+    Args:
+        p: the objects of the run.
+        names: the recorded metrics.
+    """
+
+    def __init__(self, p: Prepared, names: Sequence[str]) -> None:
+        errors = [name for name in names if not column_of(name).higher_is_better]
+        # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
+        self._p, self._metric = p, min(errors, key=lambda name: name == "consensus", default="")
+        self._first, self._lowest, self._lowest_at, self._last_at, self._place = math.nan, math.inf, 0.0, 0.0, ""
+
+    def observed(self, x: torch.Tensor, row: Mapping[str, Any]) -> None:
+        """Take note of an observation, and of the place of the growth if this is its first clear sign."""
+        value = row.get(self._metric)
+        if value is None:
+            return
+        self._first = value if math.isnan(self._first) else self._first
+        self._last_at = row[self._p.kind.clock]
+        if value <= self._first:
+            self._place = ""
+        if value < self._lowest:
+            self._lowest, self._lowest_at = value, self._last_at
+        elif not self._place and not value <= max(self._first, self._lowest + (GROWN - 1) * abs(self._lowest)):
+            self._place = self._locate(x, value)
+
+    def _locate(self, x: torch.Tensor, value: float) -> str:
+        p, words = self._p, f"At {self._p.kind.clock} {self._last_at:g}, it was {value:.3g}"
+        # The guarantee of a private run does not cover single nodes.
+        if p.setting.privacy is not None or not p.kind.has_models or not math.isfinite(value):
+            return f"{words}."
+        models = (x[:1] if alike(x) else x)[:, : p.problem.dim]
+        sizes = models.abs().amax(dim=1).double().nan_to_num(math.inf, math.inf).numpy()
+        largest = np.flatnonzero(sizes == sizes.max())
+        row = int(largest[p.layout.nodes[largest].argmin()])
+        mine = np.array([sizes[row], -p.layout.nodes[row], int(models[row].abs().argmax())], float)
+        _, node, index = max(tuple(part.view(np.float64)) for part in p.layout.transport.all_gather(as_bytes(mine)))
+        layers = [one["name"] for one in p.problem.tensors()[0] if one.get("begin", 0) <= index < one.get("end", 0)]
+        places = [f"in {name}" for name in layers[:1]]
+        places += [] if p.topology.is_server else [f"on node {p.topology.label(int(-node))}"]
+        return f"{words}, and the largest parameter was {' '.join(places)}." if places else f"{words}."
+
+    def explanation(self) -> str:
+        """Return sentences for the message of `Diverged`."""
+        began = ""
+        if self._place or self._lowest_at < self._last_at:
+            began = f"The growth began after {self._p.kind.clock} {self._lowest_at:g}, when {self._metric} was"
+            began += f" {self._lowest:.3g}."
+        elif math.isfinite(self._lowest):
+            began = f"Up to {self._p.kind.clock} {self._last_at:g}, {self._metric} did not grow (see record.every)."
+        return " ".join(filter(None, (began, self._place, _advice(self._p))))
+
+
+def _advice(p: Prepared) -> str:
+    """Return a step size to try: the algorithm's default from theory, or else 1/L, or else a tenth."""
+    chosen = p.scenario.provided.algorithm or p.scenario.make_algorithm()
+    keys = {one.name: one.default for one in fields(chosen)} if is_dataclass(chosen) else {}
+    for key in (key for key in ("eta", "gamma") if keys.get(key) == "auto" and vars(chosen)[key] != "auto"):
+        with suppress(InputError):
+            step = vars(chosen.derived(**{key: "auto"}).resolve(p.setting))[key]
+            if isinstance(step, float) and step < vars(p.algorithm)[key]:
+                return f"The step size is probably too large. Try algorithm.{key}=auto, which theory sets to {step:.3g}"
+    eta, L = vars(p.algorithm).get("eta"), p.setting.L
+    if isinstance(eta, int | float) and L and eta > 1 / L:
+        return f"The step size {eta:.3g} is probably too large. Try algorithm.eta={1 / L:.3g}, which is 1/L"
+    rates = "" if p.rates is None else ", or the gossip rates are below those that theory needs (see `fedsim check`)"
+    return f"The step size is probably too large{rates}. Try a tenth of it"

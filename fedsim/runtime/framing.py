@@ -1,0 +1,120 @@
+"""Records the frames of a run. They only read the models, so they affect neither the state nor the counts."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.errors import RunError
+from fedsim.parallel.collectives import gather_rows
+from fedsim.parallel.transport import as_bytes
+from fedsim.results.frames import Frames, read_frames
+
+if TYPE_CHECKING:
+    import torch
+    from numpy.typing import NDArray
+
+    from fedsim.engine.runner import Runner
+    from fedsim.runtime.metrics import Observer
+    from fedsim.runtime.prepared import Prepared
+
+MOST = 64  # frames of a run
+VALUES = 250_000  # errors and byte counts in all frames of a run, which is about 1 MB
+PAUSE = 2.0  # seconds between two versions of the file while the run is active
+TRAFFIC = "frames.traffic"  # name in checkpoints
+
+
+def most_frames(p: Prepared) -> int:
+    """Return the largest number of frames of a run, or 0 if it has none.
+
+    Private runs have none: the guarantee does not cover single nodes, and traffic can reveal a random sample.
+    """
+    is_wanted = p.scenario.engine.get("frames", True) and not p.scenario.is_tuning and p.setting.privacy is None
+    has_graph = p.kind.has_models and not p.topology.is_server and p.topology.m > 0 and not p.algorithm.pools_records
+    most = min(MOST, VALUES // (p.topology.n + p.topology.m)) if is_wanted and has_graph else 0
+    return most if most > 2 else 0
+
+
+class Framer:
+    """Keeps every `stride`-th observation and the last one. All ranks call it, and rank 0 writes.
+
+    The stride doubles when there would be too many frames. It only depends on the number of observations, so a resumed
+    run has the frames of an uninterrupted one.
+
+    Args:
+        done: for a resumed run, the number of earlier observations.
+        traffic: for a resumed run, the array `TRAFFIC` of its checkpoint. Without it, the run gets no more frames.
+    """
+
+    def __init__(
+        self, p: Prepared, observer: Observer, runner: Runner, folder: Path, done: int, traffic: NDArray | None
+    ) -> None:
+        self._p, self._observer, self._runner, self._folder = p, observer, runner, folder
+        self._most = 0 if done and traffic is None else most_frames(p)
+        self._count, self._clock, self._stride, self._written = done, runner.now, 1, time.monotonic()
+        self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
+        self._offset = np.zeros(1)
+        if self._most and traffic is not None:
+            self._offset = traffic - self._traffic()
+            if p.layout.rank == 0 and (saved := read_frames(folder)):
+                frames = zip(saved.clock, saved.log_error, saved.bytes, strict=True)
+                self._frames = {int(row): frame for row, frame in zip(saved.rows, frames, strict=True) if row < done}
+
+    def observed(self, x: torch.Tensor, clock: float) -> None:
+        """Take a frame of the models that the observer has just seen, if one is due."""
+        row, self._count, self._clock = self._count, self._count + 1, clock
+        while self._most and row // self._stride >= self._most - 1:
+            self._stride *= 2
+        if self._most and row % self._stride == 0:
+            self._add(x, self._observer.mean)
+            if time.monotonic() - self._written > PAUSE:
+                self.write()
+
+    def ended(self) -> None:
+        """Take the frame of the last observation, if it is missing."""
+        if self._most and (self._count - 1) % self._stride:
+            x = self._runner.outputs()
+            self._add(x, self._observer.mean_of(x))
+
+    def saved(self) -> dict[str, NDArray[Any]]:
+        """Write the frames, and return what a checkpoint needs to continue them."""
+        self.write()
+        return {TRAFFIC: self._traffic()} if self._most else {}
+
+    def _traffic(self) -> NDArray[np.float64]:
+        parts = self._p.layout.transport.all_gather(as_bytes(self._runner.traffic()))
+        return sum((part.view(np.float64) for part in parts), self._offset)
+
+    def _add(self, x: torch.Tensor, mean: torch.Tensor | None) -> None:
+        assert mean is not None
+        errors, traffic = gather_rows(self._observer.errors(x, mean), self._p.layout), self._traffic()
+        if errors is None:
+            return
+        with np.errstate(all="ignore"):
+            frame = np.log10(errors[self._p.topology.position]).astype(np.float16), traffic.astype(np.float32)
+        self._frames = {row: kept for row, kept in self._frames.items() if row % self._stride == 0}
+        self._frames[self._count - 1] = self._clock, *frame
+
+    def write(self) -> None:
+        """Replace the file. This needs no other rank. A full disk is left to the files that matter."""
+        self._written, topology, attack = time.monotonic(), self._p.topology, self._p.setting.adversary
+        if not self._frames:
+            return
+        clock, log_error, traffic = map(np.array, zip(*self._frames.values(), strict=True))
+        frames = Frames(
+            np.array([*self._frames]),
+            clock.astype(float),
+            log_error,
+            traffic,
+            topology.edges.astype(np.int32),
+            np.array([] if topology.layout is None else topology.layout, np.float32),
+            np.array([str(name) for name in topology.labels or ()], str),
+            np.flatnonzero(attack.bad(topology.n) if attack else []),
+            "consensus" if self._observer.optimum is None else "distance",
+        )
+        with suppress(OSError, RunError):
+            frames.write(self._folder)
