@@ -173,7 +173,7 @@ import os, signal
 from pathlib import Path
 
 def hook(run, now, horizon, row):
-    log = Path(__file__).with_name("rounds")
+    log = Path(__file__).with_name("seen.txt")
     with log.open("a") as file:
         print(now, file=file)
     if now == 3 and len(log.read_text().split()) == 4:
@@ -195,7 +195,7 @@ def test_a_job_of_submitit_continues_after_its_time_limit(tmp_path, monkeypatch)
     with hooks(["signals.py:hook"]):
         study = fedsim.sweep(scenario, folder="out", executor=submitit.LocalExecutor("logs"))
     assert len(list(Path("logs").glob("*_result.pkl"))) == 2
-    assert [float(now) for now in Path("rounds").read_text().split()] == list(range(301))
+    assert [float(now) for now in Path("seen.txt").read_text().split()] == list(range(301))
     assert study.digest == fedsim.sweep(scenario, folder="here", executor=Inline()).digest
     assert signal.getsignal(signal.SIGUSR2) == signal.SIG_DFL
     assert "FEDSIM_HOOKS" not in os.environ
