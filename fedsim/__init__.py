@@ -32,8 +32,11 @@ if TYPE_CHECKING:
     from fedsim.moe.balancer import LoadBalancer
     from fedsim.problems.formula import Formula
     from fedsim.problems.network import Network
+    from fedsim.report.watch import watch
+    from fedsim.results.answer import answer
     from fedsim.results.clients import compare_clients
     from fedsim.results.compare import compare
+    from fedsim.results.figures.graph import plot_graph
     from fedsim.results.plots import plot
     from fedsim.results.result import Result, StudyResult, load
     from fedsim.study.check import check
@@ -60,6 +63,9 @@ _NAMES = {
     "moe.balancer": "LoadBalancer",
     "problems.formula": "Formula",
     "problems.network": "Network",
+    "report.watch": "watch",
+    "results.answer": "answer",
+    "results.figures.graph": "plot_graph",
     "results.clients": "compare_clients",
     "results.compare": "compare",
     "results.plots": "plot",
@@ -106,15 +112,18 @@ __all__ = [
     "Topology",
     "Unsupported",
     "__version__",
+    "answer",
     "check",
     "compare",
     "compare_clients",
     "events",
     "load",
     "plot",
+    "plot_graph",
     "resume",
     "run",
     "sweep",
+    "watch",
 ]
 
 

@@ -153,7 +153,7 @@ def test_the_plain_engine_knows_no_feature(file):
 
 
 def test_a_plain_run_executes_no_feature(tmp_path):
-    """A run without a cluster, a budget, noise, ... executes no function of a file that is about these."""
+    """A run without a cluster, a budget, noise, frames, ... executes no function of a file that is about these."""
     files = {str(ROOT.parent / Path(*module.split("."))) + ".py" for module in FEATURE_MODULES}
     executed = set()
 
@@ -162,6 +162,7 @@ def test_a_plain_run_executes_no_feature(tmp_path):
             executed.add(frame.f_code.co_filename)
 
     sections = {"topology": {"kind": "ring", "n": 5}, "problem": {"kind": "quadratic", "dim": 2}}
+    sections["engine"] = {"frames": False}
     algorithm, schedule = {"kind": "gradient_tracking", "eta": 0.05}, {"kind": "rounds", "horizon": 2}
     # Imports and caches of the first run are no part of the second one.
     for folder in ("first", "second"):

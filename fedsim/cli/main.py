@@ -48,6 +48,7 @@ COMMANDS = (
     presenting.timeline,
     presenting.compare,
     presenting.report,
+    presenting.watch,
     listing.list_,
     listing.schema,
     examining.doctor,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -61,12 +63,25 @@ def plot(
         list[str] | None, typer.Option(metavar="LOW,HIGH", help="Limits of the metric: 1e-12,1 or 1e-12, alone.")
     ] = None,
     notes: Annotated[bool, typer.Option("--notes", help="Write an explanation below the figure.")] = False,
+    graph: Annotated[
+        bool, typer.Option("--graph", help="Draw the graph with errors and traffic, also as an animation (.gif).")
+    ] = False,
+    at: Annotated[list[float] | None, typer.Option(help="With --graph: a round or time. Repeat it for more.")] = None,
+    variant: Annotated[list[str] | None, typer.Option(help="With --graph: a variant. Repeat it for more.")] = None,
 ) -> None:
     """Plot metrics against costs, as PNG, SVG and PDF. The default metric is distance if it was recorded, else loss."""
     import fedsim.results.plots
+    from fedsim.errors import InputError
     from fedsim.results.result import load
 
     results = [load(folder) for folder in folders]
+    if graph and (metric or against or certified or panels or ylim or notes or not theory):
+        raise InputError("--graph: this figure has no curves. Use only --at, --variant, --out and --width with it")
+    if (at or variant) and not graph:
+        raise InputError(f"{'--at' if at else '--variant'}: this option is for a drawing of the graph. Add --graph")
+    if graph:
+        print(*fedsim.plot_graph(results, at=at, variants=variant, out=out, width=width), sep="\n")  # type: ignore[arg-type]
+        return
     for run in [run for result in results for run in result.runs] if certified else []:
         _add_certified_slope(run)
     options: Any = {"metric": metric, "against": against, "out": out, "theory": theory, "width": width}
@@ -125,7 +140,9 @@ def compare(
     clients: Annotated[
         bool, typer.Option("--clients", help="Show for each client whether it benefits from federation.")
     ] = False,
-    format: Annotated[str, typer.Option(help="Format of the table: markdown, csv or latex.")] = "markdown",
+    format: Annotated[
+        str | None, typer.Option(help="markdown, csv or latex (default: aligned in a terminal, and else markdown).")
+    ] = None,
     out: Annotated[Path | None, typer.Option(help="Write the table to this file.")] = None,
     as_json: Json = False,
 ) -> None:
@@ -135,6 +152,10 @@ def compare(
     from fedsim.results.comparison.tables import as_json as to_json_text
     from fedsim.results.comparison.tables import written
 
+    is_aligned, format = (
+        format is None and not (as_json or out or clients) and sys.stdout.isatty(),
+        format or "markdown",
+    )
     if format not in ("markdown", "csv", "latex"):
         raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
     if clients:
@@ -150,6 +171,11 @@ def compare(
     else:
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
         text = to_json_text(frame) if as_json else written(frame, format)  # type: ignore[arg-type]
+    if is_aligned:
+        from fedsim.cli.terminal import print_comparison
+
+        print_comparison(frame)
+        return
     if out is None:
         print(text)
         return
@@ -162,7 +188,24 @@ def report(
     folder: Annotated[Path, typer.Argument(help="The folder of a run or a study, finished or not.")],
     out: Annotated[Path | None, typer.Option(help="The file (default report.html in the folder).")] = None,
 ) -> None:
-    """Write a report as one HTML file: settings, results, assumptions, and the commands that reproduce them."""
+    """Write one interactive page that works offline: answer, curves, graph, clients, tuning and settings."""
     from fedsim.report.page import write
 
     print(write(folder, out))
+
+
+def watch(
+    folder: Annotated[Path, typer.Argument(help="The folder of a run or a study. It need not exist yet.")],
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1 (default: any free one).")] = 0,
+) -> None:
+    """Show the page of `report` while a study runs. Only this machine can reach it, and it changes nothing."""
+    import platform
+
+    from fedsim.report.watch import watch as serve
+
+    with closing(serve(folder, port)) as page, suppress(KeyboardInterrupt):
+        number = page.url.split(":")[2].partition("/")[0]
+        print(f"open     {page.url}")
+        print(f"tunnel   ssh -L {number}:127.0.0.1:{number} {platform.node()}   (if your browser is elsewhere)")
+        print("Ctrl-C ends this.", flush=True)
+        page.wait()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +20,18 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
         from fedsim.results.plots import preview  # It imports matplotlib and pandas.
 
         files = preview(result)
-    if "sweep" in result.facts:
+    is_terminal, is_sweep = sys.stdout.isatty(), "sweep" in result.facts
+    if is_sweep and not is_terminal:
         _print_cells(result)
     if len(result.runs) > 1:
-        files = _print_comparison(result, files)
-    else:
+        files = _print_comparison(result, files, is_terminal)
+    elif not is_terminal:
         last = result.runs[0].summary()["last"]
         print("  ".join(f"{name}={value:.6g}" for name, value in last.items() if value))
+    if is_terminal:
+        from fedsim.cli import terminal
+
+        (terminal.print_answer if is_sweep or len(result.runs) > 1 else terminal.print_last)(result)
     for note in dict.fromkeys(note for run in result.runs for note in run.facts.get("notes", ())):
         print(f"note     {note}")
     from fedsim.privacy.statement import statement
@@ -34,10 +41,12 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
     print(f"results  {result.folder}")
     for file in files:
         print(f"{'table   ' if file.suffix == '.tex' else 'figure  '} {file}")
+    if is_terminal:
+        print(f"report   fedsim report {shlex.quote(str(result.folder))}")
 
 
-def _print_comparison(result: Any, files: list[Path]) -> list[Path]:
-    """Print the table of a study and its conclusion. If there are figures, also write the table as LaTeX.
+def _print_comparison(result: Any, files: list[Path], is_terminal: bool) -> list[Path]:
+    """Print the table of a study and its conclusion for a pipe. If there are figures, write the table as LaTeX.
 
     Returns:
         The files, including that of the table.
@@ -45,20 +54,20 @@ def _print_comparison(result: Any, files: list[Path]) -> list[Path]:
     # These import pandas, which a single run does not need.
     from fedsim.errors import InputError
     from fedsim.results.compare import compare
-    from fedsim.results.comparison.choices import default_metric, scarce_cost
+    from fedsim.results.comparison.choices import main_metric, scarce_cost
     from fedsim.results.comparison.conclusion import conclusion
     from fedsim.results.comparison.tables import markdown, written
 
     try:
         frame = compare(result)
-        print(markdown(frame))
         if files:
             files = [*files, result.folder / "plots" / "costs.tex"]
             with writing(files[-1]):
                 files[-1].write_text(f"{written(frame, 'latex')}\n", encoding="utf-8")
-        metric = frame.attrs.get("metric") or default_metric([r for r in result.runs if not r.metrics.empty])
-        ending = conclusion(result, metric, scarce_cost(result))
-        print(f"\n{ending}" if ending else "")
+        if not is_terminal:
+            print(markdown(frame))
+            ending = conclusion(result, main_metric(result), scarce_cost(result))
+            print(f"\n{ending}" if ending else "")
     except InputError as error:
         print(error)
     return files

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -61,9 +62,46 @@ def shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
 
 @contextmanager
 def cells_shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
-    """Yield a callback that shows the number of finished and failed cells. Without a terminal, it prints lines."""
-    with shown(wanted, silent) as draw:
-        yield draw or (_cell_lines() if wanted else None)
+    """Yield a callback that shows the runs of a sweep and its best cells. Without a terminal, it prints lines."""
+    if not (wanted and sys.stderr.isatty()):
+        with shown(False, silent):
+            yield _cell_lines() if wanted else None
+        return
+    display = _SweepDisplay()
+    with display.live, compilation_explained(write_to_stderr):
+        yield display
+
+
+class _SweepDisplay:
+    """A bar with the remaining time, and the best cell of each variant. It appears before anything is imported."""
+
+    def __init__(self) -> None:
+        from rich.console import Console
+        from rich.live import Live
+        from rich.progress import BarColumn, TextColumn, TimeRemainingColumn
+        from rich.progress import Progress as Bar
+
+        # Runs may take hours, so the speed is not only that of the last seconds.
+        columns = BarColumn(24), TextColumn("{task.description}", markup=False), TimeRemainingColumn()
+        self._bar = Bar(*columns, speed_estimate_period=math.inf)
+        self._task, self._hint = self._bar.add_task("checking the scenario", total=None), ""
+        self.live = Live(self._bar, console=Console(stderr=True), transient=True)
+
+    def start(self, name: str, sweep: dict[str, Any]) -> None:
+        self._hint = f"\nwatch    fedsim watch {shlex.quote(str(sweep['folder']))}"
+        self(name, 0, sweep["runs"], {"failed": 0})
+
+    def __call__(self, name: str, now: float, total: float, row: dict[str, Any]) -> None:
+        from rich.console import Group
+        from rich.text import Text
+
+        from fedsim.cli.terminal import cell_text, table
+
+        self._bar.update(self._task, completed=now, total=total, description=_cells(now, total, row))
+        best = [*row.get("best", {}).items()][:12]
+        rows = [[variant, cell_text(cell), f"{value:.3g}"] for variant, (cell, value) in best]
+        tables = [Text(), table(["variant", "best so far", row["metric"]], rows, texts=2)] if rows else []
+        self.live.update(Group(self._bar, *tables, Text(self._hint)))
 
 
 def _cell_lines(pause: float = 30.0) -> Progress:
@@ -77,7 +115,9 @@ def _cell_lines(pause: float = 30.0) -> Progress:
         clock = time.perf_counter()
         if clock - last >= pause:
             left = (clock - begun) * (total - now) / max(now - first, 1)
-            print(f"{_cells(now, total, row)}; about {left:.0f} s left", file=sys.stderr, flush=True)
+            values = ", ".join(f"{value:.3g} ({variant})" for variant, (_, value) in row.get("best", {}).items())
+            best = f"; best {row['metric']}: {values}" if values else ""
+            print(f"{_cells(now, total, row)}; about {left:.0f} s left{best}", file=sys.stderr, flush=True)
             last = clock
 
     return draw

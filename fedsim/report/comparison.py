@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING
 from fedsim.errors import InputError
 from fedsim.report.parts import Table
 from fedsim.results.compare import compare
-from fedsim.results.comparison.choices import default_metric, scarce_cost
-from fedsim.results.comparison.conclusion import conclusion as conclude
 from fedsim.results.comparison.tables import tables
 
 if TYPE_CHECKING:
@@ -26,19 +24,13 @@ def comparisons(result: Result | StudyResult) -> tuple[list[Table], list[str]]:
     end = _common_end(result)
     for at in [None, *([end] if end else [])]:
         try:
-            frame = compare([result.folder], at=at)
+            frame = compare([result], at=at)
         except InputError as error:
             notes.append(f"No table: {error}")
             continue
         found |= {table.caption: table for table in _tables(frame)}
         notes += frame.attrs.get("notes", [])
     return list(found.values()), list(dict.fromkeys(notes))
-
-
-def conclusion(result: Result | StudyResult) -> str:
-    """Return which variant is best at the end, as `fedsim run` prints it. Empty if nothing can be compared."""
-    runs = [run for run in result.runs if not run.metrics.empty]
-    return conclude(result, default_metric(runs), scarce_cost(result)) if runs else ""
 
 
 def _common_end(result: Result | StudyResult) -> tuple[str, float] | None:

@@ -1,15 +1,29 @@
-"""Writes the report of a run or a study as one self-contained HTML file."""
+"""Writes the report of a run or a study as one self-contained HTML file.
+
+Jinja renders all text, so the answer and the tables need no JavaScript. `page.js` draws the numbers of `data.py`.
+"""
 
 from __future__ import annotations
 
+import base64
+import hashlib
+from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from fedsim.columns import column_of
+from fedsim.errors import InputError
 from fedsim.files import writing
 from fedsim.report import comparison, pictures, reproduce, runs, sources, sweeps
+from fedsim.report.data import DETAILED, page_data
+from fedsim.results.answer import Answer, answer, final_value, texts
+from fedsim.results.comparison.curves import edge_notes, outcomes
 from fedsim.results.folder import write_whole
 from fedsim.results.ownership import refuse_traps
-from fedsim.results.result import Result, StudyResult, load
+from fedsim.results.result import ENDED, Result, StudyResult, Subset, load
 
 FILE = "report.html"
 
@@ -37,49 +51,127 @@ def write(folder: str | Path, out: str | Path | None = None) -> Path:
     return file
 
 
-def html(result: Result | StudyResult) -> str:
-    """Return the page. It does not depend on the date or the machine, so equal folders give equal pages."""
-    from jinja2 import Environment, PackageLoader, StrictUndefined
+def html(result: Result | StudyResult | None, live: str = "", data: dict[str, Any] | None = None) -> str:
+    """Return the page. It does not depend on the date or the machine, so equal folders give equal pages.
 
+    Args:
+        result: the run or study. Without one, the page only has the parts that follow from `data`.
+        live: where updates come from: `server`, `notebook`, or nowhere.
+        data: the result of `live_data`, if it is known.
+    """
+    said = result and answer(result)
+    scripts = [_bokeh(), (Path(__file__).parent / "page.js").read_text(encoding="utf-8")]
+    hashes = [f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'" for text in scripts]
+    variables = {"data": data or live_data(result, Path(), said), "details": said and contents(said)}
+    return _templates().get_template("page.html").render(**variables, live=live, scripts=scripts, hashes=hashes) + "\n"
+
+
+@cache
+def _templates() -> Environment:
     loader = PackageLoader("fedsim.report", ".")
-    environment = Environment(
-        loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True
-    )
-    return environment.get_template("page.html").render(**contents(result)) + "\n"
+    return Environment(loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
 
 
-def contents(result: Result | StudyResult) -> dict[str, Any]:
-    """Return the variables of the page's template."""
-    tuning = result.tuning
-    first = runs.first_of_each(result)
-    scenarios = {name: run.settings for name, run in first.items()}
+@cache
+def _bokeh() -> str:
+    """Return the scripts of BokehJS, with their licence. Importing the Python package would take seconds.
+
+    Raises:
+        InputError: Bokeh is not installed.
+    """
+    package = find_spec("bokeh")
+    if package is None or package.origin is None:
+        raise InputError("report: the page needs Bokeh. Install it with `pip install bokeh`")
+    folder = Path(package.origin).parent / "server" / "static" / "js"
+    text = "\n".join((folder / name).read_text(encoding="utf-8") for name in ("bokeh.min.js", "bokeh-api.min.js"))
+    return text.replace("</script", r"<\/script").replace("<!--", r"<\!--")
+
+
+def live_data(result: Result | StudyResult | None, folder: Path, said: Answer | None = None) -> dict[str, Any]:
+    """Return the parts of the page that change while a study runs: its numbers, and some fragments of HTML.
+
+    Args:
+        result: the run or study, or None if its folder does not exist yet.
+        folder: this folder.
+        said: the answer of the result, if it is known.
+    """
+    fragments: Any = _templates().get_template("answer.html").module
+    if result is None:
+        top = fragments.top(folder.name, "waiting", False, [("", f"There are no results in {folder} yet.", "")], "", "")
+        nothing = {"metrics": [], "costs": [], "columns": {}, "views": [], "tuning": None, "pool": []}
+        return {**nothing, "name": folder.name, "hasEnded": False, "html": {"top": str(top)}}
+    said, tuning = said or answer(result), result.tuning
+    everything, name = [*(tuning.runs if tuning else []), *result.runs], result.facts.get("name") or result.folder.name
+    has_ended = bool(result.runs) and all(run.status in ENDED for run in everything)
+    standing, fine = runs.standing(result.runs)
+    if tuning:
+        standing += f" Tuning: {runs.standing(tuning.runs)[0]}"
+    # Until the first reported run has started, the tuning runs are shown.
+    shown = answer(tuning) if tuning and not said.views else said
+    swept = _swept(result)
+    data = page_data(shown, swept, result.facts.get("select") or {})
+    status = f"{len(everything)} runs: {outcomes(everything)}" if len(everything) != 1 else everything[0].outcome
+    headlines = _headlines(said, has_ended, standing)
+    broken = runs.not_finished([run for run in result.runs if run.status not in ("waiting", "running")])
+    parts = {
+        "top": fragments.top(name, status, fine, headlines, _claim(result), "" if has_ended else standing),
+        "notes": fragments.notes([*shown.notes[:1], *edge_notes(result)]),
+        "warnings": fragments.warnings(broken, *sources.privacy(result)),
+        "choices": fragments.choices(*sweeps.choices(result)) if swept and isinstance(result, StudyResult) else "",
+    }
+    return {**data, "name": name, "hasEnded": has_ended, "html": {place: str(text) for place, text in parts.items()}}
+
+
+def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, str, str]]:
+    """Return the title, the headline and a second sentence of each view. If final values are equal, costs decide."""
+    lines = []
+    for view in said.views:
+        verdict, (name, own) = view.verdict, next(iter(view.lines.items()))
+        if verdict:
+            first, second = (
+                verdict.final + verdict.left_out,
+                verdict.costs.replace(" <= ", " ≤ ").replace(" >= ", " ≥ "),
+            )
+            first, second = (
+                (second, first) if second and (verdict.is_tie or "seconds" in said.cost) else (first, second)
+            )
+            lines.append((view.title, f"{first}.", second and f"{second}."))
+        elif has_ended and isinstance(final := final_value(own, said.metric), tuple):
+            spent = f"{texts(final_value(own, said.cost))[0]} {column_of(said.cost).label}"
+            lines.append((view.title, f"Final {column_of(said.metric).label}: {texts(final)[0]}, after {spent}.", ""))
+        elif has_ended:
+            lines.append((view.title, f"{name}: {final_value(own, said.metric)}.", ""))
+    return lines or [("", standing if has_ended else "There is no answer until all runs have ended.", "")]
+
+
+def contents(said: Answer) -> dict[str, Any]:
+    """Return the variables of the sections that the page shows on request."""
+    result, tuning, swept = said.result, said.result.tuning, _swept(said.result)
     everything = [*result.runs, *(tuning.runs if tuning else [])]
-    sentence, fine = runs.standing(result.runs)
-    compared, why_not = comparison.comparisons(result) if result.runs else ([], [])
-    figures, undrawn = pictures.curves(result)
+    # Tables with a row or a column for each variant are limited to the best ones. Nobody reads a thousand of them.
+    best = {id(run) for view in said.views for own in [*view.lines.values()][:DETAILED] for run in own}
+    is_large = any(len(view.lines) > DETAILED for view in said.views)
+    part = Subset(result.folder, tuple(run for run in result.runs if id(run) in best), result) if is_large else result
+    first = runs.first_of_each(part)
+    scenarios = {name: run.settings for name, run in first.items()}
+    compared, why_not = comparison.comparisons(part) if result.runs else ([], [])
     graphs, no_graphs = pictures.topologies(scenarios, first)
-    private, promises = sources.privacy(result)
+    standing = runs.standing(result.runs)[0]
     return {
-        "name": result.facts.get("name") or result.folder.name,
-        "claim": _claim(result, scenarios),
-        "sentence": f"{sentence} Tuning: {runs.standing(tuning.runs)[0]}" if tuning else sentence,
-        "fine": fine,
-        "unfinished": runs.not_finished(result.runs),
-        "figures": figures,
-        "figure_notes": undrawn,
-        "conclusion": comparison.conclusion(result),
+        "sentence": f"{standing} Tuning: {runs.standing(tuning.runs)[0]}" if tuning else standing,
+        "limit": f"These tables show the best {DETAILED} variants. `fedsim compare` shows all." if is_large else "",
+        "figures": pictures.families(part, said.metric),
         "compared": compared,
         "compared_notes": why_not,
         "costs": runs.costs(result),
-        "sweep": _sweep(result, tuning),
+        "axes": swept and sweeps.axes(swept),
+        "unfinished_cells": tuning and runs.not_finished(tuning.runs, "Tuning runs that did not finish"),
         "settings": runs.settings(scenarios),
         "graphs": graphs,
         "graph_notes": no_graphs,
         "partitions": pictures.partitions(first),
-        "constants": runs.constants(result),
-        "sources": sources.sources(result),
-        "privacy": private,
-        "promises": promises,
+        "constants": runs.constants(part),
+        "sources": sources.sources(part),
         "machine": runs.machine(everything),
         "listed": runs.listed(everything),
         "digest": result.digest,
@@ -89,27 +181,13 @@ def contents(result: Result | StudyResult) -> dict[str, Any]:
     }
 
 
-def _claim(result: Result | StudyResult, scenarios: dict[str, dict[str, Any]]) -> str:
-    return result.facts.get("claim") or next((s["claim"] for s in scenarios.values() if s.get("claim")), "")
+def _claim(result: Result | StudyResult) -> str:
+    return result.facts.get("claim") or next((run.settings.get("claim", "") for run in result.runs), "")
 
 
-def _sweep(result: Result | StudyResult, tuning: StudyResult | None) -> dict[str, Any] | None:
-    """Return the contents of the section on sweep and tuning, or None if there was no sweep."""
-    swept = tuning or result
-    if isinstance(result, Result) or isinstance(swept, Result):
-        return None
-    if not any(swept.facts.get("sweep", {}).get("axes", {}).values()):
-        return None
-    table, lines = sweeps.choices(result)
-    select = result.facts.get("select") or {}
-    at = select.get("at", "end")
-    highest = select["best"] == "highest" if select else None
-    drawn = sweeps.sensitivity(swept, select.get("metric"), highest, at)
-    return {
-        "axes": sweeps.axes(swept),
-        "choices": table,
-        "lines": lines,
-        "figures": drawn,
-        "tuned": tuning is not None,
-        "unfinished": runs.not_finished(tuning.runs, "Tuning runs that did not finish") if tuning else None,
-    }
+def _swept(result: Result | StudyResult) -> StudyResult | None:
+    """Return the study that has the cells of a sweep: the tuning, or the result itself. None if nothing was swept."""
+    swept = result.tuning or result
+    return (
+        swept if isinstance(swept, StudyResult) and any(swept.facts.get("sweep", {}).get("axes", {}).values()) else None
+    )

@@ -127,7 +127,7 @@ def number(value: float) -> str:
 
 def spread(values: list[float]) -> str:
     """Return the median as text, with the quartiles if they differ."""
-    import numpy as np
+    from fedsim.results.answer import quartiles
 
-    low, middle, high = (float(v) for v in np.quantile(values, [0.25, 0.5, 0.75]))
+    low, middle, high = quartiles(values)
     return number(middle) if low == high else f"{number(middle)} [{number(low)}, {number(high)}]"

@@ -6,44 +6,23 @@ import base64
 import re
 import tempfile
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.columns import MAIN, TABLE, column_of
 from fedsim.errors import FedsimError
 from fedsim.report.parts import Picture, number
-from fedsim.results.comparison.curves import variants
-from fedsim.results.result import Result, StudyResult
+from fedsim.results.comparison.curves import FAMILIES
+from fedsim.results.folder import FRAMES
+from fedsim.results.result import Result, StudyResult, Subset
 
 if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
 
 NODES = 400  # largest graph that is drawn: in larger ones, nothing can be recognised
-LINES = 6  # variants in a figure that readers can distinguish
-PANELS = 6
 # Metadata contain the date. Without them, equal results give equal pages.
 METADATA = re.compile(r"<metadata>.*?</metadata>", re.S)
-
-
-@dataclass(frozen=True)
-class Drawn(StudyResult):
-    """The runs in a figure, with the interface of the study that they belong to."""
-
-    chosen: tuple[Result, ...] = ()
-    whole: Result | StudyResult | None = None
-
-    @property
-    def facts(self) -> dict[str, Any]:  # type: ignore[override]
-        """The facts of the whole study."""
-        return {} if self.whole is None else self.whole.facts
-
-    @property
-    def runs(self) -> list[Result]:  # type: ignore[override]
-        """The runs that the figure shows."""
-        return list(self.chosen)
 
 
 def embedded(draw: Callable[[Path], Sequence[Path]], alt: str, caption: str, wide: bool = False) -> Picture | None:
@@ -56,74 +35,20 @@ def embedded(draw: Callable[[Path], Sequence[Path]], alt: str, caption: str, wid
     return Picture(f"data:image/svg+xml;base64,{base64.b64encode(text.encode()).decode()}", alt, caption, wide)
 
 
-def curves(result: Result | StudyResult) -> tuple[list[Picture], list[str]]:
-    """Return plots of the main metric against every cost and of the other metrics against the first cost, and notes."""
-    runs = [run for run in result.runs if len(run.metrics) > 1]
-    gone = len(result.runs) - len(runs)
-    notes = [f"Not drawn: {gone} of {len(result.runs)} runs, which have fewer than two observations."] if gone else []
-    if not runs:
-        return [], [*notes, "There is nothing to draw yet."]
-    columns = [c for c in runs[0].metrics if all(c in run.metrics for run in runs)]
-    metrics = [m for m in _metrics(columns) if any(run.metrics[m].nunique() > 1 for run in runs)]
-    axes = (c.name for c in TABLE if c.kind in ("cost", "clock"))
-    costs = [c for c in axes if c in columns and any(_moves(run, c) for run in runs)]
-    if not metrics or not costs:
-        return [], [*notes, "No metric or no cost is common to all runs, so nothing is drawn."]
-    shown, more = _few(result, runs, metrics[0])
-    pairs = [(metrics[0], c) for c in costs[:PANELS]] + [(m, costs[0]) for m in metrics[1:PANELS]]
-    return [p for m, c in pairs if (p := _curve(shown, m, c))] + _families(shown), notes + more
-
-
-def _metrics(columns: list[str]) -> list[str]:
-    plain = [c for c in columns if column_of(c).kind == "metric" and "." not in c and not c.endswith("_floor")]
-    return sorted(plain, key=lambda c: MAIN.index(c) if c in MAIN else len(MAIN))
-
-
-def _moves(run: Result, cost: str) -> bool:
-    return float(run.metrics[cost].iloc[-1]) > float(run.metrics[cost].iloc[0])
-
-
-def _few(result: Result | StudyResult, runs: list[Result], metric: str) -> tuple[Drawn, list[str]]:
-    """Return the runs to draw, and notes. Of more than `LINES` variants, only those with the best results are drawn."""
-    everything = Drawn(result.folder, tuple(runs), result)
-    groups = variants(everything)
-    # If the study reports an axis, each of its values has a panel with a line for every method.
-    methods = {run.facts.get("reported_as", {}).get("method", run.variant) for run in runs}
-    if len(methods) <= LINES:
-        return everything, []
-    ends = {name: float(np.median([run.metrics[metric].iloc[-1] for run in own])) for name, own in groups.items()}
-    sign, word = (-1.0, "highest") if column_of(metric).higher_is_better else (1.0, "lowest")
-    best = sorted(ends, key=lambda name: (not np.isfinite(ends[name]), sign * ends[name]))[:LINES]
-    note = (
-        f"The figures show {LINES} of {len(groups)} variants: those with the {word} final {metric} in these runs."
-        " This is not a selection on separate seeds."
-    )
-    return replace(everything, chosen=tuple(run for name in groups if name in best for run in groups[name])), [note]
-
-
-def _curve(shown: Drawn, metric: str, cost: str) -> Picture | None:
-    words = [f"{name} ends at {_end(own, metric)}" for name, own in variants(shown).items()]
-    names = column_of(metric).label, column_of(cost).label
-    alt = f"Line plot of {names[0]} against {names[1]}. {'; '.join(words)}."
-    caption = f"{names[0]} against {names[1]}"
-    return embedded(lambda file: shown.plot(metric=metric, against=cost, out=file), alt, caption)
-
-
-def _end(runs: list[Result], metric: str) -> str:
-    """Return the median of the runs' final values. It is huge or infinite if they diverged."""
-    return number(float(np.median([float(run.metrics[metric].iloc[-1]) for run in runs])))
-
-
-def _families(shown: Drawn) -> list[Picture]:
+def families(result: Result | StudyResult, metric: str) -> list[Picture]:
     """Return figures of the loads and biases of experts, if they were recorded."""
+    runs = [run for run in result.runs if len(run.metrics) > 1]
+    names = [name for name in FAMILIES if runs and runs[0].has(f"{name}.0")]
+    if not names:
+        return []
     from fedsim.results.figures import experts
+    from fedsim.results.plots import best_of
 
-    names = dict.fromkeys(c.partition(".")[0] for c in shown.runs[0].metrics.columns if "." in c)
-    found = []
-    for name in [name for name in names if experts.draws(shown, name)][:3]:
+    shown, pictures = best_of(Subset(result.folder, tuple(runs), result), metric), []
+    for name in [name for name in names if experts.draws(shown, name)]:
         alt = f"{name} of every expert over the rounds, one panel per variant."
-        found.append(embedded(lambda file, n=name: shown.plot(metric=n, out=file), alt, f"{name} over rounds", True))
-    return [picture for picture in found if picture]
+        pictures.append(embedded(lambda file, n=name: shown.plot(metric=n, out=file), alt, f"{name} over rounds", True))
+    return [picture for picture in pictures if picture]
 
 
 def partitions(runs: dict[str, Result]) -> list[Picture]:
@@ -150,13 +75,20 @@ def _partition(facts: dict[str, Any]) -> Picture | None:
 
 
 def topologies(scenarios: dict[str, dict[str, Any]], runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
-    """Return a figure of each graph, with edge widths by gossip rate if there are any, and notes on missing figures."""
+    """Return a figure of each graph, with edge widths by gossip rate if there are any, and notes on missing figures.
+
+    Runs with frames need none, since the page draws their graph with its traffic.
+    """
     found: list[Picture] = []
     notes: list[str] = []
     seen: set[str] = set()
     for name, scenario in scenarios.items():
         rates = scenario.get("rates") or ({"kind": "uniform"} if _asynchronous(runs[name]) else None)
         key = repr((scenario.get("topology"), rates))
+        if (runs[name].folder / FRAMES).exists():
+            facts = runs[name].facts["topology"]
+            notes += {f"{facts['name']}: {facts['n']} nodes, {facts['edges']} edges."} - {*notes}
+            continue
         if key in seen or len(found) >= 4:
             continue
         seen.add(key)

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from fedsim.results.comparison.curves import variants
 from fedsim.results.folder import SCENARIO
 from fedsim.results.result import Result
 
@@ -38,8 +37,9 @@ class Again:
 def again(result: Result | StudyResult) -> Again:
     """Return commands, notes and scenarios for a folder of a run or a study."""
     runs, commands = result.runs, [] if isinstance(result, Result) else _whole(result)
-    scenarios = {name: own[0].settings for name, own in variants(result).items()}
-    live = [run for run in runs if scenarios[run.variant].get("schedule", {}).get("kind") == "live"]
+    # Reading all scenarios of a large study takes seconds, and few of them contain this word.
+    suspects = [run for run in runs if (run.folder / SCENARIO).exists() and "live" in run.scenario]
+    live = [run for run in suspects if run.settings.get("schedule", {}).get("kind") == "live"]
     virtual = [run for run in runs if run not in live]
     if virtual:
         commands += [

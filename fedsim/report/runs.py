@@ -20,6 +20,8 @@ def standing(runs: list[Result]) -> tuple[str, bool]:
     states = [run.outcome for run in runs]
     if not states:
         return "No run has started yet.", False
+    if set(states) == {"finished", "pruned"}:
+        return f"All {len(runs)} runs have ended: {outcomes(runs)}.", True
     if set(states) == {"finished"}:
         return ("The run finished." if len(runs) == 1 else f"{len(runs)} of {len(runs)} runs finished."), True
     if len(runs) == 1:
@@ -64,13 +66,13 @@ def listed(runs: list[Result]) -> Table:
 
 def costs(result: Result | StudyResult) -> Table | None:
     """Return the total costs of each variant: medians and quartiles over its runs."""
-    groups = {name: [run for run in runs if _spent(run)] for name, runs in variants(result).items()}
-    names = list(dict.fromkeys(c for runs in groups.values() for run in runs for c, v in _spent(run).items() if v))
+    groups = {name: [*filter(None, map(_spent, runs))] for name, runs in variants(result).items()}
+    names = list(dict.fromkeys(c for runs in groups.values() for run in runs for c, v in run.items() if v))
     if not names:
         return None
     rows = []
     for name, runs in groups.items():
-        paid = [spread([_spent(run).get(c, 0.0) for run in runs]) if runs else "–" for c in names]
+        paid = [spread([run.get(c, 0.0) for run in runs]) if runs else "–" for c in names]
         rows.append([name, str(len(runs)), *paid])
     notes = [
         "Totals over all nodes, median over runs [lower, upper quartile]. Bytes are the encoded messages between nodes;"
@@ -86,7 +88,7 @@ def _spent(run: Result) -> dict[str, float]:
     found = {name: float(v) for name, v in run.facts.get("totals", {}).items()}
     metrics = run.metrics
     if not metrics.empty:
-        found |= {"wall_seconds": float(metrics["wall_seconds"].iloc[-1])} if "wall_seconds" in metrics else {}
+        found |= {"wall_seconds": float(run.column("wall_seconds")[-1])} if "wall_seconds" in metrics else {}
         if "totals" not in run.facts:  # The run has not ended: use the last observation.
             found |= {c: float(metrics[c].iloc[-1]) for c in ("gradients", "communications", "bytes") if c in metrics}
     return found | ({"wire_bytes": float(run.facts["wire_bytes"])} if run.facts.get("wire_bytes") else {})

@@ -47,6 +47,11 @@ class Frames:
     byzantine: NDArray[np.int64]
     metric: str
 
+    @property
+    def label(self) -> str:
+        """The meaning of a node's error, in words."""
+        return f"squared distance to {'optimum' if self.metric == 'distance' else 'mean model'}"
+
     def write(self, folder: Path) -> None:
         """Replace the file in the folder of a run."""
         with whole(folder / FRAMES) as file:

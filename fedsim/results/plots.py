@@ -12,9 +12,9 @@ import numpy as np
 
 from fedsim.columns import CLOCKS, column_of
 from fedsim.errors import InputError
-from fedsim.results.comparison.choices import default_costs, default_metric, tuned_goal
+from fedsim.results.comparison.choices import default_costs, default_metric, main_metric, tuned_goal
 from fedsim.results.comparison.conclusion import conclusion
-from fedsim.results.comparison.curves import EDGE, edge_notes, is_positive, refuse_missing
+from fedsim.results.comparison.curves import EDGE, broke_off, edge_notes, is_positive, refuse_missing, variants
 from fedsim.results.comparison.grouping import Lines, grouped, reported_axis, value_of
 from fedsim.results.figures.draw import partition_of, plot_partition
 from fedsim.results.figures.figure import (
@@ -32,7 +32,7 @@ from fedsim.results.figures.figure import (
 )
 from fedsim.results.figures.panel import Panel, is_spread_out, label_of, limits, observed
 from fedsim.results.ownership import refuse_traps
-from fedsim.results.result import Folder, several
+from fedsim.results.result import Folder, Subset, several
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 Limits = tuple[float | None, float | None]
 OTHER_FORMATS = (".jpg", ".jpeg", ".tif", ".tiff", ".gif", ".webp", ".bmp", ".eps", ".ps")
 OF_THEORY = (*CLOCKS, "gradients", "gradients_per_node")
+MANY, BEST = 12, 8  # If a study has more than `MANY` methods, its own figures show the `BEST` ones.
 LETTER = 0.008  # average width of a letter in inches, per point of font size
 
 
@@ -136,12 +137,14 @@ def plot(
 def preview(result: Result | StudyResult) -> list[Path]:
     """Plot the main metric and the partition as PNG. For a study, also write a PDF for a paper.
 
-    It is as wide as a column, or as the text if there are more than two panels.
+    It is as wide as a column, or as the text if there are more than two panels. Of many variants, it shows the best.
     """
     observed = [run for run in result.runs if not run.metrics.empty]
     if not observed:
         return []
-    metric = default_metric(observed)
+    metric = main_metric(result)
+    result = best_of(result, metric)
+    observed = [run for run in result.runs if not run.metrics.empty]
     file = result.folder / "plots" / f"{metric}.png"
     if len(result.runs) == 1:
         return [*plot(result, metric=metric, out=file), *partition_of(result)]
@@ -149,6 +152,21 @@ def preview(result: Result | StudyResult) -> list[Path]:
     width = "text" if panels and len(grouped("plot", [result], panels)) > 2 else "column"
     drawn = plot(result, metric=metric, out=file.with_suffix(".pdf"), width=width)
     return [*save(drawn.figure, file), *drawn, *partition_of(result)]
+
+
+def best_of(result: Result | StudyResult, metric: str) -> Result | StudyResult:
+    """Return a study with few enough variants for one figure: those with the best final values, if it has many."""
+    groups = variants(result)
+    if len(groups) <= MANY or reported_axis([result]):
+        return result
+    sign = -1.0 if column_of(metric).higher_is_better else 1.0
+
+    def score(name: str) -> float:
+        ends = [np.nan if broke_off(run) or not run.has(metric) else run.column(metric)[-1] for run in groups[name]]
+        return float(np.nan_to_num(sign * np.median(ends), nan=np.inf))
+
+    best = sorted(groups, key=score)[:BEST]
+    return Subset(result.folder, tuple(run for run in result.runs if run.variant in best), result)
 
 
 def _names(given: str | Iterable[str] | None) -> list[str]:

@@ -46,9 +46,8 @@ class _Folder:
         return str(self.folder)
 
     def _repr_mimebundle_(self, **_: Any) -> dict[str, str]:
-        """Show the output of `fedsim run` in a notebook or in IPython."""
-        text = _overview(load(self.folder))
-        return {"text/plain": text, "text/markdown": text}
+        """Show the answer and a curve in a notebook, or the answer in IPython."""
+        return fedsim.answer(load(self.folder))._repr_mimebundle_()
 
     @property
     def tuning(self) -> StudyResult | None:
@@ -84,8 +83,18 @@ class Result(_Folder):
         """The metrics as an Arrow table, which avoids the slow import of pandas."""
         return read_metrics(self.folder, self.facts.get("metrics_sha256"))
 
+    @cached_property
+    def _columns(self) -> dict[str, NDArray[Any]]:
+        return dict(zip(self.metrics.columns, self.metrics.to_numpy(float).T, strict=True))
+
+    def column(self, name: str) -> NDArray[Any]:
+        """Return a column of `metrics` as float64. This is much faster than pandas, which matters for large studies."""
+        return self._columns[name] if name in self._columns else self.metrics[name].to_numpy(float)
+
     def has(self, column: str) -> bool:
         """Return whether `metrics` has a column. `tokens`, and columns such as `gradients_per_node`, are added here."""
+        if column in self._columns:
+            return True
         count = count_of(str(column))
         if count in self.metrics and column not in self.metrics:
             self.metrics[column] = self.metrics[count] / self.facts["topology"]["n"]
@@ -260,6 +269,33 @@ class StudyResult(_Folder):
         }
 
 
+@dataclass(frozen=True)
+class Subset(StudyResult):
+    """Some runs of a study, or runs that have been read before, with the interface of the study.
+
+    Attributes:
+        chosen: the runs.
+        whole: the study.
+        tuned_by: its tuning runs.
+    """
+
+    chosen: tuple[Result, ...]
+    whole: Result | StudyResult
+    tuned_by: StudyResult | None = None
+
+    @property
+    def facts(self) -> dict[str, Any]:  # type: ignore[override]
+        return self.whole.facts
+
+    @property
+    def runs(self) -> list[Result]:  # type: ignore[override]
+        return list(self.chosen)
+
+    @property
+    def tuning(self) -> StudyResult | None:
+        return self.tuned_by
+
+
 Folder = str | os.PathLike[str]
 """The path of a run's or a study's folder, or the result that was read from it."""
 
@@ -305,20 +341,3 @@ def load_run(folder: Folder) -> Result:
             f"{found.folder}: this is a study of {len(found.runs)} runs. Give the folder of one of them{such}"
         )
     return found.runs[0]
-
-
-def _overview(found: Result | StudyResult) -> str:
-    """Return the final metrics of a run, or the comparison of a study, with notes, as Markdown."""
-    from fedsim.results.comparison.tables import lines_of, markdown, short
-
-    if isinstance(found, Result):
-        last = {name: value for name, value in found.summary()["last"].items() if value}
-        body = lines_of(list(last), [[short(value) for value in last.values()]]) if last else []
-    else:
-        try:
-            body = [markdown(found.compare())]
-        except InputError as error:
-            body = [str(error)]
-    notes = dict.fromkeys(f"- {note}" for run in found.runs for note in run.facts.get("notes", ()))
-    title = f"{found.facts['name']}: {found.status}, in `{found.folder}`"
-    return "\n".join([title, "", *body, *(["", *notes] if notes else [])])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -55,7 +56,7 @@ class Framer:
     ) -> None:
         self._p, self._observer, self._runner, self._folder = p, observer, runner, folder
         self._most = 0 if done and traffic is None else most_frames(p)
-        self._count, self._clock, self._stride, self._written = done, runner.now, 1, time.monotonic()
+        self._count, self._clock, self._stride, self._written = done, math.nan, 1, time.monotonic()
         self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
         self._offset = np.zeros(1)
         if self._most and traffic is not None:
@@ -66,6 +67,9 @@ class Framer:
 
     def observed(self, x: torch.Tensor, clock: float) -> None:
         """Take a frame of the models that the observer has just seen, if one is due."""
+        # If a budget allows no further step, the last observation is repeated, but not recorded again.
+        if clock == self._clock:
+            return
         row, self._count, self._clock = self._count, self._count + 1, clock
         while self._most and row // self._stride >= self._most - 1:
             self._stride *= 2

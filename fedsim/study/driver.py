@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -21,11 +23,13 @@ from fedsim.errors import Diverged, InputError
 from fedsim.files import alone
 from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.privacy.joint_spending import refuse_mixtures
+from fedsim.results.comparison.choices import default_metric
 from fedsim.results.comparison.curves import broke_off
 from fedsim.results.folder import RUN, SCENARIO, from_json, to_json, write_facts
 from fedsim.results.models import trust
 from fedsim.results.result import ENDED, STUDY, TUNING, Result, StudyResult
 from fedsim.scenario.grid import as_written
+from fedsim.scenario.selection import Select
 from fedsim.study.folder import refuse_results, write_study_digest
 from fedsim.study.pending import State, Until, Waiting, claim, has_ended, simulate_folder, write_pending_run
 from fedsim.study.retime import apart_by_cluster, retimed
@@ -71,7 +75,7 @@ def run_study(
     refuse_hopeless(study, shared)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     if study.select and study.select.trials:
-        return _search(study, root, _Count(progress, study), workers)
+        return _search(study, root, _Count(progress, study, root), workers)
     compute_on_root(lambda: _begin(study, root), connected())
     runs = [(run, root / run.folder) for run in study.runs]
     if not study.is_sweep:
@@ -79,7 +83,7 @@ def run_study(
     shared.clear()  # the workers build their own
     tuning = [(run, root / TUNING / run.folder) for run in study.tuning]
     if cell is None:
-        count = _Count(progress, study)
+        count = _Count(progress, study, root)
         simulate(tuning or runs, count, in_workers=True, workers=workers)
         if tuning:
             simulate(_picked(study, root), count, in_workers=True, workers=workers)
@@ -257,28 +261,50 @@ def report_to(progress: Progress | None) -> Callable[[Path], None]:
 
 
 class _Count:
-    """Reports the number of runs of a sweep that have ended and failed, and the best value of a tuning run so far."""
+    """Reports the number of runs of a sweep that have ended and failed, and the best cell of each variant so far."""
 
-    def __init__(self, progress: Progress | None, study: Study) -> None:
-        self._progress, self._select = progress if connected().rank == 0 else None, study.select
+    def __init__(self, progress: Progress | None, study: Study, root: Path) -> None:
+        self._progress, self._study = progress if connected().rank == 0 else None, study
         self._total = len(study.runs)
+        self._seeds = Counter(variant for variant, _ in {(run.variant, run.seed) for run in study.tuning or study.runs})
         if study.select:
             cells = sum(map(study.select.cells_of, study.axes.values()))
             self._total = cells * len({run.seed for run in study.tuning}) + len({(r.of, r.seed) for r in study.runs})
         self._ended: dict[Path, bool] = {}  # whether each run has failed
-        self._best = math.inf
+        self._select = study.select
+        self._cells: dict[str, list[Result]] = {}  # runs of the cells whose seeds have not all ended
+        self._best: dict[str, tuple[list[float], dict[str, Any]]] = {}
+        # Like every hook, it may have a method `start`.
+        if start := getattr(self._progress, "start", None):
+            start("cells", {"runs": self._total, "folder": root})
 
     def __call__(self, folder: Path) -> None:
-        run, select = Result(folder), self._select
+        run = Result(folder)
         if not self._progress or folder in self._ended or run.status == "waiting":
             return
         self._ended[folder] = run.status == "failed"
+        if run.status != "pruned" and (not self._study.select or folder.parent.name == TUNING):
+            self._note(run)
         row: dict[str, Any] = {"failed": sum(self._ended.values())}
-        if select and run.status == "finished" and folder.parent.name == TUNING and run.has(select.judged):
-            self._best = min(self._best, score_of(select, [run])[-1])
-        if select and math.isfinite(self._best):
-            row[select.judged] = -self._best if select.highest else self._best
+        if select := self._select:
+            sign, place = (-1 if select.highest and not select.goal else 1), bool(select.goal)
+            best = {name: (cell, sign * score[place]) for name, (score, cell) in self._best.items()}
+            row |= {"metric": select.cost or select.judged, "best": best}
         self._progress("cells", len(self._ended), self._total, row)
+
+    def _note(self, run: Result) -> None:
+        """Compare a cell with the best one of its variant, once all its seeds have ended."""
+        if self._select is None and not run.metrics.empty:
+            self._select = Select(seeds=1, metric=default_metric([run]))
+        runs = self._cells.setdefault(run.variant, [])
+        runs.append(run)
+        # The cells of a search are not known in advance, but all have the same seeds.
+        if self._select and len(runs) == (self._seeds[run.facts["variant"]] or max(self._seeds.values())):
+            name = run.facts.get("of") or (self._study.name if run.facts.get("cell") else run.variant)
+            with suppress(InputError):  # A variant may lack the metric.
+                score = score_of(self._select, self._cells.pop(run.variant))
+                if math.isfinite(score[-1]) and (name not in self._best or score < self._best[name][0]):
+                    self._best[name] = score, run.facts.get("cell", {})
 
 
 def _begin(study: Study, root: Path) -> dict[str, Any]:

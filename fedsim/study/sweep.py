@@ -49,8 +49,8 @@ def sweep(
         short: as for `run`.
         folder: folder for the results (default `runs/NAME`). Results of earlier calls in it are reused.
         cell: run only the cell with this number (see `numbered`).
-        progress: function that is called with ("cells", ended, all, {"failed": ...}) after every cell. With `select`,
-            the dictionary also has the best value of its metric so far.
+        progress: function that is called with ("cells", ended, all, {"failed": ...}) after every cell. Under `best`,
+            the dictionary also has the best cell of each variant so far, with its value of `metric`.
         executor: runs the cells, such as a `ProcessPoolExecutor`, a Dask `Client` or an executor of submitit. Its
             workers need the same fedsim, and access to the folder. By default, cells run in parallel on this machine,
             or, if the scenario has Python objects, in this process.

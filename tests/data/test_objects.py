@@ -190,13 +190,16 @@ def test_a_notebook_shows_the_numbers_and_what_is_wrong_with_them(tmp_path):
     scenario = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "schedule": {"horizon": 3}}
     idle = fedsim.run(scenario, algorithm={"kind": "accelerated_gossip"}, folder=tmp_path / "idle")
     shown = idle._repr_mimebundle_()["text/markdown"]
-    assert "| time | distance |" in shown
+    assert "| variant | final distance |" in shown
     assert "- accelerated_gossip takes no gradients: it averages the nodes' starts, and does not minimise" in shown
     assert "- all nodes start from one point" in shown
     algorithm = {"kind": "extra", "eta": 0.01}
     two = {"a": {}, "b": {"algorithm.eta": 0.02}}
     study = fedsim.run(scenario, algorithm=algorithm, variants=two, folder=tmp_path / "study")
-    assert [line[:6] for line in study._repr_mimebundle_()["text/plain"].splitlines()[-2:]] == ["| a | ", "| b | "]
+    shown = study._repr_mimebundle_()
+    assert sorted(line[:6] for line in shown["text/plain"].splitlines()[4:6]) == ["| a | ", "| b | "]
+    assert "<strong>Final squared distance" in shown["text/html"]
+    assert 'src="data:image/png;base64,' in shown["text/html"]
 
 
 def test_a_notebook_shows_a_refusal_without_the_calls_inside_fedsim():

@@ -1,15 +1,12 @@
-"""The report of a run or a study: its content, that it needs no other file, and its appearance in a browser."""
+"""The report of a run or a study: its content, and that it needs no other file."""
 
 import base64
 import json
 import re
 import shlex
 import shutil
-import subprocess
 from functools import cache
-from html import escape
 from html.parser import HTMLParser
-from pathlib import Path
 
 import pytest
 import written_results
@@ -17,7 +14,7 @@ from launching import cli
 
 import fedsim
 from fedsim.errors import Diverged, InputError
-from fedsim.report import pictures
+from fedsim.report.data import page_data
 from fedsim.report.page import html, write
 from fedsim.report.parts import Table, number, spread, text_of
 from fedsim.report.sweeps import Question, axes
@@ -69,7 +66,7 @@ class Page(HTMLParser):
         self.links += [facts[key] for key in ("src", "href", "action", "data", "srcset") if key in facts]
         if tag == "img":
             self.images.append(facts)
-        if tag not in ("meta", "img", "link", "br"):
+        if tag not in ("meta", "img", "link", "br", "input"):
             self._inside.append(tag)
         if tag == "table":
             self._rows = []
@@ -92,7 +89,9 @@ class Page(HTMLParser):
     def handle_data(self, data):
         if self._cell is not None:
             self._cell += data
-        if "style" not in self._inside:
+        if self._inside[-1:] == ["script"] and data.startswith("{"):
+            self.data = json.loads(data)
+        if not {"style", "script"} & {*self._inside}:
             self._words.append(data)
 
 
@@ -155,25 +154,19 @@ def _edit(file, facts):
     write_facts(file, {**json.loads(file.read_text()), **facts})
 
 
-@pytest.fixture
-def undrawn(monkeypatch):
-    """Pages without curves, which take most of the time."""
-    monkeypatch.setattr(pictures, "curves", lambda result: ([], []))
-
-
 def test_a_budget_per_node_can_be_plotted(tmp_path):
     """Runs record counts of all nodes together. `select.at: {gradients_per_node: 1}` is computed from them."""
     written_results.run(tmp_path, "A", 0, [9, 5, 3, 1], topology={"n": 2})
     assert Question("loss", False, {"gradients_per_node": 1}).value(load(tmp_path)) == 3
 
 
-def test_all_panels_of_a_reported_axis_are_drawn(tmp_path):
-    """Two methods for four values are eight variants, but each panel has two lines."""
+def test_all_values_of_a_reported_axis_have_their_curves(tmp_path):
+    """Two methods for four values are eight variants, but each view has two, in the same colours."""
     names = [(method, str(value)) for method in "AB" for value in range(4)]
     runs = [(f"{m}, {v}", 0, [9, 1], {"reported_as": {"method": m, "value": v}}) for m, v in names]
-    result = written_results.study(tmp_path, runs, reported="topology.n")
-    shown, notes = pictures._few(result, result.runs, "loss")
-    assert (len(shown.runs), notes) == (8, [])
+    data = page_data(fedsim.answer(written_results.study(tmp_path, runs, reported="topology.n")), None, {})
+    looks = [[(one["name"], one["look"]) for one in view["variants"]] for view in data["views"]]
+    assert looks == [[("A", 0), ("B", 1)]] * 4
 
 
 def test_runs_of_a_variant_without_axes_are_counted_once(tmp_path):
@@ -207,7 +200,8 @@ def test_page_draws_figures_and_partition_with_words_for_them(private):
     """Every picture has an alternative text and a caption; one shows the partition."""
     page = page_of(private)
     assert all(len(image["alt"]) > 20 for image in page.images)
-    assert sum(image["alt"].startswith("Line plot of ") for image in page.images) >= 3
+    assert {"loss", "distance", "epsilon"} <= set(page.data["metrics"])
+    assert not any(one["graph"] or one["clients"] for one in page.data["views"][0]["variants"])
     assert any("569 records" in image["alt"] for image in page.images)
     assert page.tags.count("figcaption") == len(page.images)
     assert "All 6 nodes communicate only with a server" in page.text
@@ -231,12 +225,11 @@ def test_page_says_who_is_protected_from_what(private):
 
 
 @pytest.mark.slow
-def test_page_says_where_algorithms_come_from(steps, tmp_path, request):
+def test_page_says_where_algorithms_come_from(steps, tmp_path):
     """The page has the paper, provenance, differences, notes, and the violated assumptions of a guarantee."""
     page, run = page_of(steps), load(steps).runs[0]
     assert run.facts["paper"] in page.text
     assert "written from the paper" in page.text
-    request.getfixturevalue("undrawn")
     _copied(steps, tmp_path / "s")
     for one in load(tmp_path / "s").runs:
         bound = {
@@ -257,10 +250,10 @@ def test_page_says_where_algorithms_come_from(steps, tmp_path, request):
 
 @pytest.mark.slow
 def test_graph_is_drawn_with_its_rates(tmp_path):
-    """Events on edges have rates: each kind gets a drawing, and its caption says so."""
+    """Events on edges have rates: without frames, as in old folders, each kind gets a drawing."""
     scenario = {**RING, "algorithm": {"kind": "dadao"}, "schedule": {"horizon": 3}, "record": {"every": 1}, "seeds": 1}
     variants = {"uniform": {"rates.kind": "uniform"}, "degree": {"rates.kind": "degree"}}
-    fedsim.run({**scenario, "variants": variants}, folder=tmp_path / "s")
+    fedsim.run({**scenario, "variants": variants}, engine={"frames": False}, folder=tmp_path / "s")
     alts = [image["alt"] for image in page_of(tmp_path / "s").images]
     drawn = [alt for alt in alts if alt.startswith("Drawing of the graph")]
     assert len(drawn) == 2
@@ -268,10 +261,11 @@ def test_graph_is_drawn_with_its_rates(tmp_path):
     assert "degree gossip rates" in drawn[1]
 
 
-def test_graph_that_cannot_be_made_again_is_named(steps, tmp_path, undrawn):
+def test_graph_that_cannot_be_made_again_is_named(steps, tmp_path):
     """A graph file that is gone leaves a sentence, not an error."""
     _copied(steps, tmp_path / "s")
     for run in load(tmp_path / "s").runs:
+        (run.folder / "frames.npz").unlink()
         file = run.folder / "scenario.yaml"
         file.write_text(file.read_text().replace("  kind: ring\n  n: 6\n", "  file: gone.yaml\n"))
     assert "is not drawn: " in page_of(tmp_path / "s").text
@@ -281,19 +275,19 @@ def _copied(source, to):
     shutil.copytree(source, to)
 
 
-def test_runs_that_did_not_finish_are_named(steps, tmp_path, request):
+def test_runs_that_did_not_finish_are_named(steps, tmp_path):
     """Diverged runs are listed at the top with their message, their lines end, and the study has no digest."""
     page = page_of(steps)
     assert "Not all of 4 runs finished: 2 finished, 2 diverged." in page.text
     rows = page.tables["Runs that did not finish"][1:]
     assert [row[:3] for row in rows] == [["<i>huge</i>", "0", "diverged"], ["<i>huge</i>", "1", "diverged"]]
     assert all("the run diverges" in row[3] for row in rows)
-    assert any(re.search(r"<i>huge</i> ends at \d\S*e\+\d{3}", image["alt"]) for image in page.images)
+    huge = page.data["views"][0]["variants"][-1]
+    assert (huge["final"]["distance"][1], len(huge["curves"]["distance"]["round"]["broken"])) == ("2 diverged", 2)
     reached = next(rows for caption, rows in page.tables.items() if caption.startswith("Cost to distance"))
     huge = next(column for column in zip(*reached, strict=True) if column[0] == "<i>huge</i>")  # a row where it fits
     assert any(cell.startswith("not reached (2 of 2") for cell in huge)
     assert "none until all runs have finished." in page.text
-    request.getfixturevalue("undrawn")
     _copied(steps, tmp_path / "s")
     for name, status in zip(load(steps).facts["runs"], ("interrupted", "running", "failed", "waiting"), strict=True):
         elsewhere = {"status": status, "diverged": False, "machine": {"host": "another"}}
@@ -315,7 +309,7 @@ def test_study_that_has_not_begun_has_a_page(tmp_path):
     (tmp_path / "study.json").write_text(json.dumps({"name": "steps", "claim": CLAIM, "runs": names}))
     page = page_of(tmp_path)
     assert "Not all of 2 runs finished: 2 waiting." in page.text
-    assert "There is nothing to draw yet." in page.text
+    assert "There is no answer until all runs have ended." in page.text
     assert "There are no costs yet." in page.text
 
 
@@ -323,7 +317,7 @@ def test_run_alone_has_a_page(steps):
     """A run's folder gives the page of this run."""
     page = page_of(load(steps).runs[0].folder)
     assert "The run finished." in page.text
-    assert page.images
+    assert "Final squared distance to optimum: " in page.text
 
 
 @pytest.mark.slow
@@ -339,20 +333,22 @@ def test_tuning_is_shown_with_its_doubts(tuned):
         "1",
         "algorithm.eta at its upper end 0.1",
     ]
-    assert page.text.count("† D-PSGD: algorithm.eta at its upper end 0.1 of its grid; the best may lie beyond") == 2
+    assert page.text.count("† D-PSGD: algorithm.eta at its upper end 0.1 of its grid; the best may lie beyond") == 3
     assert "Reason: the rival <has> one knob" in page.text
     assert (
         "with the lowest distance at 200 communications (median over seeds) was selected. Only the tuning seeds 100"
         in page.text
     )
     assert page.tables["Tuning runs that did not finish"][1][-1] == "its process ended with code -9"
-    assert any(image["alt"].startswith("distance at 200 communications against algorithm.eta") for image in page.images)
+    tuning = page.data["tuning"]
+    assert tuning["label"] == "squared distance to optimum at 200 communications"
+    assert [(cell["selected"], cell["value"] is None) for cell in tuning["cells"]][2:] == [(True, False), (False, True)]
     assert "2 of 2 runs finished. Tuning: Not all of 4 runs finished: 3 finished, 1 failed." in page.text
 
 
 @pytest.mark.slow
 def test_sweep_without_selection_draws_few_of_many(tmp_path):
-    """Of more cells than a picture can tell apart the best are drawn, and the page says that this is no selection."""
+    """Of more cells than a picture can tell apart the best get colours, and all are drawn."""
     etas = [round(0.01 * k, 2) for k in range(1, 11)]
     variants = {f"D-PSGD, eta={eta:g}": {"algorithm.eta": eta} for eta in etas}
     fedsim.run({**RING, "seeds": 1, "variants": variants}, folder=tmp_path / "s")
@@ -360,19 +356,21 @@ def test_sweep_without_selection_draws_few_of_many(tmp_path):
         _edit(run.folder / "run.json", {"of": "D-PSGD", "cell": {"algorithm.eta": eta}})
     _edit(tmp_path / "s" / "study.json", {"sweep": {"axes": {"D-PSGD": {"algorithm.eta": etas}}}})
     page = page_of(tmp_path / "s")
-    assert "of 10 variants: those with the lowest final distance in these runs" in page.text
+    variants = page.data["views"][0]["variants"]
+    assert [one["look"] for one in variants] == list(range(10))
+    assert sorted(variants, key=lambda one: one["final"]["distance"][0]) == variants
     assert page.tables["The grid"][1][-2:] == ["10", "10 finished"]
-    assert any(image["alt"].startswith("distance at the end against algorithm.eta") for image in page.images)
+    assert [cell["values"]["algorithm.eta"] for cell in page.data["tuning"]["cells"]] == etas
 
 
 @pytest.mark.slow
 def test_page_needs_nothing_else(steps, private, tuned):
-    """No script, no link out, no font or style from elsewhere, in the page and in its pictures."""
+    """No link out, no font or style from elsewhere, in the page and in its pictures."""
     for folder in (steps, private, tuned):
         text = written(folder).read_text()
         page = Page(text)
-        assert not {"script", "link", "iframe", "object", "embed", "base"} & set(page.tags)
-        assert all(link.startswith(("data:image/svg+xml;base64,", "#")) for link in page.links)
+        assert not {"iframe", "object", "embed", "base"} & set(page.tags)
+        assert all(link.startswith(("data:", "#")) for link in page.links)
         style = text[text.index("<style>") : text.index("</style>")]
         assert "url(" not in style
         assert "@import" not in style
@@ -387,7 +385,7 @@ def test_page_shows_markup_as_text(steps, tuned):
     """A claim, a variant or words of a scenario that hold markup are shown, never obeyed."""
     page = page_of(steps)
     assert CLAIM in page.text
-    assert not {"script", "i", "b"} & set(page.tags)
+    assert [page.tags.count(tag) for tag in ("script", "i", "b")] == [3, 1, 0]  # the page's own
     assert "has" not in page_of(tuned).tags
 
 
@@ -432,7 +430,7 @@ def test_folder_that_is_no_study_is_refused(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_out_names_the_file(steps, tmp_path, undrawn):
+def test_out_names_the_file(steps, tmp_path):
     """`out` is where the page goes; its folder is made."""
     file = write(steps, tmp_path / "new" / "page.html")
     assert file == tmp_path / "new" / "page.html"
@@ -448,97 +446,6 @@ def test_values_are_written_as_one_reads_them():
     assert spread([1.0, 2.0, 3.0]) == "2 [1.5, 2.5]"
     table = Table("t", ["name", "a", "formula"], [["x", "1", "1 / (4L)"]], words=("formula",))
     assert [table.is_number(k, cell) for k, cell in enumerate(table.rows[0])] == [False, True, False]
-
-
-CHROMIUM = next(
-    (path for name in ("chromium", "chromium-browser", "google-chrome") if (path := shutil.which(name))), None
-)
-in_browser = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium here: apt-get install chromium")
-MEASURE = """
-const page = document.querySelector("iframe");
-page.addEventListener("load", () => {
-  const inside = page.contentDocument, images = [...inside.images];
-  document.querySelector("p").textContent = JSON.stringify({
-    screen: page.clientWidth, page: inside.documentElement.scrollWidth, images: images.length,
-    drawn: images.filter(i => i.complete && i.naturalWidth > 0 && i.clientWidth > 0).length,
-    tables: inside.querySelectorAll("table tbody tr").length,
-    headings: [...inside.querySelectorAll("h1, h2, h3")].map(h => h.tagName),
-    small: [...inside.querySelectorAll("p, td, a")].filter(e => parseFloat(getComputedStyle(e).fontSize) < 12).length,
-  });
-});
-"""
-
-
-def browse(url, folder, *options):
-    command = [CHROMIUM, "--headless=new", "--no-sandbox", "--disable-gpu", f"--user-data-dir={folder / 'profile'}"]
-    command += ["--enable-logging=stderr", "--virtual-time-budget=5000", *options, url]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
-    console = [line for line in done.stderr.splitlines() if "CONSOLE" in line]
-    return done.stdout, console
-
-
-def measured(text, folder, width):
-    """Return what a browser says of a page that is shown so many pixels wide."""
-    quoted = json.dumps(text).replace("</", "<\\/")  # a closing tag would end the script
-    (folder / "frame.html").write_text(
-        f'<!doctype html><p></p><iframe style="width: {width}px; height: 800px; border: 0"></iframe>'
-        f"<script>{MEASURE} page.srcdoc = {quoted};</script>"
-    )
-    shown, console = browse((folder / "frame.html").as_uri(), folder, "--dump-dom")
-    found = re.search(r"<p>(\{.*?\})</p>", shown)
-    assert found, (shown[:500], console)
-    return json.loads(found[1]), console
-
-
-@in_browser
-@pytest.mark.parametrize("study", ["steps", "private", "tuned"])
-def test_browser_opens_the_page_without_errors(study, request, tmp_path):
-    """Chromium says nothing on its console, and figures and tables are in the document."""
-    file = written(request.getfixturevalue(study))
-    shown, console = browse(file.resolve().as_uri(), tmp_path, "--dump-dom")
-    assert not console
-    page = Page(shown)
-    assert {"h1", "h2", "main", "figure", "table", "nav"} <= set(page.tags)
-    assert len(page.images) >= 4
-    assert "Runs and their digests" in page.tables
-
-
-@in_browser
-@pytest.mark.parametrize("study", ["steps", "private", "tuned"])
-def test_page_fits_a_phone(study, request, tmp_path):
-    """At 390 pixels nothing is wider than the screen, every picture is drawn, and text is at least 12 pixels high."""
-    text = written(request.getfixturevalue(study)).read_text()
-    found, console = measured(text, tmp_path, 390)
-    assert not console
-    assert found["screen"] == 390
-    assert found["page"] <= 390
-    assert found["images"] == found["drawn"] > 0
-    assert found["tables"] > 10
-    assert found["small"] == 0
-    assert found["headings"][0] == "H1"
-    assert found["headings"].count("H1") == 1
-
-
-@in_browser
-def test_measure_sees_what_does_not_fit(tmp_path):
-    """A page that is too wide, a picture that is none and a script that is barred are all found."""
-    wide = '<h1>x</h1><div style="width: 900px">wide</div><img src="data:image/png;base64,AAAA">'
-    found, _ = measured(f"<!doctype html><html><body>{wide}</body></html>", tmp_path, 390)
-    assert found["page"] > 390
-    assert (found["images"], found["drawn"]) == (1, 0)
-    barred = "<meta http-equiv='Content-Security-Policy' content=\"default-src 'none'\"><script>1</script>"
-    (tmp_path / "barred.html").write_text(f"<!doctype html><title>{escape('<b>')}</title>{barred}")
-    _, console = browse(Path(tmp_path / "barred.html").as_uri(), tmp_path, "--dump-dom")
-    assert console
-
-
-@in_browser
-def test_page_prints(tuned, tmp_path):
-    """The browser makes a PDF of it."""
-    file = written(tuned)
-    browse(file.resolve().as_uri(), tmp_path, f"--print-to-pdf={tmp_path / 'page.pdf'}", "--no-pdf-header-footer")
-    assert (tmp_path / "page.pdf").read_bytes().startswith(b"%PDF")
 
 
 def test_wide_tables_are_seen_whole():

@@ -85,7 +85,7 @@ def test_a_repeated_search_needs_neither_runs_nor_optuna(searched, monkeypatch):
     again = fedsim.resume(searched.folder, progress=lambda *call: calls.append(call))
     assert (outcome(again), [(run.folder / "run.json").stat().st_mtime_ns for run in again.cells]) == before
     assert calls[-1][:3] == ("cells", 18, 18)
-    assert calls[-1][3]["distance"] == min(choice["value"] for choice in again.facts["select"]["choices"])
+    assert calls[-1][3]["best"] == {c["variant"]: (c["cell"], c["value"]) for c in again.facts["select"]["choices"]}
     with pytest.raises(InputError, match="a search needs Optuna"):
         fedsim.sweep(SEARCH, folder=searched.folder.with_name("without"))
 

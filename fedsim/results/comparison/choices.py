@@ -21,6 +21,17 @@ def default_metric(runs: Sequence[Result]) -> str:
     return next((m for m in names if m in columns), others[-1])
 
 
+def main_metric(result: Result | StudyResult) -> str:
+    """Return the metric by which a study is judged: the one that it was tuned for, or else the most important one.
+
+    A metric of validation records only serves the tuning. Some runs must have observations.
+    """
+    runs = [run for run in result.runs if not run.metrics.empty]
+    tuned = str((result.facts.get("select") or {}).get("metric")).replace("validation_", "test_")
+    is_usable = column_of(tuned).kind == "metric" and all(run.has(tuned) for run in runs)
+    return tuned if is_usable else default_metric(runs)
+
+
 def tuned_goal(results: Sequence[Result | StudyResult]) -> tuple[str, float, str] | None:
     """Return the metric, the value and the cost by which these studies were tuned, or None if they differ in them."""
     selections = [result.facts.get("select") or {} for result in results]

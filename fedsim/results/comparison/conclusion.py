@@ -50,6 +50,28 @@ class _Ending:
         return float(np.median(scores)), float(np.mean(scores))
 
 
+@dataclass(frozen=True)
+class Verdict:
+    """The comparison of some variants. As a text, it is one or two sentences without the last full stop.
+
+    Attributes:
+        final: the sentence about the final values.
+        costs: the sentence about the costs to reach `level`, if there is one.
+        left_out: the variants that were not compared, each after a semicolon.
+        level: the common level of the metric, if costs were compared.
+        is_tie: whether several variants have the best final value.
+    """
+
+    final: str
+    costs: str
+    left_out: str
+    level: float | None
+    is_tie: bool
+
+    def __str__(self) -> str:
+        return ". ".join(filter(None, (self.final, self.costs))) + self.left_out
+
+
 def conclusion(result: Result | StudyResult, metric: str, cost: str, goal: float | None = None) -> str:
     """Return a sentence about the variant with the best final value.
 
@@ -69,15 +91,21 @@ def conclusion(result: Result | StudyResult, metric: str, cost: str, goal: float
     Returns:
         One line, or one line for each value of the reported axis.
     """
+    lines = verdicts(result, metric, cost, goal)
+    return "\n".join(f"{title}: {line}" if title else str(line) for title, line in lines.items())
+
+
+def verdicts(result: Result | StudyResult, metric: str, cost: str, goal: float | None = None) -> dict[str, Verdict]:
+    """Return the parts of `conclusion`, by the value of the reported axis."""
     if any(run.status not in ("finished", "failed") for run in result.runs) or column_of(metric).kind == "cost":
-        return ""
+        return {}
     for run in result.runs:
         run.has(cost)  # This adds a count per node to the metrics.
     tuned = tuned_goal([result])
     has_goal = goal is not None
     goal = tuned[1] if goal is None and tuned and tuned[0] == metric else goal
     lines = {title: _sentence(runs, metric, cost, goal, has_goal) for title, runs in _groups(result).items()}
-    return "\n".join(f"{title}: {line}" if title else line for title, line in lines.items() if line)
+    return {title: line for title, line in lines.items() if line}
 
 
 def _groups(result: Result | StudyResult) -> dict[str, Lines]:
@@ -89,13 +117,13 @@ def _groups(result: Result | StudyResult) -> dict[str, Lines]:
     }
 
 
-def _sentence(groups: Lines, metric: str, cost: str, goal: float | None, has_goal: bool) -> str:
+def _sentence(groups: Lines, metric: str, cost: str, goal: float | None, has_goal: bool) -> Verdict | None:
     if len(groups) < 2:
-        return ""
+        return None
     reasons = {name: reason for name, runs in groups.items() if (reason := _left_out(runs, metric))}
     compared = {name: runs for name, runs in groups.items() if name not in reasons}
     if not compared:
-        return ""
+        return None
     # Scores are only comparable if all of them are logarithms, or none. A loss may become negative in some runs.
     logarithmic = is_positive([run for runs in compared.values() for run in runs], metric)
     endings = {name: _ending(runs, metric, logarithmic) for name, runs in compared.items()}
@@ -110,14 +138,16 @@ def _sentence(groups: Lines, metric: str, cost: str, goal: float | None, has_goa
         equal = "are equal up to rounding errors" if 0 <= max(values) < level else f"are about equal ({between})"
         others = "all variants" if len(alike) == len(groups) > NAMED else _listed(alike)
         words = f"Final {label}: {others} {equal}"
-        return words + _costs({name: groups[name] for name in alike}, metric, cost, goal) + without
+        costs, level = _costs({name: groups[name] for name in alike}, metric, cost, goal)
+        return Verdict(words, costs, without, level, is_tie=True)
     words = f"Final {label}: {best} is best ({short(endings[best].value)})"
     if found:
         second = max(found, key=lambda name: endings[name].rank)
         doubt = "; the difference is within the noise" if found[second] == "unclear" else ""
         words += f", followed by {second} ({short(endings[second].value)}){doubt}"
     # On a cluster, the question is which variant is the first at a common level, also if another one ends better.
-    return words + (_costs(compared, metric, cost, goal) if has_goal or cost == "cluster_seconds" else "") + without
+    costs, level = _costs(compared, metric, cost, goal) if has_goal or cost == "cluster_seconds" else ("", None)
+    return Verdict(words, costs, without, level, is_tie=False)
 
 
 def _left_out(runs: Sequence[Result], metric: str) -> str:
@@ -125,7 +155,14 @@ def _left_out(runs: Sequence[Result], metric: str) -> str:
     outcomes = [run.outcome for run in runs if broke_off(run)]
     if outcomes:
         return " and ".join(dict.fromkeys("failed" if o == "refused" else o for o in outcomes))
-    return "" if all(run.metrics[metric].notna().any() for run in runs) else f"has no {column_of(metric).label}"
+    return (
+        "" if all(run.has(metric) and len(_known(run, metric)) for run in runs) else f"has no {column_of(metric).label}"
+    )
+
+
+def _known(run: Result, metric: str) -> NDArray[np.float64]:
+    values = run.column(metric)
+    return values[~np.isnan(values)]
 
 
 def _shortened(reasons: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -144,10 +181,12 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _ending(runs: Sequence[Result], metric: str, logarithmic: bool) -> _Ending:
-    stop = runs[0].settings.get("stop") or {}
+    # A run that has reached its horizon has not reached the goal of `stop`. Reading its scenario would take long.
+    is_stopped = any(run.facts.get("stopped_by") != "horizon" for run in runs)
+    stop = (runs[0].settings.get("stop") or {}) if is_stopped else {}
     goal = next((float(level) for name, level in stop.items() if recorded_as(name) == metric), None)
     curves = {run.seed: _scores(run, metric, goal, logarithmic) for run in runs}
-    values = [float(run.metrics[metric].dropna().iloc[-1]) for run in runs]
+    values = [float(_known(run, metric)[-1]) for run in runs]
     scatter = [_scatter(curve) for curve in curves.values()]
     scores = {seed: float(curve[-1]) for seed, curve in curves.items()}
     return _Ending(float(np.median(values)), scores, max(scatter), logarithmic)
@@ -155,7 +194,7 @@ def _ending(runs: Sequence[Result], metric: str, logarithmic: bool) -> _Ending:
 
 def _scores(run: Result, metric: str, goal: float | None, logarithmic: bool) -> NDArray[np.float64]:
     """Transform observations so that higher is better, and so that all values beyond the goal of `stop` are equal."""
-    values = run.metrics[metric].dropna().to_numpy(float)
+    values = _known(run, metric)
     if column_of(metric).higher_is_better:
         return values if goal is None else np.minimum(values, goal)
     rounding = rounding_level(run, metric) if logarithmic else -np.inf
@@ -189,31 +228,33 @@ def _compared(best: _Ending, other: _Ending) -> Literal["alike", "worse", "uncle
     return "alike" if lead <= noise and not (best.logarithmic and np.abs(leads).max() > MAGNITUDE) else "unclear"
 
 
-def _costs(groups: Mapping[str, Sequence[Result]], metric: str, cost: str, goal: float | None) -> str:
-    """Return which variant reaches the goal at the lowest cost, compared with the first or the next cheapest one."""
+def _costs(
+    groups: Mapping[str, Sequence[Result]], metric: str, cost: str, goal: float | None
+) -> tuple[str, float | None]:
+    """Return which variant reaches a level at the lowest cost, against the first or the next one, and this level."""
     level = goal if goal is not None else default_goal([run for runs in groups.values() for run in runs], metric)
     if cost in CLOCKS or level is None:
-        return ""
+        return "", None
     paid = {name: [cost_to_reach(run.metrics, cost, metric, level) for run in runs] for name, runs in groups.items()}
     medians = {
         name: float(np.median([p for p in own if p is not None])) for name, own in paid.items() if None not in own
     }
     if len(medians) < 2 or not any(medians.values()):
-        return ""
+        return "", None
     least = min(medians.values())
     cheapest = [name for name, own in medians.items() if own - least <= SAME * least]
     others = {name: own for name, own in medians.items() if name not in cheapest}
     seconds = cost.endswith("_seconds")
     amount = {name: short(own) if seconds else f"{own:,.0f}" for name, own in medians.items()}
     what = f"{amount[cheapest[0]]} {'s' if seconds else cost.replace('_', ' ')}"
-    words = f". To reach {metric} {'>=' if column_of(metric).higher_is_better else '<='} {level:g}, "
+    words = f"To reach {metric} {'>=' if column_of(metric).higher_is_better else '<='} {level:g}, "
     if not others:
-        return f"{words}each needs {what}"
+        return f"{words}each needs {what}", level
     against = next(iter(others)) if next(iter(groups)) in others else min(others, key=lambda name: others[name])
     less = f"{_saving(least, others[against])} {'less' if seconds else 'fewer'} than {against} ({amount[against]})"
     missed = [name for name in groups if name not in medians]
     words += f"{_listed(cheapest)} {'needs' if len(cheapest) == 1 else 'need'} {what}, {less}"
-    return words + (f"; not reached by {_listed(missed)}" if missed else "")
+    return words + (f"; not reached by {_listed(missed)}" if missed else ""), level
 
 
 def _saving(less: float, more: float) -> str:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 EDGE = "\N{DAGGER}"
 LOST = 1e4  # factor by which an ill-conditioned problem may amplify rounding errors
+HUGE = 1e100  # largest value that is drawn
 FAMILIES = ("load", "bias")  # metrics with one column per expert, which are recorded on request
 
 
@@ -42,6 +43,32 @@ def carried_forward(frame: pd.DataFrame, cost: str, metric: str, grid: NDArray[n
     return np.where(place >= 0, values[np.maximum(place, 0)], np.nan)
 
 
+def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> tuple[NDArray[np.float64], ...] | None:
+    """Return costs up to the end of the shortest run, and the lower end, the median and the upper end of the metric.
+
+    The ends are the quartiles, or both of two runs. Straight lines join the observations of a metric, on a logarithmic
+    axis if it has one. Counts and the privacy loss are steps. The result is None if no run has a value.
+    """
+    curves = [(run.column(cost), run.column(metric)) for run in runs]
+    curves = [(costs[known], values[known]) for costs, values in curves if (known := ~np.isnan(values)).any()]
+    if not curves:
+        return None
+    grid, values = curves[0][0], [np.clip(own, 1 / HUGE if logarithmic else -HUGE, HUGE) for _, own in curves]
+    if len(curves) == 1:
+        return grid, values[0], values[0], values[0]
+    values = [np.log(own) for own in values] if logarithmic else values
+    if not all(np.array_equal(grid, costs) for costs, _ in curves):
+        grid = np.unique(np.concatenate([costs for costs, _ in curves]))
+        grid = grid[(grid >= max(costs[0] for costs, _ in curves)) & (grid <= min(costs[-1] for costs, _ in curves))]
+        is_step = column_of(metric).kind != "metric"
+        values = [
+            own[np.searchsorted(costs, grid, side="right") - 1] if is_step else np.interp(grid, costs, own)
+            for (costs, _), own in zip(curves, values, strict=True)
+        ]
+    ends = np.quantile(values, [0.25, 0.5, 0.75] if len(curves) > 2 else [0.0, 0.5, 1.0], axis=0)
+    return grid, *(np.exp(ends) if logarithmic else ends)
+
+
 def cost_to_reach(frame: pd.DataFrame, cost: str, metric: str, goal: float) -> float | None:
     """Return the recorded cost from which on `metric` is always at least as good as `goal`, or None if there is none.
 
@@ -59,7 +86,7 @@ def rounding_level(run: Result, metric: str) -> float:
 
     Exact methods stall there, at a value that depends on the order of sums and not on the method.
     """
-    power, values = column_of(metric).rounding, run.metrics[metric].to_numpy(float)
+    power, values = column_of(metric).rounding, run.column(metric)
     start = np.abs(values[np.isfinite(values) & (values != 0)][:1]).max(
         initial=0.0
     )  # It is 0 while nodes with a common start agree.
@@ -164,4 +191,4 @@ def is_positive(runs: Sequence[Result], metric: str) -> bool:
     """Return whether a metric is drawn on a logarithmic axis."""
     if column_of(metric).higher_is_better:
         return False
-    return all((run.metrics[metric] > 0).any() and (run.metrics[metric].dropna() >= 0).all() for run in runs)
+    return all((run.column(metric) > 0).any() and not (run.column(metric) < 0).any() for run in runs)

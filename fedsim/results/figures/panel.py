@@ -10,11 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, COUNTS, column_of
-from fedsim.results.comparison.curves import broke_off, carried_forward, is_positive, rounding_level
+from fedsim.results.comparison.curves import band, broke_off, is_positive, rounding_level
 from fedsim.results.figures.figure import Look, as_label
 
 if TYPE_CHECKING:
-    import pandas as pd
     from matplotlib.axes import Axes
 
     from fedsim.results.comparison.grouping import Lines
@@ -24,7 +23,6 @@ APART = 10  # If costs differ by more than this factor, their axis is logarithmi
 FEW = 12  # largest number of observations with one marker each
 MARKS = 7  # number of markers on lines with more observations
 BLOWN = 1e4  # largest growth of a metric, relative to its start, that is shown
-HUGE = 1e100
 
 
 @dataclass(frozen=True)
@@ -118,8 +116,8 @@ def observed(runs: Sequence[Result]) -> list[Result]:
 
 def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | None]:
     """Return limits of the axis that exclude rounding errors and the huge values of diverging runs."""
-    values = np.concatenate([run.metrics[metric].to_numpy(float) for run in runs])
-    first = max(abs(float(run.metrics[metric].iloc[0])) for run in runs)
+    values = np.concatenate([run.column(metric) for run in runs])
+    first = max(abs(float(run.column(metric)[0])) for run in runs)
     top = 10.0 * first if first > 0 and np.nanmax(np.abs(values)) > BLOWN * first else None
     level = max(rounding_level(run, metric) for run in runs)
     lost = is_positive(runs, metric) and level > 0 and np.nanmin(values) < level
@@ -128,7 +126,7 @@ def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | N
 
 def is_spread_out(runs: Sequence[Result], cost: str) -> bool:
     """Return whether costs differ by orders of magnitude: a linear axis would hide the cheaper methods."""
-    ends = [float(run.metrics[cost].iloc[-1]) for run in runs]
+    ends = [float(run.column(cost)[-1]) for run in runs]
     return bool(ends) and min(ends) > 0 and max(ends) > APART * min(ends)
 
 
@@ -145,55 +143,38 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
     """
     for run in filter(broke_off, runs):
         _draw_broken_off(axis, run, metric, cost, look)
-    frames = [run.metrics.dropna(subset=[metric]) for run in runs if not broke_off(run)]
-    frames = [frame for frame in frames if not frame.empty]
-    if not frames:
+    stairs, logarithmic = column_of(metric).kind != "metric", is_positive(runs, metric)
+    whole = [run for run in runs if not broke_off(run)]
+    line = band(whole, metric, cost, logarithmic)
+    if line is None:
         axis.plot([], [], label=label, **look.line)
         return
-    stairs, logarithmic = column_of(metric).kind != "metric", is_positive(runs, metric)
-    grid, values = _common(frames, metric, cost, stairs, logarithmic)
-    if logarithmic:  # Medians and quartiles between two runs are interpolated on the logarithmic axis.
-        values = np.log(np.maximum(values, 1 / HUGE))
-    low, middle, high = np.quantile(values, [0.25, 0.5, 0.75] if len(frames) > 2 else [0.0, 0.5, 1.0], axis=0)
-    if logarithmic:
-        low, middle, high = np.exp([low, middle, high])
+    grid, low, middle, high = line
     seen = int((middle >= max(rounding_level(run, metric) for run in runs)).sum()) if logarithmic else len(grid)
     every = 1 if seen <= FEW else seen // MARKS
     marks = (look.index * 3 % every, every)  # Markers alternate if lines coincide.
     style = "steps-post" if stairs else "default"
     axis.plot(grid, middle, markevery=marks, label=label, drawstyle=style, **look.line)
-    if len(frames) > 1:
+    if len(whole) > 1:
         step: Any = "post" if stairs else None
         axis.fill_between(grid, low, high, color=look.colour, alpha=0.18, linewidth=0, step=step)
 
 
-def _common(
-    frames: Sequence[pd.DataFrame], metric: str, cost: str, stairs: bool, logarithmic: bool
-) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Return costs up to the end of the shortest run, and the metric of every run at these costs `[runs, costs]`."""
-    costs = [frame[cost].to_numpy(float) for frame in frames]
-    values = [np.clip(frame[metric].to_numpy(float), -HUGE, HUGE) for frame in frames]
-    if all(np.array_equal(costs[0], other) for other in costs[1:]):
-        return costs[0], np.array(values)
-    grid = np.unique(np.concatenate(costs))
-    grid = grid[(grid >= max(own[0] for own in costs)) & (grid <= min(own[-1] for own in costs))]
-    if stairs:
-        return grid, np.array([carried_forward(frame, cost, metric, grid) for frame in frames])
-    if logarithmic:  # A straight line in the figure joins logarithms.
-        logs = [np.log(np.maximum(own, 1 / HUGE)) for own in values]
-        return grid, np.exp([np.interp(grid, own, log) for own, log in zip(costs, logs, strict=True)])
-    return grid, np.array([np.interp(grid, own, value) for own, value in zip(costs, values, strict=True)])
+def visible_part(run: Result, metric: str, cost: str) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return costs and values of a run that diverged or failed, without the values that are too large to draw."""
+    costs, values = run.column(cost), run.column(metric)
+    finite = np.isfinite(values)
+    begin = np.abs(values[finite & (values != 0)][:1]).max(initial=1e-300)  # the first value that is not 0
+    seen = finite & (np.abs(values) <= BLOWN * begin)
+    return costs[seen], values[seen]
 
 
 def _draw_broken_off(axis: Axes, run: Result, metric: str, cost: str, look: Look) -> None:
     """Draw a run that diverged or failed, with a cross at its last visible value."""
-    costs, values = run.metrics[cost].to_numpy(float), run.metrics[metric].to_numpy(float)
-    finite = np.isfinite(values)
-    begin = np.abs(values[finite & (values != 0)][:1]).max(initial=1e-300)  # the first value that is not 0
-    seen = finite & (np.abs(values) <= BLOWN * begin)
-    axis.plot(costs[seen], values[seen], color=look.colour, linestyle=look.line["linestyle"], linewidth=0.8, alpha=0.6)
-    if seen.any():
-        axis.plot(costs[seen][-1:], values[seen][-1:], marker="x", markersize=6, color=look.colour)
+    costs, values = visible_part(run, metric, cost)
+    axis.plot(costs, values, color=look.colour, linestyle=look.line["linestyle"], linewidth=0.8, alpha=0.6)
+    if len(costs):
+        axis.plot(costs[-1:], values[-1:], marker="x", markersize=6, color=look.colour)
 
 
 def guarantee(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Reference | None:

@@ -1,0 +1,192 @@
+"""The numbers that the script of the page draws. All statistics are computed here, as for tables and figures."""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.columns import CLOCKS, COSTS, MAIN, column_of
+from fedsim.report.parts import text_of
+from fedsim.report.sweeps import Question
+from fedsim.results.answer import Answer, Spread, View, final_value, paid, texts
+from fedsim.results.comparison.curves import EDGE, band, broke_off, is_positive
+from fedsim.results.figures.panel import is_spread_out, limits, visible_part
+from fedsim.results.folder import CLIENTS
+from fedsim.results.frames import read_frames
+from fedsim.results.result import Result, StudyResult
+
+POINTS = 200  # largest number of points of a curve
+ALL_POINTS = 20_000  # the same for one curve of every variant together
+COLOURED = 8  # variants that readers can tell apart; the others are grey
+DETAILED = 40  # variants with curves for all menus; the others only have the first curve
+GRAPHS = 12  # variants whose frames are on the page
+METRICS = 12  # entries of the menu of metrics
+MOST_CLIENTS = 2000
+
+
+@dataclass
+class _Pool:
+    """Lists of numbers in Base64. Equal lists, such as the rounds of all variants, are stored once."""
+
+    lists: list[str] = field(default_factory=list)
+    _places: dict[bytes, int] = field(default_factory=dict)
+
+    def add(self, values: NDArray[np.floating]) -> int:
+        raw = np.asarray(values, "<f8").tobytes()
+        if raw not in self._places:
+            self._places[raw] = len(self.lists)
+            self.lists.append(base64.b64encode(raw).decode())
+        return self._places[raw]
+
+
+def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -> dict[str, Any]:
+    """Return the data of the page.
+
+    Args:
+        said: the answer of the runs that the page shows.
+        swept: the study whose cells are drawn against their parameters, if any.
+        select: the selection of these cells, as in `study.json`.
+    """
+    runs, pool = [run for run in said.result.runs if not run.metrics.empty], _Pool()
+    recorded = dict.fromkeys(name for run in runs for name in run.metrics.columns)
+    metrics = [*dict.fromkeys([said.metric, *_metrics(runs, [*recorded])])][:METRICS] if runs else []
+    moving = [c for c in (*CLOCKS, *COSTS) if any(r.has(c) and r.column(c)[-1] > r.column(c)[0] for r in runs)]
+    costs = [*dict.fromkeys([said.cost, *moving])] if runs else []
+    columns = {name: _column([run for run in runs if run.has(name)], name) for name in (*metrics, *costs)}
+    names = [name for view in said.views for name in view.lines]
+    # Few methods keep the colours that they have in figures, which follow the order of the scenario.
+    places = {id(run): k for k, run in enumerate(said.result.runs)}
+    first = {name: places[id(own[0])] for view in reversed(said.views) for name, own in view.lines.items()}
+    order = sorted(first, key=first.__getitem__) if len(first) <= COLOURED else [*dict.fromkeys(names)]
+    points = max(20, min(POINTS, ALL_POINTS // max(len(names), 1)))
+    views, graphs = [], GRAPHS
+    for view in said.views:
+        variants = []
+        for k, (name, own) in enumerate(view.lines.items()):
+            shown = (metrics, costs) if k < DETAILED else (metrics[:1], costs[:1])
+            variant = {"name": name, "look": order.index(name), **_numbers(said, view, own, *shown)}
+            variant["curves"] = {m: dict(_curves(own, m, shown[1], columns[m]["log"], points, pool)) for m in shown[0]}
+            variant["clients"] = _clients(own, pool) if k < COLOURED else None
+            variant["graph"] = _graph(own, said.cost) if graphs and k < max(3, GRAPHS // len(said.views) // 2) else None
+            graphs -= bool(variant["graph"])
+            variants.append(variant)
+        views.append({"title": view.title, "level": view.level, "variants": variants})
+    looks = {name.removesuffix(EDGE): k for k, name in enumerate(order)}
+    data = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
+    return {**data, "tuning": swept and _tuning(swept, select, said.metric, looks), "pool": pool.lists}
+
+
+def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
+    """Return the metrics that change, the most informative first, without those of single nodes or experts."""
+    names = [c for c in recorded if column_of(c).kind in ("metric", "budget") and not c.rpartition(".")[2].isdigit()]
+    changing = [c for c in names if any(run.has(c) and len(set(run.column(c))) > 1 for run in runs)]
+    return sorted(changing, key=lambda c: MAIN.index(c) if c in MAIN else len(MAIN))
+
+
+def _column(runs: Sequence[Result], name: str) -> dict[str, Any]:
+    column = column_of(name)
+    facts = {"label": column.label, "higher": column.higher_is_better}
+    if column.kind not in ("metric", "budget"):
+        return {**facts, "log": is_spread_out([run for run in runs if not broke_off(run)], name)}
+    has_values = any(not np.isnan(run.column(name)).all() for run in runs)
+    is_log = column.kind == "metric" and has_values and is_positive(runs, name)
+    return {**facts, "log": is_log, "limits": limits(runs, name) if has_values else (None, None)}
+
+
+def _numbers(said: Answer, view: View, runs: Sequence[Result], metrics: list[str], costs: list[str]) -> dict[str, Any]:
+    """Return the cells of a variant's row for every choice in the menus."""
+
+    def cell(spread: Spread) -> list[Any]:
+        return [None if isinstance(spread, str) or not math.isfinite(spread[1]) else spread[1], *texts(spread)]
+
+    to_level = {c: cell(paid(runs, c, said.metric, view.level)) for c in costs} if view.level is not None else {}
+    return {"final": {name: cell(final_value(runs, name)) for name in (*metrics, *costs)}, "toLevel": to_level}
+
+
+def _curves(
+    runs: Sequence[Result], metric: str, costs: Sequence[str], is_log: bool, points: int, pool: _Pool
+) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield for each cost the line with its band, and the lines of runs that broke off."""
+
+    def stored(*arrays: NDArray[np.float64]) -> list[int]:
+        count = len(arrays[0])
+        kept = slice(None) if count <= points else np.linspace(0, count - 1, points).round().astype(int)
+        return [pool.add(array[kept]) for array in arrays]
+
+    for cost in costs:
+        seen = [run for run in runs if run.has(metric) and run.has(cost)]
+        line = band([run for run in seen if not broke_off(run)], metric, cost, is_log)
+        broken = [stored(*visible_part(run, metric, cost)) for run in seen if broke_off(run)]
+        yield cost, {"line": line and stored(*line), "broken": broken}
+
+
+def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
+    """Return the frames of a variant's first run that has some."""
+    run, frames = next(((run, frames) for run in runs if (frames := read_frames(run.folder))), (None, None))
+    if run is None or frames is None or run.metrics.empty:
+        return None
+    arrays = {"places": frames.layout(), "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
+    packed = {name: base64.b64encode(array.astype("<f4").tobytes()).decode() for name, array in arrays.items()}
+    rows = np.minimum(frames.rows, len(run.metrics) - 1)
+    # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
+    is_timed, cost = cost == "cluster_seconds", cost if cost in COSTS and "seconds" not in cost else "communications"
+    return packed | {
+        "clock": (run.column("cluster_seconds")[rows] if is_timed else frames.clock).tolist(),
+        "unit": "second" if is_timed else "round" if run.has("round") else "time",
+        "cost": column_of(cost).label,
+        "spent": run.column(cost)[rows].tolist(),
+        "names": frames.names.tolist(),
+        "byzantine": frames.byzantine.tolist(),
+        "span": [float(end) for end in frames.span()],
+        "label": frames.label,
+        "seed": run.seed,
+    }
+
+
+def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
+    """Return the final metrics of each client in a variant's first run. A privacy guarantee does not cover them."""
+    run = next((run for run in runs if (run.folder / CLIENTS).exists() and not run.facts.get("privacy")), None)
+    if run is None:
+        return None
+    frame = run.clients.iloc[:: -(-len(run.clients) // MOST_CLIENTS)]
+    metrics = {}
+    for column in map(column_of, frame.columns.drop(["records", "tests"])):
+        values = pool.add(frame[column.name].to_numpy(float))
+        metrics[column.name] = {"label": column.label, "higher": column.higher_is_better, "values": values}
+    names = {"names": [str(name) for name in frame.index], "records": frame["records"].tolist()}
+    return {**names, "metrics": metrics, "seed": run.seed, "count": len(run.clients)}
+
+
+def _tuning(swept: StudyResult, select: dict[str, Any], metric: str, looks: dict[str, int]) -> dict[str, Any] | None:
+    """Return every cell that has a result, with its median over the seeds."""
+    question = Question.of(select, metric)
+    groups: dict[tuple[str, str], list[Result]] = {}
+    for run in swept.runs:
+        if run.facts.get("cell"):
+            groups.setdefault((run.facts.get("of") or "", repr(run.facts["cell"])), []).append(run)
+    chosen = [(choice["variant"], choice["cell"]) for choice in select.get("choices", ())]
+    methods = [*dict.fromkeys(variant for variant, _ in groups)]
+    cells, counts = [], dict.fromkeys(methods, 0)
+    for (variant, _), runs in groups.items():
+        counts[variant] += 1
+        if all(run.status in ("finished", "failed", "pruned") for run in runs):
+            cell, value = runs[0].facts["cell"], question.median(runs)
+            name = variant or runs[0].facts["name"]
+            cells.append({
+                "variant": name,
+                "look": looks.get(runs[0].facts.get("reported_as", {}).get("method", name), methods.index(variant)),
+                "view": runs[0].facts.get("reported_as", {}).get("value", ""),
+                "values": {key: v if type(v) in (int, float) else text_of(v) for key, v in cell.items()},
+                "trial": counts[variant],
+                "value": value if math.isfinite(value) else None,
+                "pruned": any(run.status == "pruned" for run in runs),
+                "selected": (name, cell) in chosen,
+            })  # fmt: skip
+    facts = {"label": question.label, "higher": question.highest, "isSearch": bool(select.get("trials"))}
+    return {**facts, "cells": cells} if cells else None

@@ -1,0 +1,594 @@
+// Draws the numbers that `data.py` has computed. Names only reach the page as text nodes, as data of a figure, or as
+// PlainText, which Bokeh never reads as TeX.
+"use strict";
+
+const COLOURS = ["#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#882255"];
+const GREY = "#b9c1cc";
+const DASHES = [[], [9, 4], [10, 3, 2, 3], [2, 3]];
+const MARKERS = ["circle", "square", "triangle", "diamond"];
+// The colours of small to large errors, as in `fedsim plot --graph`.
+const HEAT = [
+  "313695",
+  "4575b4",
+  "74add1",
+  "abd9e9",
+  "e0f3f8",
+  "ffffbf",
+  "fee090",
+  "fdae61",
+  "f46d43",
+  "d73027",
+  "a50026",
+];
+const FONT = getComputedStyle(document.body).fontFamily;
+const PANELS = 3;
+
+const $ = (id) => document.getElementById(id);
+let data = JSON.parse($("data").textContent);
+const state = { ticked: new Map(), sorting: null, timer: null, figures: {}, moments: [], graphs: [] };
+
+function make(tag, properties, ...children) {
+  const element = Object.assign(document.createElement(tag), properties);
+  element.append(...children);
+  return element;
+}
+
+const decode = (text, Type) => new Type(Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0)).buffer);
+const listed = (place) => Array.from(decode(data.pool[place], Float64Array));
+const label = (column) => data.columns[column].label;
+const colourOf = (item) => COLOURS[item.look] ?? GREY;
+const lookOf = (item) => ({ colour: colourOf(item), dash: DASHES[item.look % 4], marker: MARKERS[item.look % 4] });
+const view = () => data.views.find((one) => one.title === $("view").value) ?? data.views[0];
+const isTicked = (variant) => state.ticked.get(variant.name) ?? variant.look < COLOURS.length;
+const ticked = () => view()?.variants.filter(isTicked) ?? [];
+
+function extent(values) {
+  const finite = values.filter(Number.isFinite);
+  return finite.reduce(([low, high], value) => [Math.min(low, value), Math.max(high, value)], [Infinity, -Infinity]);
+}
+
+function number(value) {
+  const size = Math.abs(value);
+  if (!Number.isFinite(value)) return "–";
+  if (size && (size < 1e-3 || size >= 1e15)) return value.toExponential(2).replace(/\.?0+e/, "e");
+  const [unit, suffix] = [
+    [1e12, "T"],
+    [1e9, "G"],
+    [1e6, "M"],
+    [1e3, "k"],
+  ].find(([unit]) => size >= unit) ?? [1, ""];
+  return Number((value / unit).toPrecision(3)) + suffix;
+}
+
+// Fills a menu, and keeps what the reader has chosen. A menu without a choice is hidden.
+function menu(id, values, name = (value) => value) {
+  const select = $(id);
+  if (JSON.stringify(values) !== JSON.stringify([...select.options].map((option) => option.value))) {
+    const chosen = select.dataset.chosen;
+    select.replaceChildren(
+      ...values.map((value) => make("option", { value, selected: value === chosen }, name(value))),
+    );
+  }
+  select.parentElement.hidden = values.length < 2;
+  return select.value;
+}
+
+// Returns the range and the ticks of an axis. Bokeh leaves parts of a short logarithmic axis without labels.
+function axisOf(title, values, isLog, limits = []) {
+  let [low, high] = extent(isLog ? values.filter((value) => value > 0) : values);
+  if (low > high) [low, high] = [1, 1];
+  low = Math.max(low, Math.min(limits[0] ?? low, high));
+  high = Math.min(high, Math.max(limits[1] ?? high, low));
+  const decades = isLog ? Math.log10(high / low) : 0;
+  if (decades < 0.5) {
+    const margin = 0.04 * (high - low || Math.abs(high) || 1);
+    return { title, type: "linear", range: [low - margin, high + margin] };
+  }
+  const [first, step] = [Math.floor(Math.log10(low)), Math.ceil(decades / 7)];
+  const powers = Array.from({ length: Math.ceil(decades) + 2 }, (_, k) => first + k).filter((k) => k % step === 0);
+  const ticks = powers.flatMap((k) => (decades < 2.5 ? [1, 2, 5] : [1]).map((digit) => Number(`${digit}e${k}`)));
+  return { title, type: "log", range: [low / 10 ** (0.04 * decades), high * 10 ** (0.04 * decades)], ticks };
+}
+
+function styleAxis(axis, grid, { title, ticks, names }) {
+  const format = (value) => (names ? (names[value] ?? "") : number(value));
+  Object.assign(axis, {
+    axis_label: new Bokeh.PlainText({ text: title }),
+    axis_label_text_font: FONT,
+    axis_label_text_font_size: "13px",
+    axis_label_text_font_style: "normal",
+    axis_label_text_color: "#364152",
+    major_label_text_font: FONT,
+    major_label_text_font_size: "12px",
+    major_label_text_color: "#5a6678",
+    axis_line_color: "#cdd4de",
+    major_tick_line_color: "#cdd4de",
+    minor_tick_line_color: null,
+    major_tick_in: 0,
+    formatter: Object.assign(new Bokeh.BasicTickFormatter(), { doFormat: (values) => values.map(format) }),
+  });
+  if (ticks) axis.ticker = grid.ticker = new Bokeh.FixedTicker({ ticks });
+  if (names?.some((name) => name.length > 3) && names.length > 6) axis.major_label_orientation = 0.7;
+  grid.grid_line_color = "#eef1f5";
+}
+
+// Draws layers of the form [glyph, rows, properties]. If the axes are the same, only the rows are replaced, so that the
+// figure keeps its zoom.
+function plot(id, x, y, layers) {
+  const names = ["x", "y", "colour", "fill", "dash", "marker", "size", "tip"];
+  const columns = (rows) => Object.fromEntries(names.map((name) => [name, rows.map((row) => row[name] ?? 0)]));
+  const key = JSON.stringify([x, y]);
+  const before = state.figures[id];
+  if (before?.key === key) {
+    for (const [k, [, rows]] of layers.entries()) before.sources[k].data = columns(rows);
+    return;
+  }
+  const figure = Bokeh.Plotting.figure({
+    sizing_mode: "stretch_both",
+    tools: "box_zoom,reset,save",
+    toolbar_location: "above",
+    toolbar_inner: true,
+    outline_line_color: null,
+    min_border_right: 14,
+    x_axis_type: x.type,
+    y_axis_type: y.type,
+    x_range: x.range,
+    y_range: y.range,
+  });
+  Object.assign(figure.toolbar, { logo: null, autohide: true });
+  styleAxis(figure.below[0], figure.center[0], x);
+  styleAxis(figure.left[0], figure.center[1], y);
+  const sources = layers.map(([, rows]) => new Bokeh.ColumnDataSource({ data: columns(rows) }));
+  const renderers = layers.map(([glyph, , properties], k) => {
+    const [xs, ys] = glyph === "scatter" ? ["x", "y"] : ["xs", "ys"];
+    return figure[glyph]({ [xs]: { field: "x" }, [ys]: { field: "y" }, ...properties, source: sources[k] });
+  });
+  figure.add_tools(new Bokeh.HoverTool({ tooltips: "@tip", renderers: renderers.slice(-1) }));
+  // A figure is only replaced when it is complete. Otherwise, quick changes would leave two of them.
+  const shown = (before?.shown ?? Promise.resolve()).then((old) => {
+    old?.remove();
+    return Bokeh.Plotting.show(figure, $(id));
+  });
+  state.figures[id] = { key, sources, shown };
+}
+
+const field = (name) => ({ field: name });
+const POINTS = { marker: field("marker"), size: field("size"), line_color: field("colour"), fill_color: field("fill") };
+
+function drawCurves() {
+  const [metric, cost] = [$("metric").value, $("cost").value];
+  const automatic = `${data.columns[cost].log ? "x" : ""}${data.columns[metric].log ? "y" : ""}`;
+  const scale = $("scale").value === "auto" ? automatic : $("scale").value;
+  const curveOf = (variant) => variant.curves[metric]?.[cost];
+  const lineOf = (variant) => {
+    const [x, low, y, high] = curveOf(variant).line.map(listed);
+    return { ...lookOf(variant), name: variant.name, x, low, y, high };
+  };
+  const drawn = view().variants.filter((variant) => curveOf(variant)?.line);
+  const lines = drawn.filter(isTicked).map(lineOf).reverse();
+  const others = drawn.filter((one) => !isTicked(one) && one.look >= COLOURS.length).map(lineOf);
+  const broken = ticked().flatMap((variant) =>
+    (curveOf(variant)?.broken ?? []).map(([x, y]) => ({
+      ...lookOf(variant),
+      name: variant.name,
+      x: listed(x),
+      y: listed(y),
+    })),
+  );
+  const all = [...lines, ...broken, ...others];
+  const costs = all.flatMap((line) => line.x.slice(scale.includes("x") ? 1 : 0));
+  const x = axisOf(label(cost), costs, scale.includes("x"));
+  // A variant without this cost, such as local training against bytes, is a level line at its final value.
+  for (const line of lines.filter((line) => line.x.at(-1) === 0)) {
+    for (const name of ["low", "y", "high"]) line[name] = [line[name].at(-1), line[name].at(-1)];
+    line.x = x.range;
+  }
+  const values = all.flatMap((line) => [...line.y, ...(line.low ?? []), ...(line.high ?? [])]);
+  const y = axisOf(label(metric), values, scale.includes("y"), data.columns[metric].limits);
+  const bands = lines.map((line) => ({
+    ...line,
+    x: [...line.x, ...[...line.x].reverse()].map((value) => Math.max(value, x.range[0])),
+    y: [...line.low, ...[...line.high].reverse()].map((value) => Math.max(value, y.range[0])),
+  }));
+  const point = (line, k, size) => {
+    const tip = `${line.name}: ${number(line.y[k])} at ${number(line.x[k])}`;
+    return { x: line.x[k], y: line.y[k], colour: line.colour, fill: line.colour, marker: line.marker, size, tip };
+  };
+  const points = lines.flatMap((line) => line.x.map((_, k) => point(line, k, line.x.length < 25 ? 6 : 0.5)));
+  const crosses = broken.flatMap((line) => {
+    const last = line.y.findLastIndex((value) => value <= y.range[1]);
+    return last < 0 ? [] : [{ ...point(line, last, 13), marker: "x" }];
+  });
+  const level =
+    metric === data.metrics[0] && view().level !== null ? [{ x: x.range, y: [view().level, view().level] }] : [];
+  $("curves").ariaLabel = `${label(metric)} against ${label(cost)}. The table next to it has the final values.`;
+  plot("curves", x, y, [
+    ["multi_line", others, { line_color: GREY, line_alpha: 0.45 }],
+    ["multi_line", level, { line_color: "#8b95a4", line_dash: "dashed" }],
+    ["patches", bands, { fill_color: field("colour"), fill_alpha: 0.16, line_color: null }],
+    ["multi_line", broken, { line_color: field("colour"), line_width: 1.5 }],
+    [
+      "multi_line",
+      lines,
+      { line_color: field("colour"), line_dash: field("dash"), line_width: 2.6, line_join: "round" },
+    ],
+    ["scatter", crosses, { ...POINTS, line_width: 2.5 }],
+    ["scatter", points, POINTS],
+  ]);
+}
+
+function drawTable() {
+  const [metric, cost, { level, variants }] = [$("metric").value, $("cost").value, view()];
+  const final = (name, title) => ({ title, sign: data.columns[name].higher ? -1 : 1, of: (one) => one.final[name] });
+  const extra = [
+    [`${metric}.worst`, "worst tenth"],
+    ["epsilon", "ε"],
+  ].filter(([name]) => name !== metric && data.columns[name]);
+  const toLevel = {
+    title: `${label(cost)} to ${number(level).replace("-", "-\u2060")}`,
+    sign: 1,
+    of: (one) => one.toLevel[cost],
+  };
+  const hasLevel = level !== null && metric === data.metrics[0];
+  const columns = [
+    { title: "variant", sign: 1, of: (one) => [one.name] },
+    final(metric, `final ${label(metric)}`),
+    ...extra.map(([name, title]) => final(name, title)),
+    hasLevel ? toLevel : final(cost, `${label(cost)} in total`),
+  ];
+  const sorting = columns[state.sorting?.place] ? state.sorting : { place: hasLevel ? columns.length - 1 : 1, turn: 1 };
+  const sign = columns[sorting.place].sign * sorting.turn;
+  const compare = (first, second) => {
+    const [a, b] = [first, second].map((one) => columns[sorting.place].of(one)?.[0] ?? null);
+    if (a === null || b === null) return (a === null) - (b === null);
+    return sign * (typeof a === "string" ? a.localeCompare(b, "en", { numeric: true }) : a - b);
+  };
+  const heads = columns.map(({ title }, place) => {
+    const isSorted = place === sorting.place;
+    const onclick = () => {
+      state.sorting = { place, turn: isSorted ? -sorting.turn : 1 };
+      drawTable();
+    };
+    const button = make("button", { type: "button", onclick }, title, isSorted ? `\u00a0${sign > 0 ? "↑" : "↓"}` : "");
+    const ariaSort = isSorted ? (sign > 0 ? "ascending" : "descending") : null;
+    return make("th", { scope: "col", className: place ? "number" : "", ariaSort }, button);
+  });
+  const rows = [...variants].sort(compare).map((variant) => {
+    const onchange = (event) => {
+      state.ticked.set(variant.name, event.target.checked);
+      drawFigures();
+    };
+    const box = make("input", { type: "checkbox", checked: isTicked(variant), onchange });
+    box.style.accentColor = colourOf(variant);
+    const cells = columns.slice(1).map(({ of }) => {
+      const [, median, quartiles] = of(variant) ?? [null, "–", ""];
+      return make("td", { className: "number" }, median, make("small", {}, quartiles));
+    });
+    return make("tr", {}, make("th", { scope: "row" }, make("label", {}, box, variant.name)), ...cells);
+  });
+  $("ranking").replaceChildren(make("thead", {}, make("tr", {}, ...heads)), make("tbody", {}, ...rows));
+}
+
+function heat(share) {
+  const place = (Number.isNaN(share) ? 1 : Math.min(Math.max(share, 0), 1)) * (HEAT.length - 1);
+  const k = Math.min(Math.floor(place), HEAT.length - 2);
+  const channel = (colour, at) => parseInt(HEAT[colour].slice(at, at + 2), 16);
+  return `rgb(${[0, 2, 4].map((at) => Math.round(channel(k, at) + (place - k) * (channel(k + 1, at) - channel(k, at))))})`;
+}
+
+// Creates a panel for the first variants with frames, and gives the slider all their rounds.
+function setUpGraph() {
+  const variants = ticked()
+    .filter((variant) => variant.graph)
+    .slice(0, PANELS)
+    .sort((a, b) => a.look - b.look);
+  $("graph").hidden = !variants.length;
+  state.graphs = variants.map((variant) => {
+    const arrays = ["places", "edges", "errors", "bytes"].map((name) => [
+      name,
+      decode(variant.graph[name], Float32Array),
+    ]);
+    const [canvas, facts] = [
+      make("canvas", { role: "img", ariaLabel: `The graph of ${variant.name}` }),
+      make("span", {}),
+    ];
+    const title = make("strong", {}, variant.name);
+    title.style.color = colourOf(variant);
+    const figure = make("figure", {}, make("figcaption", {}, title, facts), canvas);
+    return { ...variant.graph, ...Object.fromEntries(arrays), canvas, facts, figure };
+  });
+  $("panels").replaceChildren(...state.graphs.map((graph) => graph.figure));
+  if (!variants.length) return;
+  // A slider at its end follows a study that runs. At first, it shows the last round that all panels have.
+  const slider = $("slider");
+  const before = Number(slider.value) < state.moments.length - 1 ? state.moments[slider.value] : Infinity;
+  const common = Math.min(...state.graphs.map((graph) => graph.clock.at(-1)));
+  const wanted = state.moments.length || !data.hasEnded ? before : common;
+  state.moments = [...new Set(state.graphs.flatMap((graph) => graph.clock))].sort((a, b) => a - b);
+  slider.max = state.moments.length - 1;
+  slider.value = state.moments.findLastIndex((moment) => moment <= wanted);
+  drawGraphs();
+}
+
+function drawGraphs() {
+  if (!state.graphs.length) return;
+  const moment = state.moments[$("slider").value];
+  const frames = state.graphs.map((graph) => {
+    const k = Math.max(
+      graph.clock.findLastIndex((clock) => clock <= moment),
+      0,
+    );
+    const [n, m] = [graph.places.length / 2, graph.edges.length / 2];
+    const earlier = (value, e) => (k && $("traffic").value === "step" ? value - graph.bytes[(k - 1) * m + e] : value);
+    const errors = graph.errors.subarray(k * n, (k + 1) * n);
+    const honest = Array.from(errors).filter((_, node) => !graph.byzantine.includes(node));
+    return { k, errors, honest, bytes: Array.from(graph.bytes.subarray(k * m, (k + 1) * m), earlier) };
+  });
+  const isWhole = $("span").value === "run";
+  let [low, high] = extent(
+    isWhole ? state.graphs.flatMap((graph) => graph.span) : frames.flatMap((frame) => frame.honest),
+  );
+  if (!(high - low > 0.01)) [low, high] = low > high ? [0, 1] : [low - 0.5, high + 0.5];
+  const most = extent(frames.flatMap((frame) => frame.bytes))[1];
+  // If all edges of each graph carry about the same traffic, thin lines show as much as thick ones.
+  const isEven = frames.map((frame) => extent(frame.bytes)).every(([least, largest]) => least >= 0.7 * largest);
+  state.graphs.forEach((graph, place) => {
+    const { k, honest } = frames[place];
+    const mean = honest.reduce((sum, error) => sum + 10 ** error, 0) / honest.length;
+    // Runs have their frames at different moments, and some end earlier.
+    const when = moment === graph.clock[k] ? "" : ` (${graph.unit} ${number(graph.clock[k])})`;
+    graph.facts.textContent = `mean error ${number(mean)}, ${number(graph.spent[k])} ${graph.cost}${when}`;
+    paint(graph, frames[place], (error) => heat((error - low) / (high - low)), most, isEven);
+  });
+  const distinct = (name) => [...new Set(state.graphs.map((graph) => graph[name]))].join(" or ");
+  $("moment").textContent =
+    `${distinct("unit")} ${moment.toLocaleString("en", { maximumFractionDigits: moment < 10 ? 3 : 1 })}`;
+  const [title, bar, ticks] = $("colours").children;
+  title.textContent = `colour: ${distinct("label")}`;
+  bar.style.background = `linear-gradient(to right, ${HEAT.map((colour) => `#${colour}`)})`;
+  const rounded = (share) => number(Number((10 ** (low + share * (high - low))).toPrecision(2)));
+  ticks.replaceChildren(...[0, 0.5, 1].map((share) => make("span", {}, rounded(share))));
+  const cross = state.graphs.some((graph) => graph.byzantine.length) ? " A cross marks a Byzantine node." : "";
+  $("graph-note").textContent =
+    `Width: traffic, up to ${number(most)} bytes on an edge. Seed ${distinct("seed")}.${cross}`;
+}
+
+// Draws one frame on the canvas of a panel. A canvas keeps the slider fast for thousands of edges.
+function paint(graph, frame, colour, most, isEven) {
+  const { canvas, places, edges } = graph;
+  const [width, height, n] = [canvas.clientWidth, canvas.clientHeight, places.length / 2];
+  [canvas.width, canvas.height] = [width * devicePixelRatio, height * devicePixelRatio];
+  const pen = canvas.getContext("2d");
+  pen.scale(devicePixelRatio, devicePixelRatio);
+  const radius = Math.min(Math.max((0.15 * Math.min(width, height)) / Math.sqrt(n), 1.5), 11);
+  const [xs, ys] = [0, 1].map((axis) => Array.from({ length: n }, (_, node) => places[2 * node + axis]));
+  const [[left, right], [bottom, top]] = [extent(xs), extent(ys)];
+  const room = (size, span) => (size - 4 * radius - 8) / (span || 1e-9);
+  const zoom = Math.min(room(width, right - left), room(height, top - bottom));
+  const at = (node) => [
+    width / 2 + zoom * (xs[node] - (left + right) / 2),
+    height / 2 - zoom * (ys[node] - (bottom + top) / 2),
+  ];
+  pen.lineCap = "round";
+  frame.bytes.forEach((bytes, e) => {
+    const share = most > 0 ? bytes / most : 0;
+    pen.strokeStyle = `rgba(70, 84, 104, ${0.14 + (isEven ? 0.34 : 0.6) * Math.sqrt(share)})`;
+    pen.lineWidth = 0.4 + (isEven ? 0.17 : 0.9) * radius * share;
+    pen.beginPath();
+    pen.moveTo(...at(edges[2 * e]));
+    pen.lineTo(...at(edges[2 * e + 1]));
+    pen.stroke();
+  });
+  const dot = (node, size, fill, outline) => {
+    [pen.fillStyle, pen.strokeStyle, pen.lineWidth] = [fill, outline, size / 8];
+    pen.beginPath();
+    pen.arc(...at(node), size, 0, 2 * Math.PI);
+    pen.fill();
+    pen.stroke();
+  };
+  for (const [node, error] of frame.errors.entries()) dot(node, radius, colour(error), "#2b3440");
+  Object.assign(pen, { textAlign: "center", textBaseline: "middle", font: `12px ${FONT}` });
+  if (n <= 24) {
+    pen.fillStyle = "#16202c";
+    for (const [node, name] of graph.names.entries()) {
+      pen.fillText(name, Math.min(Math.max(at(node)[0], 30), width - 30), at(node)[1] - radius - 6);
+    }
+  }
+  for (const node of graph.byzantine) {
+    const [[x, y], arm] = [at(node), 0.6 * radius + 1];
+    dot(node, 1.3 * radius + 2, "#000", "#fff");
+    pen.lineWidth = 2;
+    pen.stroke(new Path2D(`M${x - arm} ${y - arm}l${2 * arm} ${2 * arm}m0 ${-2 * arm}l${-2 * arm} ${2 * arm}`));
+  }
+  canvas.onmousemove = ({ offsetX, offsetY }) => {
+    const node = xs.findIndex((_, k) => Math.hypot(at(k)[0] - offsetX, at(k)[1] - offsetY) <= radius + 2);
+    canvas.title = node < 0 ? "" : `node ${graph.names[node] ?? node}: ${number(10 ** frame.errors[node])}`;
+  };
+}
+
+function togglePlay() {
+  const slider = $("slider");
+  const isAtEnd = () => Number(slider.value) >= Number(slider.max);
+  if (state.timer) {
+    state.timer = clearInterval(state.timer);
+  } else {
+    if (isAtEnd() || !slider.dataset.isMoved) slider.value = 0;
+    slider.dataset.isMoved = "yes";
+    const step = () => {
+      slider.stepUp();
+      drawGraphs();
+      if (isAtEnd()) togglePlay();
+    };
+    state.timer = setInterval(step, Math.min(400, 7000 / state.moments.length));
+  }
+  $("play").textContent = state.timer ? "Pause" : "Play";
+}
+
+function drawClients() {
+  const first = ticked().find((variant) => variant.clients);
+  $("clients").hidden = !first;
+  if (!first) return;
+  const { names, metrics, records, count, seed } = first.clients;
+  const keys = Object.keys(metrics).sort((a, b) => (b === data.metrics[0]) - (a === data.metrics[0]));
+  const metric = menu("client-metric", keys, (name) => metrics[name].label);
+  const variants = ticked().filter((one) => one.clients?.count === count && one.clients.metrics[metric]);
+  const values = variants.map((variant) => listed(variant.clients.metrics[metric].values));
+  const sign = metrics[metric].higher ? 1 : -1;
+  const order = names.map((_, client) => client).sort((a, b) => sign * (values[0][a] - values[0][b]));
+  const points = variants.flatMap((variant, k) =>
+    order.map((client, place) => ({
+      ...lookOf(variant),
+      fill: colourOf(variant),
+      x: place + (0.5 * (k + 0.5)) / variants.length - 0.25,
+      y: values[k][client],
+      size: names.length > 60 ? 4 : 9,
+      tip: `${variant.name}, client ${names[client]} (${records[client]} records): ${number(values[k][client])}`,
+    })),
+  );
+  const x = { title: "client, the worst first", type: "linear", range: [-0.7, names.length - 0.3] };
+  if (names.length <= 40) Object.assign(x, { ticks: [...order.keys()], names: order.map((client) => names[client]) });
+  plot("client-chart", x, axisOf(metrics[metric].label, values.flat(), false), [["scatter", points, POINTS]]);
+  const some = names.length < count ? ` The figure shows ${names.length} of ${count} clients.` : "";
+  $("client-note").replaceChildren(...legend(variants), `Seed ${seed}, in the order of ${first.name}.${some}`);
+}
+
+function legend(items) {
+  return items.map((item) => {
+    const entry = make("span", {}, `${"●■▲◆"[item.look % 4]}\u00a0${item.name}\u2003`);
+    entry.style.color = colourOf(item);
+    return entry;
+  });
+}
+
+function drawTuning() {
+  $("tuning").hidden = !data.tuning;
+  if (!data.tuning) return;
+  const { higher, isSearch } = data.tuning;
+  const isHidden = (cell) =>
+    view()?.variants.some((one) => one.name.replace("†", "") === cell.variant && state.ticked.get(one.name) === false);
+  const cells = data.tuning.cells.filter(
+    (cell) => (!cell.view || !view()?.title || cell.view === view().title) && !isHidden(cell),
+  );
+  const keys = [...new Set(data.tuning.cells.flatMap((cell) => Object.keys(cell.values)))];
+  const key = menu("parameter", [...keys, ...(isSearch ? ["trial"] : [])]);
+  const placeOf = (cell) => (key === "trial" ? cell.trial : cell.values[key]);
+  const shown = cells.filter((cell) => placeOf(cell) !== undefined);
+  const places = shown.map(placeOf);
+  const names = places.some((place) => typeof place !== "number") ? [...new Set(places.map(String))] : null;
+  const x = names
+    ? { title: key, type: "linear", range: [-0.6, names.length - 0.4], ticks: [...names.keys()], names }
+    : axisOf(key, places, key !== "trial" && extent(places)[0] > 0 && extent(places)[1] > 20 * extent(places)[0]);
+  // Cells that are far worse than most would hide the differences between the good ones. They are drawn at the border.
+  const values = shown
+    .map((cell) => cell.value)
+    .filter(Number.isFinite)
+    .sort((a, b) => a - b);
+  const top = !higher && values[0] > 0 ? 100 * values[values.length >> 1] : null;
+  const y = axisOf(
+    data.tuning.label,
+    values.filter((value) => !top || value <= top),
+    !higher && values[0] > 0,
+  );
+  const points = shown.map((cell) => {
+    const isOff = cell.value === null || cell.value > y.range[1];
+    const settings = Object.entries(cell.values).map(([name, value]) => `${name} = ${value}`);
+    return {
+      ...lookOf({ look: cell.look }),
+      ...(isOff && { marker: "x" }),
+      x: names ? names.indexOf(String(placeOf(cell))) : placeOf(cell),
+      y: isOff ? y.range[higher ? 0 : 1] : cell.value,
+      fill: cell.pruned ? "#fff" : colourOf(cell),
+      size: isOff ? 11 : 8,
+      tip: `${cell.variant}, ${settings.join(", ")}: ${number(cell.value)}${cell.pruned ? " (pruned)" : ""}`,
+    };
+  });
+  // Crosses and rings need some room at the borders.
+  const [low, high] = y.range;
+  y.range =
+    y.type === "log"
+      ? [low / (high / low) ** 0.05, high * (high / low) ** 0.05]
+      : [1.05 * low - 0.05 * high, 1.05 * high - 0.05 * low];
+  const rings = points.filter((_, k) => shown[k].selected);
+  plot("tuning-chart", x, y, [
+    ["scatter", rings, { size: 21, fill_color: null, line_color: field("colour"), line_width: 2 }],
+    ["scatter", points, { ...POINTS, fill_alpha: 0.8, line_width: 1.3 }],
+  ]);
+  const variants = new Map(shown.map((cell) => [cell.variant, { name: cell.variant, look: cell.look }]));
+  const notes = [
+    rings.length && "A ring marks the selected cell.",
+    shown.some((cell) => cell.pruned) && "Hollow cells were pruned, and show their value then.",
+    points.some((point) => point.marker === "x") && "A cross is a cell without a value, or far off the scale.",
+  ];
+  $("tuning-note").replaceChildren(...legend([...variants.values()]), notes.filter(Boolean).join(" "));
+}
+
+function drawFigures() {
+  if (view()) drawCurves();
+  setUpGraph();
+  drawClients();
+  drawTuning();
+}
+
+function draw() {
+  $("results").hidden = !data.views.length;
+  const title = menu(
+    "view",
+    data.views.map((one) => one.title),
+  );
+  const headlines = [...document.querySelectorAll("[data-view]")];
+  const headline = headlines.find((one) => one.dataset.view === title) ?? headlines[0];
+  for (const one of headlines) one.hidden = one !== headline;
+  menu("metric", data.metrics, label);
+  menu("cost", data.costs, label);
+  if (view()) drawTable();
+  drawFigures();
+}
+
+function update(next) {
+  // These fragments come from fedsim's templates, which escape all names.
+  for (const [id, text] of Object.entries(next.html)) if (text !== data.html[id]) $(id).innerHTML = text;
+  data = next;
+  draw();
+}
+
+async function follow(version) {
+  try {
+    const response = await fetch("data", { headers: version ? { "If-None-Match": version } : {} });
+    if (response.status === 200) {
+      const next = await response.json();
+      // The sections below the figures are written when all runs have ended.
+      if (next.hasEnded && !data.hasEnded) return location.reload();
+      if (version || JSON.stringify(next.html) !== JSON.stringify(data.html) || !data.hasEnded) update(next);
+      version = response.headers.get("ETag");
+    }
+    $("offline").hidden = response.status < 400;
+  } catch (error) {
+    if (!(error instanceof TypeError && /fetch|network|load failed/i.test(error.message))) throw error;
+    $("offline").hidden = false;
+  }
+  setTimeout(follow, 2000, version);
+}
+
+const SCALES = { auto: "automatic", none: "linear", y: "log y", x: "log x", xy: "log x and y" };
+menu("scale", Object.keys(SCALES), (name) => SCALES[name]);
+menu("span", ["run", "moment"], (name) => (name === "run" ? "the whole run" : "this moment"));
+menu("traffic", ["total", "step"], (name) => (name === "total" ? "bytes so far" : "the last step"));
+for (const select of document.querySelectorAll("select")) {
+  select.onchange = () => {
+    select.dataset.chosen = select.value;
+    draw();
+  };
+}
+$("slider").oninput = () => {
+  $("slider").dataset.isMoved = "yes";
+  drawGraphs();
+};
+$("play").onclick = togglePlay;
+addEventListener("resize", drawGraphs);
+addEventListener("beforeprint", () => {
+  for (const details of document.querySelectorAll("#details > details")) details.open = true;
+});
+draw();
+if (document.body.dataset.live === "server") setTimeout(follow, 2000);
+if (document.body.dataset.live === "notebook")
+  addEventListener("message", (event) => event.source === parent && event.data?.pool && update(event.data));

@@ -1,0 +1,185 @@
+"""Shows the page of a study while it runs: from a server on the loopback address, or in a notebook.
+
+Both only read the folder, and run none of its code.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import sys
+import threading
+import zlib
+from contextlib import suppress
+from html import escape
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+from fedsim.errors import FedsimError, InputError
+from fedsim.report.page import html, live_data
+from fedsim.results.folder import FRAMES, RUN
+from fedsim.results.recorder import PARQUET, STREAM
+from fedsim.results.result import STUDY, Folder, Result, StudyResult, Subset, load
+
+PAUSE = 2.0  # seconds between two updates
+HOST = "127.0.0.1"
+
+
+class Watch:
+    """The page of a run or a study that follows its folder.
+
+    Attributes:
+        folder: the folder, which need not exist yet.
+        url: the address of the page, or an empty text in a notebook.
+    """
+
+    def __init__(self, folder: Folder) -> None:
+        self.folder, self.url = Path(folder), ""
+        self._runs: dict[Path, tuple[Any, Result]] = {}  # runs that were read, with the state of their files
+        self._state: Any = None
+        self._data: dict[str, Any] = {}
+        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._server: ThreadingHTTPServer | None = None
+
+    def __repr__(self) -> str:
+        return f"Watching {self.folder}" + (f" at {self.url}" if self.url else "")
+
+    def close(self) -> None:
+        """Stop the updates, and the server if there is one."""
+        self._closed.set()
+        if self._server:
+            self._server.shutdown()
+            self._server.server_close()
+
+    def wait(self) -> None:
+        """Return when another thread has called `close`."""
+        while not self._closed.wait(1.0):  # Windows handles Ctrl-C between two waits only.
+            pass
+
+    def _result(self) -> tuple[Result | StudyResult | None, Any]:
+        """Return the folder's content and the state of its files. Runs whose files are unchanged are not read again."""
+        if not any((self.folder / name).exists() for name in (RUN, STUDY)):
+            return None, ()
+        result = load(self.folder)
+        if isinstance(result, Result):
+            return self._kept(result), self._runs[result.folder][0]
+        tuning = result.tuning
+        tuning = tuning and Subset(tuning.folder, tuple(map(self._kept, tuning.runs)), tuning)
+        study = Subset(self.folder, tuple(map(self._kept, result.runs)), result, tuning)
+        return study, (result.facts, [self._runs[run.folder][0] for run in study.cells])
+
+    def _kept(self, run: Result) -> Result:
+        state: list[Any] = []
+        for name in (RUN, STREAM, PARQUET, FRAMES):
+            with suppress(FileNotFoundError):
+                stat = (run.folder / name).stat()
+                state += [name, stat.st_mtime_ns, stat.st_size]
+        before, kept = self._runs.get(run.folder, ([], run))
+        kept = kept if before[:-1] == state else run
+        # A run whose process was killed changes its status, but no file.
+        self._runs[run.folder] = [*state, kept.status], kept
+        return kept
+
+    def data(self) -> dict[str, Any]:
+        """Return the data of the page. They are only computed again if files have changed."""
+        with self._lock:
+            try:
+                result, state = self._result()
+                if state != self._state:
+                    self._data, self._state = live_data(result, self.folder), state
+            except (FedsimError, OSError):
+                # A run may have replaced a file while it was read. The next call sees the new one.
+                self._runs.clear()
+                if not self._data:
+                    raise
+            return self._data
+
+    def serve(self, port: int) -> None:
+        """Start the server in a thread.
+
+        Raises:
+            InputError: the port cannot be used.
+        """
+        token, watch = secrets.token_urlsafe(16), self
+        self.data()
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                # Another host name means that a foreign site has pointed its name at this machine.
+                is_local = (self.headers["Host"] or "").partition(":")[0] in (HOST, "localhost")
+                secret, slash, name = self.path.removeprefix("/").partition("/")
+                if not (
+                    is_local
+                    and slash
+                    and name in ("", "data")
+                    and secrets.compare_digest(secret.encode(), token.encode())
+                ):
+                    return self.send_error(404)
+                body = (json.dumps(watch.data()) if name else watch._page()).encode()
+                version = f'"{zlib.crc32(body)}"'
+                is_known = self.headers["If-None-Match"] == version
+                self.send_response(304 if is_known else 200)
+                self.send_header("Content-Type", f"{'application/json' if name else 'text/html'}; charset=utf-8")
+                for header in (("ETag", version), ("Cache-Control", "no-store"), ("Referrer-Policy", "no-referrer")):
+                    self.send_header(*header)
+                self.end_headers()
+                with suppress(ConnectionError):
+                    self.wfile.write(b"" if is_known else body)
+
+            def log_message(self, format: str, *args: Any) -> None:
+                """Write no log, which would contain the token."""
+
+        try:
+            self._server = ThreadingHTTPServer((HOST, port), Handler)
+        except (OSError, OverflowError) as error:
+            raise InputError(f"--port {port}: this port cannot be used ({error}). Choose another one") from None
+        self.url = f"http://{HOST}:{self._server.server_port}/{token}/"
+        threading.Thread(target=self._server.serve_forever, daemon=True).start()
+
+    def _page(self) -> str:
+        data = self.data()
+        with self._lock:  # matplotlib draws in one thread at a time.
+            return html(load(self.folder) if data["hasEnded"] else None, "server", data)
+
+    def display(self) -> None:
+        """Show the page in the notebook. A thread passes new data to it through a second, invisible output."""
+        from IPython.display import Javascript, display
+
+        name, data = f"fedsim-{secrets.token_hex(8)}", self.data()
+        frame = f'<iframe id="{name}" sandbox="allow-scripts" style="width: 100%; height: 980px; border: 0"'
+        display({"text/html": f'{frame} srcdoc="{escape(html(None, "notebook", data))}"></iframe>'}, raw=True)
+        handle = display(Javascript(""), display_id=True)
+
+        def follow(shown: dict[str, Any]) -> None:
+            while handle and not shown["hasEnded"] and not self._closed.wait(PAUSE):
+                if (now := self.data()) is not shown:
+                    shown, target = now, f'document.getElementById("{name}")'
+                    # A saved notebook runs this script before the page has loaded, so it also waits for that.
+                    send = f'() => {target}?.contentWindow.postMessage({json.dumps(now)}, "*")'
+                    handle.update(
+                        Javascript(f'{{const send = {send}; send(); {target}?.addEventListener("load", send)}}')
+                    )
+
+        threading.Thread(target=follow, args=(data,), daemon=True).start()
+
+
+def watch(folder: Folder, port: int | None = None) -> Watch:
+    """Show the page of a run or a study, and update it every two seconds. The call returns at once.
+
+    In Jupyter, the page appears below the cell, and is updated until all runs have ended. Elsewhere, a server on
+    127.0.0.1 shows it at the `url` of the returned object, until you call its method `close`.
+
+    Args:
+        folder: the folder of the results. It need not exist yet.
+        port: the port of the server (default: any free one). With a port, a notebook also gets a server.
+
+    Raises:
+        InputError: the folder is damaged, or the port cannot be used.
+    """
+    page, ipython = Watch(folder), sys.modules.get("IPython")
+    if port is None and ipython and "ipykernel" in sys.modules and ipython.get_ipython():
+        page.display()
+    else:
+        page.serve(port or 0)
+    return page

@@ -1,0 +1,193 @@
+"""The answer of a study in a few columns and one sentence. The terminal, notebooks and the report all show it."""
+
+from __future__ import annotations
+
+import base64
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from html import escape
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedsim.columns import column_of
+from fedsim.errors import InputError
+from fedsim.results.comparison.choices import main_metric, scarce_cost, tuned_goal
+from fedsim.results.comparison.conclusion import Verdict, verdicts
+from fedsim.results.comparison.curves import broke_off, cost_to_reach, edge_notes, outcomes
+from fedsim.results.comparison.grouping import Lines, grouped, reported_axis
+from fedsim.results.comparison.tables import lines_of, short
+from fedsim.results.result import Folder, Result, StudyResult, several
+
+ROWS = 12  # variants in a table, the best first
+
+Spread = tuple[float, float, float] | str
+"""Lower quartile, median and upper quartile over runs, or the reason why there are none."""
+
+
+@dataclass(frozen=True)
+class View:
+    """The variants for one value of the reported axis, or all of them.
+
+    Attributes:
+        title: the value, or an empty text.
+        lines: the runs of each variant, the best one first.
+        verdict: the comparison of the variants, if there are several and all runs have ended.
+        level: the value of the metric to which costs refer, or None for total costs.
+    """
+
+    title: str
+    lines: Lines
+    verdict: Verdict | None
+    level: float | None
+
+
+@dataclass(frozen=True)
+class Answer:
+    """The final values of a run or a study, its main cost, and the conclusion. Print it, or show it in a notebook.
+
+    Attributes:
+        result: the run or study.
+        metric: the main metric, or an empty text if nothing has been observed.
+        cost: the main cost.
+        views: the variants for each value of the reported axis.
+    """
+
+    result: Result | StudyResult
+    metric: str
+    cost: str
+    views: list[View]
+
+    @property
+    def sentences(self) -> list[str]:
+        """The conclusion for each view."""
+        return [f"{view.title}: " * bool(view.title) + f"{view.verdict}." for view in self.views if view.verdict]
+
+    @property
+    def notes(self) -> list[str]:
+        """What a reader of the tables needs to know."""
+        seeds = sorted({len(runs) for view in self.views for runs in view.lines.values()})
+        count = " to ".join(dict.fromkeys(map(str, seeds[:1] + seeds[-1:])))
+        notes = ["One seed." if seeds == [1] else f"Medians and quartiles of {count} seeds."] if seeds else []
+        if (most := max((len(view.lines) for view in self.views), default=0)) > ROWS:
+            notes.append(f"The best {ROWS} of {most} variants; `fedsim compare` shows all.")
+        return [*notes, *edge_notes(self.result)]
+
+    def table(self, view: View) -> tuple[list[str], list[tuple[str, list[Spread]]]]:
+        """Return the headings and the rows of a view's table."""
+        runs = [run for own in view.lines.values() for run in own]
+        extra = {f"{self.metric}.worst": "worst tenth", "epsilon": "epsilon"}
+        finals = {self.metric: f"final {self.metric}"} | {c: t for c, t in extra.items() if any(r.has(c) for r in runs)}
+        cost = self.cost if view.level is None else f"{self.cost} to {view.level:g}"
+        rows = [
+            (name, [*(final_value(own, c) for c in finals), paid(own, self.cost, self.metric, view.level)])
+            for name, own in [*view.lines.items()][:ROWS]
+        ]
+        return ["variant", *finals.values(), cost], rows
+
+    def __str__(self) -> str:
+        """Return the answer as Markdown."""
+        lines = [self._title(), ""]
+        for view in self.views:
+            heads, rows = self.table(view)
+            cells = [[name, *(" ".join(filter(None, texts(spread))) for spread in row)] for name, row in rows]
+            lines += [*([f"*{view.title}*", ""] if view.title else []), *lines_of(heads, cells), ""]
+        return "\n".join([*lines, *self.sentences, "", *(f"- {note}" for note in self._all_notes())]).strip()
+
+    __repr__ = __str__
+
+    def _title(self) -> str:
+        return f"{self.result.facts['name']}: {self.result.status}, in `{self.result.folder}`"
+
+    def _all_notes(self) -> list[str]:
+        return [*self.notes, *dict.fromkeys(note for run in self.result.runs for note in run.facts.get("notes", ()))]
+
+    def _repr_mimebundle_(self, **_: Any) -> dict[str, str]:
+        """Show the conclusion, the table and the curve in a notebook."""
+        parts = [f"<p><strong>{escape(sentence)}</strong></p>" for sentence in self.sentences]
+        for view in self.views:
+            heads, rows = self.table(view)
+            cells = [[name, *(" ".join(filter(None, texts(spread))) for spread in row)] for name, row in rows]
+            body = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text in row)}</tr>" for row in cells)
+            head = "".join(f"<th>{escape(text)}</th>" for text in heads)
+            parts.append(f"<table><caption>{escape(view.title)}</caption><tr>{head}</tr>{body}</table>")
+        small = "<br>".join(map(escape, [*self._all_notes(), self._title().replace("`", "")]))
+        html = "".join([*parts, self._curve(), f"<p><small>{small}</small></p>"])
+        return {"text/plain": str(self), "text/markdown": str(self), "text/html": html}
+
+    def _curve(self) -> str:
+        from fedsim.results.plots import best_of, plot
+
+        with tempfile.TemporaryDirectory() as folder, suppress(InputError):
+            shown = best_of(self.result, self.metric) if self.views else self.result
+            (file,) = plot(shown, metric=self.metric or None, against=self.cost or None, out=Path(folder, "curve.png"))
+            picture, width = base64.b64encode(file.read_bytes()).decode(), 480 if len(self.views) == 1 else 800
+            return f'<img alt="{escape(self.metric)}" width="{width}" src="data:image/png;base64,{picture}">'
+        return ""
+
+
+def answer(folder: Folder) -> Answer:
+    """Return the answer of a run or a study, which need not be finished. An unfinished study names no winner.
+
+    The cost refers to a level of the metric if the study was tuned for one, or if the conclusion compares costs.
+    Otherwise it is the total.
+
+    Raises:
+        InputError: the folder is neither a run nor a study.
+    """
+    (result,) = several(folder)
+    if all(run.metrics.empty for run in result.runs):
+        return Answer(result, "", "", [])
+    metric, cost, tuned = main_metric(result), scarce_cost(result), tuned_goal([result])
+    said, sign = verdicts(result, metric, cost), -1 if column_of(metric).higher_is_better else 1
+    views = []
+    for title, lines in grouped("answer", [result], reported_axis([result])).items():
+        verdict = said.get(title)
+        level = tuned[1] if tuned and tuned[0] == metric else verdict.level if verdict else None
+
+        def rank(name: str, lines: Lines = lines, level: float | None = level) -> tuple[float, float]:
+            spent = "" if level is None else paid(lines[name], cost, metric, level)
+            final = final_value(lines[name], metric)
+            return np.inf if isinstance(spent, str) else spent[1], np.inf if isinstance(final, str) else sign * final[1]
+
+        views.append(View(title, {name: lines[name] for name in sorted(lines, key=rank)}, verdict, level))
+    return Answer(result, metric, cost, views)
+
+
+def final_value(runs: Sequence[Result], column: str) -> Spread:
+    """Return the last value of a column. If a run broke off, the variant has no final metric."""
+    if column_of(column).kind == "metric" and (lost := [run for run in runs if broke_off(run)]):
+        return lost[0].outcome if len(runs) == 1 else outcomes(lost)
+    curves = [values[~np.isnan(values)] for run in runs if run.has(column) for values in [run.column(column)]]
+    ends = [float(curve[-1]) for curve in curves if len(curve)]
+    is_exposed = column == "epsilon" and any(not run.metrics.empty for run in runs)
+    return quartiles(ends) if ends else "not private" if is_exposed else "–"
+
+
+def paid(runs: Sequence[Result], cost: str, metric: str, level: float | None) -> Spread:
+    """Return the cost from which on the metric stays at the level, or the total cost if there is no level."""
+    if level is None:
+        return final_value(runs, cost)
+    seen = [run for run in runs if run.has(cost) and run.has(metric)]
+    costs = [None if broke_off(run) else cost_to_reach(run.metrics, cost, metric, level) for run in seen]
+    known = [value for value in costs if value is not None]
+    return "–" if not costs else quartiles(known) if len(known) == len(costs) else "not reached"
+
+
+def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
+    """Return the lower quartile, the median and the upper quartile."""
+    if len(set(values)) == 1:
+        return values[0], values[0], values[0]
+    low, middle, high = np.quantile(values, [0.25, 0.5, 0.75], method="linear" if max(values) < np.inf else "nearest")
+    return float(low), float(middle), float(high)
+
+
+def texts(spread: Spread) -> tuple[str, str]:
+    """Return the median and the quartiles as texts. The second one is empty if they look the same."""
+    if isinstance(spread, str):
+        return spread, ""
+    low, middle, high = map(short, spread)
+    return middle, "" if low == high else f"[{low}, {high}]"

@@ -1,0 +1,160 @@
+"""Draws the graph of a run with the error of each node and the traffic of each edge, for some rounds or as a film."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.errors import InputError, did_you_mean
+from fedsim.files import writing
+from fedsim.results.comparison.curves import EDGE
+from fedsim.results.comparison.grouping import grouped
+from fedsim.results.figures.figure import FORMATS, Drawing, Width, as_label, inches_of, panels, save
+from fedsim.results.frames import Frames, read_frames
+from fedsim.results.ownership import refuse_traps
+from fedsim.results.result import Folder, several
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+MOST = 4  # variants in a figure by default
+COLOURS = "RdYlBu_r"
+
+
+def plot_graph(
+    result: Folder | Sequence[Folder],
+    *,
+    at: Sequence[float] | None = None,
+    variants: Sequence[str] | None = None,
+    out: str | Path | None = None,
+    width: Width | None = None,
+) -> Drawing:
+    """Draw the graph for the first run of each variant. Colours show the errors of nodes, and widths the bytes so far.
+
+    All panels share the colour scale, and the panels of one round share the scale of the widths. A cross marks a
+    Byzantine node.
+
+    Args:
+        result: one or several results, or their folders.
+        at: rounds or times. Each has a column of panels, which shows the last frame up to it. By default, there is one
+            row of panels, with the last round that all runs have reached.
+        variants: names of the variants to draw (default: the first four).
+        out: a `.png`, `.svg` or `.pdf` file, or a `.gif` file for an animation of all frames. A name without suffix
+            gives all four. The default is `plots/graph` in the folder of the first result.
+        width: width for a paper, as in `plot`.
+
+    Raises:
+        InputError: no run has frames, or there is no such variant.
+    """
+    results = several(result)
+    if out is None:
+        refuse_traps(results[0].folder)
+    file = Path(out) if out else results[0].folder / "plots" / "graph"
+    lines = {name.removesuffix(EDGE): runs for name, runs in grouped("plot", results)[""].items()}
+    for name in (name for name in variants or () if name not in lines):
+        raise InputError(
+            f"plot: there is no variant {name!r}{did_you_mean(name, lines)}. Use one of {', '.join(lines)}"
+        )
+    graphs: dict[str, tuple[Frames, str]] = {}
+    for name in variants or lines:
+        if (variants or len(graphs) < MOST) and (frames := read_frames(lines[name][0].folder)):
+            graphs[name] = frames, "round" if lines[name][0].has("round") else "time"
+    if not graphs or len(graphs) < len(variants or ()):
+        raise InputError(
+            f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
+            " they have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
+        )
+    if at and not all(0 <= clock < np.inf for clock in at):
+        raise InputError(f"plot: at: got {list(at)}. Give rounds or times of at least 0")
+    end = min(frames.clock[-1] for frames, _ in graphs.values())
+    drawings = []
+    if file.suffix != ".gif":
+        drawings.append(_draw(graphs, at or [end], width, lambda figure, _: save(figure, file, FORMATS)))
+    if file.suffix not in FORMATS:
+        film = file if file.suffix == ".gif" else file.with_name(f"{file.name}.gif")
+        drawings.append(_draw(graphs, [end], width, lambda figure, show: _animate(figure, show, graphs, film)))
+    return Drawing([path for drawing in drawings for path in drawing], drawings[0].figure)
+
+
+def _draw(
+    graphs: dict[str, tuple[Frames, str]], at: Sequence[float], width: Width | None, use: Callable[..., Drawing]
+) -> Drawing:
+    """Draw the panels, and pass the figure to `use`, with a function that shows other rounds in it."""
+    from matplotlib.cm import ScalarMappable
+    from matplotlib.colors import LogNorm
+
+    rows, columns = (1, len(graphs)) if len(at) == 1 else (len(graphs), len(at))
+    inches = min(3.2 * columns + 0.9, 11.0) if width is None else inches_of("plot", width)
+    each = (inches - 0.9) / columns
+    spans = np.array([frames.span() for frames, _ in graphs.values()])
+    scale = LogNorm(10 ** spans.min(), 10 ** max(spans.max(), spans.min() + 0.1))
+    with panels(rows, columns, (inches, rows * (each + 0.4)), width is not None) as (figure, axes):
+        grid = axes.T if len(at) == 1 else axes
+        shows = [
+            [_panel(axis, name, *graphs[name], scale, each) for axis in row]
+            for name, row in zip(graphs, grid, strict=True)
+        ]
+
+        def show(clocks: Sequence[float]) -> None:
+            for column, clock in enumerate(clocks):
+                most = max(float(frames.bytes[frames.at(clock)].max()) for frames, _ in graphs.values())
+                for row in shows:
+                    row[column](clock, most)
+
+        show(at)
+        label = " or ".join(dict.fromkeys(frames.label for frames, _ in graphs.values()))
+        figure.colorbar(
+            ScalarMappable(scale, COLOURS), ax=axes, shrink=0.8, aspect=25, label=label
+        ).outline.set_visible(False)
+        return use(figure, show)
+
+
+def _panel(
+    axis: Axes, name: str, frames: Frames, unit: str, scale: Any, inches: float
+) -> Callable[[float, float], None]:
+    """Draw a graph, and return a function that shows a round in it, given the bytes of the widest edge."""
+    from matplotlib.collections import LineCollection
+    from matplotlib.ticker import EngFormatter
+
+    places = frames.layout()
+    size = float(np.clip(inches * 19 / np.sqrt(len(places)), 1.5, 11))  # diameter of a node in points
+    lines = LineCollection(list(places[frames.edges]), colors="#566274", alpha=0.6, capstyle="round")
+    axis.add_collection(lines)
+    style = {"edgecolors": "#2b3440", "linewidths": size / 20, "zorder": 2}
+    dots = axis.scatter(*places.T, s=size**2, c=np.ones(len(places)), cmap=COLOURS, norm=scale, **style)
+    axis.scatter(*places[frames.byzantine].T, s=(1.5 * size) ** 2, marker="X", c="black", edgecolors="white", zorder=3)
+    axis.set_aspect("equal", adjustable="datalim")
+    axis.axis("off")
+
+    def show(clock: float, most: float) -> None:
+        k = frames.at(clock)
+        errors = np.nan_to_num(frames.log_error[k].astype(float), nan=np.inf)
+        dots.set_array(10 ** np.clip(errors, np.log10(scale.vmin), np.log10(scale.vmax)))
+        lines.set_linewidth(list(0.08 + 0.4 * size * frames.bytes[k] / max(most, 1)))
+        sent = EngFormatter("B", places=1)(float(frames.bytes[k].sum(dtype=float)))
+        axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[k]:g}, {sent} sent")
+
+    return show
+
+
+def _animate(figure: Any, show: Callable[..., None], graphs: dict[str, tuple[Frames, str]], file: Path) -> Drawing:
+    """Write all frames of the longest run as a GIF that pauses at its end."""
+    from matplotlib.animation import PillowWriter
+
+    from fedsim.results.figures.fonts import use_fonts, without_glyph_warnings
+
+    clocks = max((frames.clock for frames, _ in graphs.values()), key=lambda clock: clock[-1])
+    writer = PillowWriter(fps=8)
+    use_fonts(figure)
+    with writing(file), without_glyph_warnings():
+        file.parent.mkdir(parents=True, exist_ok=True)
+        figure.draw_without_rendering()
+        figure.set_layout_engine("none")  # The panels must not move between frames.
+        with writer.saving(figure, file, dpi=110):
+            for clock in [*clocks, *[clocks[-1]] * 8]:
+                show([clock])
+                writer.grab_frame()
+    return Drawing([file], figure)
