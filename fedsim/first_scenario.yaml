@@ -23,7 +23,7 @@ record: {every: 5, intervals: {loss: 20}}
 # Each variant changes some settings. All variants share the graph, the data and the random numbers.
 variants:
   EXTRA: {}
-  D-SGD: {algorithm: {kind: decentralized_sgd, eta: 1.0}}
+  D-SGD: {algorithm: {kind: decentralized_sgd, eta: 0.2}}
 
 # The quick version for `fedsim run FILE --short`.
 short: {schedule.horizon: 20}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -42,10 +43,10 @@ def left_behind(error: BaseException) -> str:
     folder = getattr(error, "folder", None)
     if isinstance(error, InputError) or folder is None or not Path(folder).exists():
         return ""
-    on = "" if isinstance(error, Diverged) else continuation(Path(folder))
-    if not on and not isinstance(error, Diverged):
-        return ""  # Nothing was written.
-    return f"\nresults  {folder}{'; ' if on else ''}{on}"
+    if isinstance(error, Diverged):
+        return f"\nresults  {folder}\nreport   fedsim report {shlex.quote(str(folder))}"
+    on = continuation(Path(folder))
+    return f"\nresults  {folder}; {on}" if on else ""  # Otherwise, nothing was written.
 
 
 def leave_job(error: BaseException | None) -> None:

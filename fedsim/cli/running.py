@@ -116,39 +116,42 @@ def sweep(
     """Run all variants for every point of a grid or a search, in parallel. Runs that have already finished are kept."""
     from fedsim.cli.progress import cells_shown
     from fedsim.errors import InputError
-    from fedsim.runtime.user_hooks import hooks
-    from fedsim.scenario.grid import from_command_line
-    from fedsim.scenario.load import load_study
-    from fedsim.scenario.overrides import parsed
-    from fedsim.study import sweep as sweeping
-    from fedsim.study.executors import slurm_executor
 
     if on not in ("local", "slurm"):
         raise InputError(f"--on: got {on}. Use local or slurm; for other executors, call fedsim.sweep in Python")
     if on == "local" and (slurm or jobs):
         raise InputError(f"{'--slurm' if slurm else '--jobs'}: this option is for a cluster. Add --on slurm")
-    texts, axes = from_command_line(values or ())
-    overrides = parsed(texts) | {f"sweep.{key}": given for key, given in axes.items()}
-    if cells:
-        numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
-        print(to_json(numbered) if as_json else "\n".join(f"{k} {a}-{b}" for k, (a, b) in numbered.items()))
-        return
-    executor = None
-    if on == "slurm":
-        root = folder or Path("runs", load_study(scenario, overrides=overrides, short=short).name)
-        executor = slurm_executor(slurm or (), root / "slurm")
-    shown = cells_shown(not (no_progress or as_json), silent=as_json)
-    with summarised(as_json and cell is None), hooks(hook or ()), shown as progress:
-        result = sweeping.sweep(
-            scenario,
-            overrides=overrides,
-            short=short,
-            folder=folder,
-            cell=cell,
-            progress=progress,
-            executor=executor,
-            jobs=jobs,
-        )
+    # The progress appears before the imports, which take seconds.
+    shown = cells_shown(not (no_progress or as_json or cells), silent=as_json)
+    with summarised(as_json and cell is None), shown as progress:
+        from fedsim.runtime.user_hooks import hooks
+        from fedsim.scenario.grid import from_command_line
+        from fedsim.scenario.load import load_study
+        from fedsim.scenario.overrides import parsed
+        from fedsim.study import sweep as sweeping
+        from fedsim.study.executors import slurm_executor
+
+        texts, axes = from_command_line(values or ())
+        overrides = parsed(texts) | {f"sweep.{key}": given for key, given in axes.items()}
+        if cells:
+            numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
+            print(to_json(numbered) if as_json else "\n".join(f"{k} {a}-{b}" for k, (a, b) in numbered.items()))
+            return
+        executor = None
+        if on == "slurm":
+            root = folder or Path("runs", load_study(scenario, overrides=overrides, short=short).name)
+            executor = slurm_executor(slurm or (), root / "slurm")
+        with hooks(hook or ()):
+            result = sweeping.sweep(
+                scenario,
+                overrides=overrides,
+                short=short,
+                folder=folder,
+                cell=cell,
+                progress=progress,
+                executor=executor,
+                jobs=jobs,
+            )
     if not leads():
         return
     if cell is not None:

@@ -147,6 +147,7 @@ function plot(id, x, y, layers) {
   // A figure is only replaced when it is complete. Otherwise, quick changes would leave two of them.
   const shown = (before?.shown ?? Promise.resolve()).then((old) => {
     old?.remove();
+    $(id).replaceChildren();
     return Bokeh.Plotting.show(figure, $(id));
   });
   state.figures[id] = { key, sources, shown };
@@ -299,11 +300,9 @@ function setUpGraph() {
   });
   $("panels").replaceChildren(...state.graphs.map((graph) => graph.figure));
   if (!variants.length) return;
-  // A slider at its end follows a study that runs. At first, it shows the last round that all panels have.
+  // A slider at its end follows a study that runs.
   const slider = $("slider");
-  const before = Number(slider.value) < state.moments.length - 1 ? state.moments[slider.value] : Infinity;
-  const common = Math.min(...state.graphs.map((graph) => graph.clock.at(-1)));
-  const wanted = state.moments.length || !data.hasEnded ? before : common;
+  const wanted = Number(slider.value) < state.moments.length - 1 ? state.moments[slider.value] : Infinity;
   state.moments = [...new Set(state.graphs.flatMap((graph) => graph.clock))].sort((a, b) => a - b);
   slider.max = state.moments.length - 1;
   slider.value = state.moments.findLastIndex((moment) => moment <= wanted);
@@ -412,8 +411,7 @@ function togglePlay() {
   if (state.timer) {
     state.timer = clearInterval(state.timer);
   } else {
-    if (isAtEnd() || !slider.dataset.isMoved) slider.value = 0;
-    slider.dataset.isMoved = "yes";
+    if (isAtEnd()) slider.value = 0;
     const step = () => {
       slider.stepUp();
       drawGraphs();
@@ -579,10 +577,7 @@ for (const select of document.querySelectorAll("select")) {
     draw();
   };
 }
-$("slider").oninput = () => {
-  $("slider").dataset.isMoved = "yes";
-  drawGraphs();
-};
+$("slider").oninput = drawGraphs;
 $("play").onclick = togglePlay;
 addEventListener("resize", drawGraphs);
 addEventListener("beforeprint", () => {

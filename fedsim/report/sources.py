@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
+import ast
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -76,9 +76,13 @@ def _documentation(kind: str) -> str:
     """Return the docstring of an algorithm of fedsim. A report does not execute the files of custom algorithms."""
     from fedsim.components import registry
 
-    if kind not in registry.kinds("algorithm"):
+    module, _, name = registry.KINDS["algorithm"].get(kind, "").partition(":")
+    if not module:
         return ""
-    return inspect.getdoc(registry.find("algorithm", kind, Path.cwd())) or ""
+    # The source is only read. Importing it would import torch, which takes longer than the rest of the page.
+    source = Path(__file__).parents[2].joinpath(*module.split(".")).with_suffix(".py").read_text(encoding="utf-8")
+    classes = [node for node in ast.parse(source).body if isinstance(node, ast.ClassDef) and node.name == name]
+    return ast.get_docstring(classes[0]) or "" if classes else ""
 
 
 def _bound(g: dict[str, Any] | None) -> list[str]:

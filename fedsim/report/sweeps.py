@@ -10,7 +10,7 @@ from typing import Any
 
 from fedsim.columns import column_of, recorded_as
 from fedsim.report.parts import Table, text_of
-from fedsim.results.comparison.curves import EDGE, broke_off, cost_to_reach, edge_notes, outcomes, tie_note, trained_by
+from fedsim.results.comparison.curves import EDGE, broke_off, edge_notes, outcomes, reached_at, tie_note, trained_by
 from fedsim.results.result import Result, StudyResult
 
 
@@ -105,7 +105,7 @@ class Question:
         if broke_off(run) or not run.has(self.metric):
             return math.nan
         if self.goal:
-            reached = run.has(self.goal[0]) and cost_to_reach(run.metrics, self.goal[0], self.metric, self.goal[1])
+            reached = run.has(self.goal[0]) and reached_at(run, self.goal[0], self.metric, self.goal[1])
             return math.nan if reached is None else float(reached)
         if self.at == "end":
             return float(run.column(self.metric)[-1])

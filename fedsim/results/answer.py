@@ -17,7 +17,7 @@ from fedsim.columns import column_of
 from fedsim.errors import InputError
 from fedsim.results.comparison.choices import main_metric, scarce_cost, tuned_goal
 from fedsim.results.comparison.conclusion import Verdict, verdicts
-from fedsim.results.comparison.curves import broke_off, cost_to_reach, edge_notes, outcomes
+from fedsim.results.comparison.curves import broke_off, edge_notes, outcomes, reached_at
 from fedsim.results.comparison.grouping import Lines, grouped, reported_axis
 from fedsim.results.comparison.tables import lines_of, short
 from fedsim.results.result import Folder, Result, StudyResult, several
@@ -172,7 +172,7 @@ def paid(runs: Sequence[Result], cost: str, metric: str, level: float | None) ->
     if level is None:
         return final_value(runs, cost)
     seen = [run for run in runs if run.has(cost) and run.has(metric)]
-    costs = [None if broke_off(run) else cost_to_reach(run.metrics, cost, metric, level) for run in seen]
+    costs = [None if broke_off(run) else reached_at(run, cost, metric, level) for run in seen]
     known = [value for value in costs if value is not None]
     return "–" if not costs else quartiles(known) if len(known) == len(costs) else "not reached"
 

@@ -14,9 +14,9 @@ from fedsim.results.comparison.choices import default_costs, default_metric, tun
 from fedsim.results.comparison.curves import (
     EDGE,
     broke_off,
-    cost_to_reach,
     default_goal,
     edge_notes,
+    reached_at,
     refuse_missing,
     trained_by,
     variants,
@@ -170,7 +170,7 @@ def _to(runs: list[Result], metric: str, goal: float, columns: Sequence[str]) ->
     costs = list(columns) or paid
     found = _Values(costs, counts={"reached": 0})
     for run in runs:
-        paid = {c: None if broke_off(run) else cost_to_reach(run.metrics, c, metric, goal) for c in costs}
+        paid = {c: None if broke_off(run) else reached_at(run, c, metric, goal) for c in costs}
         reached = all(value is not None for value in paid.values()) and bool(paid)
         found.counts["reached"] += reached
         found.by_run.append((run.seed, {c: float(v) for c, v in paid.items() if v is not None} if reached else None))

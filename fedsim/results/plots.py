@@ -30,7 +30,9 @@ from fedsim.results.figures.figure import (
     panels,
     save,
 )
+from fedsim.results.figures.graph import MOST, plot_graph
 from fedsim.results.figures.panel import Panel, is_spread_out, label_of, limits, observed
+from fedsim.results.folder import FRAMES
 from fedsim.results.ownership import refuse_traps
 from fedsim.results.result import Folder, Subset, several
 
@@ -151,7 +153,16 @@ def preview(result: Result | StudyResult) -> list[Path]:
     panels = reported_axis([result]) or _several_clusters(observed)
     width = "text" if panels and len(grouped("plot", [result], panels)) > 2 else "column"
     drawn = plot(result, metric=metric, out=file.with_suffix(".pdf"), width=width)
-    return [*save(drawn.figure, file), *drawn, *partition_of(result)]
+    return [*save(drawn.figure, file), *drawn, *_rates_at_work(result), *partition_of(result)]
+
+
+def _rates_at_work(result: Result | StudyResult) -> list[Path]:
+    """Draw the traffic on the graph, if a few variants differ in their gossip rates."""
+    firsts = [runs[0] for runs in variants(result).values()]
+    if len(firsts) > MOST or not all((run.folder / FRAMES).exists() for run in firsts):
+        return []
+    differ = len({repr(run.settings.get("rates")) for run in firsts}) > 1
+    return plot_graph(result, out=result.folder / "plots" / "graph.png") if differ else []
 
 
 def best_of(result: Result | StudyResult, metric: str) -> Result | StudyResult:

@@ -202,7 +202,7 @@ def read_metrics(folder: Path, sha256: str | None = None) -> pa.Table:
                 raise OSError("it is not what was written")
             # `pq.read_table` imports pandas.
             with pq.ParquetFile(folder / PARQUET, page_checksum_verification=True) as file:
-                return file.read()
+                return file.read(use_threads=False)  # For small tables, threads cost more than they save.
         except (pa.ArrowException, OSError) as error:
             raise InputError(
                 f"{folder / PARQUET} is damaged ({error}). Restore it, or run the scenario again"

@@ -76,7 +76,7 @@ class Result(_Folder):
     @cached_property
     def metrics(self) -> pd.DataFrame:
         """A data frame with one row per observation. Its columns are the metrics and the cumulative counts."""
-        return self._table.to_pandas()
+        return self._table.to_pandas(use_threads=False)
 
     @cached_property
     def _table(self) -> pa.Table:

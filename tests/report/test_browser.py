@@ -88,7 +88,7 @@ def test_menus_table_and_slider_show_the_recorded_numbers(browser, study):
         curve = page.evaluate(DRAWN)["curves"]
         assert (curve["x"], curve["y"]) == (metrics["bytes"].tolist(), pytest.approx(metrics["loss"].tolist()))
         page.wait_for_timeout(500)
-        assert page.locator("#curves > *").count() == 1
+        assert page.locator("#curves > .bk-Figure").count() == 1
         picture = "document.querySelector('#panels canvas').toDataURL()"
         last = page.evaluate(picture)
         page.fill("#slider", "3")
@@ -126,7 +126,7 @@ def test_a_fault_of_the_page_fails_these_tests(browser, study, tmp_path):
     for addition in ("<script>1</script>", '<img src="other.png">'):
         (tmp_path / "page.html").write_text(html(study).replace("</main>", f"{addition}</main>"), encoding="utf-8")
         with (
-            pytest.raises(AssertionError, match="Content Security"),
+            pytest.raises(AssertionError, match="blocked|violates"),
             opened(browser, (tmp_path / "page.html").as_uri()),
         ):
             pass
@@ -163,7 +163,9 @@ def test_the_page_of_a_notebook_takes_new_data_from_its_parent(browser, study, t
     from html import escape
 
     frame = escape(html(None, "notebook", Watch(tmp_path / "nothing").data()))
-    (tmp_path / "cell.html").write_text(f'<iframe sandbox="allow-scripts" srcdoc="{frame}"></iframe>', encoding="utf-8")
+    (tmp_path / "cell.html").write_text(
+        f'<meta charset=utf-8><iframe sandbox="allow-scripts" srcdoc="{frame}"></iframe>', encoding="utf-8"
+    )
     with opened(browser, (tmp_path / "cell.html").as_uri()) as page:
         page.evaluate("data => frames[0].postMessage(data, '*')", Watch(study).data())
         page.frame_locator("iframe").locator("#ranking tbody tr").nth(1).wait_for()

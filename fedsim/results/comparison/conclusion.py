@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, column_of, recorded_as
 from fedsim.results.comparison.choices import tuned_goal
-from fedsim.results.comparison.curves import EDGE, broke_off, cost_to_reach, default_goal, is_positive, rounding_level
+from fedsim.results.comparison.curves import EDGE, broke_off, default_goal, is_positive, reached_at, rounding_level
 from fedsim.results.comparison.grouping import Lines, grouped, reported_axis
 from fedsim.results.comparison.tables import short
 
@@ -235,7 +235,7 @@ def _costs(
     level = goal if goal is not None else default_goal([run for runs in groups.values() for run in runs], metric)
     if cost in CLOCKS or level is None:
         return "", None
-    paid = {name: [cost_to_reach(run.metrics, cost, metric, level) for run in runs] for name, runs in groups.items()}
+    paid = {name: [reached_at(run, cost, metric, level) for run in runs] for name, runs in groups.items()}
     medians = {
         name: float(np.median([p for p in own if p is not None])) for name, own in paid.items() if None not in own
     }

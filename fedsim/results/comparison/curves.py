@@ -74,8 +74,16 @@ def cost_to_reach(frame: pd.DataFrame, cost: str, metric: str, goal: float) -> f
 
     Observations without a value are ignored. They occur if a black box could not be evaluated.
     """
-    known = frame[metric].notna().to_numpy()
-    costs, values = frame[cost].to_numpy(float)[known], frame[metric].to_numpy(float)[known]
+    return _cost_to_reach(frame[cost].to_numpy(float), frame[metric].to_numpy(float), metric, goal)
+
+
+def reached_at(run: Result, cost: str, metric: str, goal: float) -> float | None:
+    """Return `cost_to_reach` for the metrics of a run."""
+    return _cost_to_reach(run.column(cost), run.column(metric), metric, goal)
+
+
+def _cost_to_reach(costs: NDArray[np.float64], values: NDArray[np.float64], metric: str, goal: float) -> float | None:
+    costs, values = costs[~np.isnan(values)], values[~np.isnan(values)]
     bad = np.flatnonzero(~(values >= goal if column_of(metric).higher_is_better else values <= goal))
     first = 0 if len(bad) == 0 else int(bad[-1]) + 1
     return None if first >= len(costs) else float(costs[first])
@@ -157,7 +165,7 @@ def common_goal(runs: Sequence[Result], metric: str) -> float | None:
 def improved(runs: Sequence[Result], metric: str) -> list[tuple[float, float]]:
     """Return the first and the last value of each run whose metric improved."""
     sign = -1 if column_of(metric).higher_is_better else 1
-    curves = [run.metrics[metric].dropna().to_numpy(float) for run in runs]  # it may have no value at the start
+    curves = [run.column(metric)[~np.isnan(run.column(metric))] for run in runs]  # The start may have no value.
     return [(float(v[0]), float(v[-1])) for v in curves if len(v) and sign * v[-1] < sign * v[0]]
 
 

@@ -40,7 +40,7 @@ def plot_graph(
     Args:
         result: one or several results, or their folders.
         at: rounds or times. Each has a column of panels, which shows the last frame up to it. By default, there is one
-            row of panels, with the last round that all runs have reached.
+            row of panels, with the end of each run.
         variants: names of the variants to draw (default: the first four).
         out: a `.png`, `.svg` or `.pdf` file, or a `.gif` file for an animation of all frames. A name without suffix
             gives all four. The default is `plots/graph` in the folder of the first result.
@@ -69,13 +69,12 @@ def plot_graph(
         )
     if at and not all(0 <= clock < np.inf for clock in at):
         raise InputError(f"plot: at: got {list(at)}. Give rounds or times of at least 0")
-    end = min(frames.clock[-1] for frames, _ in graphs.values())
     drawings = []
     if file.suffix != ".gif":
-        drawings.append(_draw(graphs, at or [end], width, lambda figure, _: save(figure, file, FORMATS)))
+        drawings.append(_draw(graphs, at or [np.inf], width, lambda figure, _: save(figure, file, FORMATS)))
     if file.suffix not in FORMATS:
         film = file if file.suffix == ".gif" else file.with_name(f"{file.name}.gif")
-        drawings.append(_draw(graphs, [end], width, lambda figure, show: _animate(figure, show, graphs, film)))
+        drawings.append(_draw(graphs, [np.inf], width, lambda figure, show: _animate(figure, show, graphs, film)))
     return Drawing([path for drawing in drawings for path in drawing], drawings[0].figure)
 
 
@@ -100,14 +99,16 @@ def _draw(
 
         def show(clocks: Sequence[float]) -> None:
             for column, clock in enumerate(clocks):
-                most = max(float(frames.bytes[frames.at(clock)].max()) for frames, _ in graphs.values())
+                traffic = [frames.bytes[frames.at(clock)] for frames, _ in graphs.values()]
+                # If all edges carry about the same, none needs the largest width.
+                most = max(max(float(own.max()), 3.5 * float(own.mean())) for own in traffic)
                 for row in shows:
                     row[column](clock, most)
 
         show(at)
         label = " or ".join(dict.fromkeys(frames.label for frames, _ in graphs.values()))
         figure.colorbar(
-            ScalarMappable(scale, COLOURS), ax=axes, shrink=0.8, aspect=25, label=label
+            ScalarMappable(scale, COLOURS), ax=axes, shrink=0.8, aspect=25 * rows, label=label
         ).outline.set_visible(False)
         return use(figure, show)
 
