@@ -35,7 +35,8 @@ STEPS = """() => {
     for (let k = 0; k < 10; k++) {
         slider.value = k;
         slider.oninput();
-        for (const canvas of document.querySelectorAll("#panels canvas")) canvas.getContext("2d").getImageData(0, 0, 1, 1);
+        // Reading a pixel waits until the canvas is painted.
+        for (const one of document.querySelectorAll("#panels canvas")) one.getContext("2d").getImageData(0, 0, 1, 1);
     }
     return (performance.now() - begun) / 1e4;
 }"""

@@ -49,4 +49,8 @@ variants: # 500 steps each, with an observation after every 25 steps
     algorithm.compress_down: {kind: uniform, levels: 7, block: 4096, rounding: nearest}
     schedule.horizon: 100
     record.every: 5
-short: {schedule.horizon: 50, stop.gradients: 200, problem.arguments: {width: 16, layers: 1}} # 50 steps each
+short: # 50 steps each, of a model with 7,223 parameters
+  schedule.horizon: 50
+  stop.gradients: 200
+  problem.arguments: {width: 16, layers: 1}
+  cluster.links.slowdown: 17167

@@ -24,7 +24,7 @@ from fedsim.results.result import Result, StudyResult
 POINTS = 200  # largest number of points of a curve
 ALL_POINTS = 20_000  # the same for one curve of every variant together
 COLOURED = 8  # variants that readers can tell apart; the others are grey
-DETAILED = 40  # variants with curves for all menus; the others only have the first curve
+DETAILED = 24  # variants with curves for all menus; the others only have the first curve
 GRAPHS = 12  # variants whose frames are on the page
 METRICS = 12  # entries of the menu of metrics
 MOST_CLIENTS = 2000

@@ -132,7 +132,10 @@ def load_study(
     reader = _Reader(title, base, errors, weights, content.get("algorithm"))
     plans = [reader.plan(part) for part in parts]
     _refuse_long_study(plans, errors)
-    grids = [reader.grid(plan, cells[plan.part.variant] if cells else None) for plan in plans]
+    grids = []
+    for plan in plans:
+        with errors.in_variant((plan.part.method or plan.part.variant) if content.get("variants") else None):
+            grids.append(reader.grid(plan, cells[plan.part.variant] if cells else None))
     reader.refuse_unfair(grids)
     errors.raise_if_any()
     sweep = any(part.merged.get("sweep") is not None for part in parts)

@@ -100,7 +100,7 @@ class ValidationErrors:
     """Collects all errors of a scenario with their positions for one report."""
 
     origin: Origin = field(default_factory=Origin)
-    found: dict[str, None] = field(default_factory=dict)
+    found: dict[str, str] = field(default_factory=dict)  # messages, each with an addition
     enormous: list[Path_] = field(default_factory=list)
 
     def add(self, path: Sequence[str], message: str, line: int | None = None) -> None:
@@ -115,7 +115,7 @@ class ValidationErrors:
     def add_text(self, text: str) -> None:
         """Add an error. Very long messages are shortened in the middle."""
         text = printable(text)
-        self.found.setdefault(text if len(text) < LONG else f"{text[: LONG // 2]} ... {text[-LONG // 4 :]}")
+        self.found.setdefault(text if len(text) < LONG else f"{text[: LONG // 2]} ... {text[-LONG // 4 :]}", "")
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
@@ -128,10 +128,19 @@ class ValidationErrors:
             if error.placed or not error.mistakes:
                 self.add_text(str(error))
 
+    @contextmanager
+    def in_variant(self, variant: str | None) -> Iterator[None]:
+        """Name the variant in errors about unknown keys of overrides, since other variants may have these keys."""
+        count = len(self.found)
+        yield
+        for text in list(self.found)[count:] if variant else ():
+            if text.startswith("override: ") and ": unknown key" in text:
+                self.found[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
+
     def raise_if_any(self) -> None:
         if self.found:
             count = "1 error" if len(self.found) == 1 else f"{len(self.found)} errors"
-            shown = [f"  {text}" for text in list(self.found)[:MOST]]
+            shown = [f"  {text}{addition}" for text, addition in list(self.found.items())[:MOST]]
             more = [f"  ... and {len(self.found) - MOST:,} more"] if len(self.found) > MOST else []
             error = InputError(f"{count}, nothing was run:\n" + "\n".join([*shown, *more]))
             error.placed = True

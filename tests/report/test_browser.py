@@ -126,7 +126,7 @@ def test_a_fault_of_the_page_fails_these_tests(browser, study, tmp_path):
     for addition in ("<script>1</script>", '<img src="other.png">'):
         (tmp_path / "page.html").write_text(html(study).replace("</main>", f"{addition}</main>"), encoding="utf-8")
         with (
-            pytest.raises(AssertionError, match="blocked|violates"),
+            pytest.raises(AssertionError, match=r"blocked|violates"),
             opened(browser, (tmp_path / "page.html").as_uri()),
         ):
             pass

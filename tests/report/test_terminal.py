@@ -1,0 +1,84 @@
+"""Tables in a terminal, and drawings of the graph."""
+
+import sys
+
+import networkx as nx
+import pytest
+from PIL import Image
+
+import fedsim
+from fedsim.cli.presenting import compare
+from fedsim.cli.printing import print_result
+from fedsim.errors import InputError
+from fedsim.scenario.load import load_study
+
+STUDY = {
+    "topology": {"kind": "ring", "n": 5},
+    "problem": {"kind": "quadratic", "dim": 3},
+    "algorithm": {"kind": "dadao"},
+    "schedule": {"horizon": 3},
+    "seeds": 2,
+    "variants": {"[bold]uniform rates, and a long name": {}, "degree": {"rates.kind": "degree"}},
+}
+
+
+@pytest.fixture(scope="module")
+def study(tmp_path_factory):
+    return fedsim.run(STUDY, folder=tmp_path_factory.mktemp("terminal"))
+
+
+def test_a_terminal_gets_aligned_tables_and_a_pipe_markdown(study, capsys, monkeypatch):
+    """All numbers of `compare` fit 80 columns without a break. Names are no markup."""
+    print_result(study, as_json=False, pictures=False)
+    assert "| variant | runs |" in capsys.readouterr().out
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("TERM", "dumb")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    print_result(study, as_json=False, pictures=False)
+    text = capsys.readouterr().out
+    assert text.split()[:3] == ["variant", "final", "distance"]
+    assert "[bold]uniform" in text
+    assert "|" not in text
+    assert text.endswith(f"report   fedsim report {study.folder}\n")
+    question = {"at": "time=2", "columns": "distance,consensus,loss,communications,gradients,bytes,messages"}
+    compare([study.folder], **question)
+    text = capsys.readouterr().out
+    assert max(map(len, text.splitlines())) <= 80
+    assert {word for word in repr(study.compare(**question)).split() if word[-1] in ",]0123456789"} <= set(text.split())
+
+
+def test_a_sweep_shows_its_best_cell_so_far(tmp_path, capsys):
+    """Without `select`, the final value of the main metric decides."""
+    from rich.console import Console
+
+    from fedsim.cli.progress import _SweepDisplay
+
+    display = _SweepDisplay()
+    axes = {"algorithm": {"kind": "extra"}, "variants": None, "sweep": {"algorithm.eta": [0.001, 0.05]}}
+    # A Python object keeps the runs in this process.
+    fedsim.sweep(STUDY | axes, topology=nx.cycle_graph(5), folder=tmp_path, progress=display)
+    Console(width=200).print(display.live.renderable)
+    text = capsys.readouterr().out
+    assert "4 of 4 cells ended" in text
+    assert "eta=0.05" in text
+    assert f"fedsim watch {tmp_path}" in text
+
+
+@pytest.mark.slow
+def test_the_graph_is_drawn_for_chosen_times_and_as_a_film(study, tmp_path):
+    """Each panel names its time. The film has a picture for each frame."""
+    drawing = fedsim.plot_graph(study, at=[1, 2.5], variants=["degree"], out=tmp_path / "graph", width="text")
+    assert [file.suffix for file in drawing] == [".png", ".svg", ".pdf", ".gif"]
+    assert [axis.get_title().split(",")[0] for axis in drawing.figure.axes[:2]] == ["degree\ntime 1", "degree\ntime 2"]
+    with Image.open(drawing[-1]) as film:
+        assert film.n_frames == 4
+    with pytest.raises(InputError, match="did you mean 'degree'"):
+        fedsim.plot_graph(study, variants=["degre"])
+    with pytest.raises(InputError, match="has no frames"):
+        fedsim.plot_graph(fedsim.run(STUDY, engine={"frames": False}, folder=tmp_path / "without"))
+
+
+def test_an_override_that_one_variant_lacks_names_it():
+    """The key is right for the others, so the list of known keys alone would mislead."""
+    with pytest.raises(InputError, match="Overrides apply to all variants, and 'all-reduce' lacks this key"):
+        load_study("slow-links", overrides=["algorithm.local_steps=100"])
