@@ -8,6 +8,7 @@ import time
 import numpy as np
 import pytest
 from launching import cli, launch, needs_mpi
+from threads import in_ranks
 
 import fedsim
 from fedsim.errors import InputError, RunError
@@ -16,6 +17,7 @@ from fedsim.live.mesh import FRAME, OFFER, Frame, Mesh
 from fedsim.live.node_events import APPLY
 from fedsim.live.shared import LINE, SHORT, share
 from fedsim.live.trace import FOLDER
+from fedsim.parallel import sockets
 from fedsim.results.folder import write_facts
 from fedsim.results.recorder import metrics_hash
 from fedsim.tools.replay import replay
@@ -288,12 +290,14 @@ class Pair:
 
     def __init__(self, rank, token, notes):
         self.rank, self._token, self._notes = rank, token, notes
+        self._gathers = 0
 
     def broadcast(self, buffer):
         return np.frombuffer(self._token, np.uint8)
 
     def all_gather(self, mine):
-        if self.rank in self._notes:  # the second time ranks only wait for each other
+        self._gathers += 1
+        if self._gathers != 2:  # first, ranks compare their hosts, and at last they only wait for each other
             return [mine, mine]
         self._notes[self.rank] = mine
         while len(self._notes) < 2:
@@ -322,6 +326,18 @@ def test_messages_larger_than_any_buffer_cross_without_waiting_for_each_other():
         notes[2 + rank].close()
         assert [(f.kind, f.edge, f.number, f.depth) for f in got[rank]] == [(OFFER, 7, k, 1 - rank) for k in (0, 1)]
         assert all((f.m == 10.0 * f.number + 1 - rank).all() for f in got[rank])
+
+
+@pytest.mark.parametrize("is_one_host", [True, False])
+def test_ranks_on_one_host_listen_on_the_loopback_address(is_one_host, monkeypatch):
+    """Only ranks on several hosts ask for all addresses. The test itself always listens on the loopback address."""
+    asked, create = [], socket.create_server
+    monkeypatch.setattr(socket, "create_server", lambda at, **_: asked.append(at[0]) or create(("127.0.0.1", 0)))
+    monkeypatch.setattr(sockets, "_addresses", lambda host: [])
+    if not is_one_host:
+        monkeypatch.setattr(sockets, "_network", lambda host: str(threading.get_ident()).encode())
+    in_ranks(2, lambda transport: sockets.meet(transport, []))
+    assert asked == ["127.0.0.1" if is_one_host else ""] * 2
 
 
 def test_strangers_and_nonsense_are_refused():
