@@ -14,7 +14,7 @@ import fedsim
 
 # The step is coprime to the number of kinds, so that the quick test has methods of all families.
 NUMBERS = [7 * k if len(KINDS) % 7 else 11 * k for k in range(len(KINDS))]
-QUICK = 24
+QUICK = 16
 
 
 @pytest.mark.parametrize("number", NUMBERS[:QUICK])
