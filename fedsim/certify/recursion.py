@@ -7,7 +7,7 @@ Then all vectors that the algorithm computes contain their coefficients in the r
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
@@ -21,7 +21,7 @@ from fedsim.api.problem import Pass, Problem
 from fedsim.api.requests import Mean, Mix, Request, Sum
 from fedsim.compression.compressors import Compressor, Quality
 from fedsim.compression.packets import Body, DensePacket
-from fedsim.engine.states import state_fields
+from fedsim.engine.states import parts_of
 from fedsim.errors import Unsupported
 
 Matrix = NDArray[np.float64]
@@ -138,22 +138,16 @@ def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recur
     if algorithm.plays_in_cohorts and tape.play(algorithm.cohort(k, tape.n, tape.draws)) is not None:
         raise Unsupported("only some nodes take part in a round. Certificates need all nodes")
     before, shared = {}, []
-    for name, value, is_rows in _parts(state):
+    for name, value, is_rows in parts_of(state):
         if isinstance(value, torch.Tensor) and value.numel():
             parts = value.numel() // tape.width
             before[name] = tape.fresh(parts).reshape(value.shape)
             shared += [not is_rows] * parts
     after = tape.play(algorithm.round(dataclasses.replace(state, **before), k, tape, tape.draws))
-    for (name, value, _), (_, new, _) in zip(_parts(state), _parts(after), strict=True):
+    for (name, value, _), (_, new, _) in zip(parts_of(state), parts_of(after), strict=True):
         if name not in before and not isinstance(value, torch.Tensor) and value != new:
             raise Unsupported(f"{name} changes from round to round. Certificates need constant coefficients")
     return tape.recursion(algorithm, after, np.array(shared))
-
-
-def _parts(state: Any) -> Iterator[tuple[str, Any, bool]]:
-    """Yield the name and value of each field of a state, and whether it has one row per node."""
-    for name, is_rows in state_fields(type(state)).items():
-        yield name, getattr(state, name), is_rows
 
 
 def _agree(recursion: Recursion, found: Recursion, given: Matrix) -> bool:
@@ -230,7 +224,7 @@ class _Tape:
     def recursion(self, algorithm: SyncAlgorithm, state: Any, shared: NDArray[np.bool_]) -> Recursion:
         """Return the simulated rounds. With unit vectors, the numbers are the coefficients of the recursion."""
         used = len(self.given) if self._size is None else self.width
-        floats = [v for _, v, _ in _parts(state) if isinstance(v, torch.Tensor) and v.numel()]
+        floats = [v for _, v, _ in parts_of(state) if isinstance(v, torch.Tensor) and v.numel()]
         rows = torch.cat([v.reshape(-1, self.width) for v in floats])
         output = algorithm.local_model(state, self)  # type: ignore[arg-type]
         operators = [Operator(kind, a.numpy()[:used], v.numpy()[:used], d) for kind, a, v, d in self._operators]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Mapping
-from dataclasses import fields, replace
+from dataclasses import replace
 from inspect import signature
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.api.frozen import field_values
 from fedsim.cluster.churn import presence, returns
 from fedsim.cluster.stragglers import factors
 from fedsim.columns import Counts
@@ -285,7 +286,7 @@ class ServerEvents(Runner):
 
     def final(self) -> dict[str, NDArray]:
         """Return the server's tensors and numbers, and how often every client has started to train."""
-        server = {f.name: getattr(self._server, f.name) for f in fields(self._server)}
+        server = field_values(self._server)
         arrays = {k: v.numpy() if isinstance(v, torch.Tensor) else np.array([v]) for k, v in server.items()}
         return {**arrays, "trainings": self._trainings[self._layout.nodes]}
 
@@ -314,10 +315,9 @@ class ServerEvents(Runner):
         now, self._uploads, self._downloads, number = saved["times"].tolist()
         self._now, self._number, self._idle = now, int(number), saved["idle"].tolist()
         self._events = [(t, int(a), int(b), int(c)) for t, a, b, c in saved["events"].tolist()]
-        for field in fields(self._server):
-            value = saved[field.name]
-            is_tensor = isinstance(getattr(self._server, field.name), torch.Tensor)
-            object.__setattr__(self._server, field.name, torch.from_numpy(value.copy()) if is_tensor else value.item())
+        for name, before in field_values(self._server).items():
+            value, is_tensor = saved[name], isinstance(before, torch.Tensor)
+            object.__setattr__(self._server, name, torch.from_numpy(value.copy()) if is_tensor else value.item())
         self._trainings = saved["begun"].copy()
         self._given, self._made = {}, {}
         rows = zip(saved["clients"].tolist(), saved["given"], saved["made"], saved["numbers"].tolist(), strict=True)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, Literal, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, get_args, get_type_hints
 
 import numpy as np
 import torch
@@ -35,11 +35,17 @@ def state_fields(state: type) -> dict[str, bool]:
         raise InputError(f"{state.__name__}: a round must return a dataclass whose fields are annotated Rows or Shared")
     found = {}
     for name, hint in get_type_hints(state).items():
-        kinds = getattr(hint, "__args__", (hint,))
+        kinds = get_args(hint) or (hint,)
         if Rows not in kinds and Shared not in kinds:
             raise InputError(f"{state.__name__}.{name}: annotated {hint}. Use Rows or Shared")
         found[name] = Rows in kinds
     return found
+
+
+def parts_of(state: Any) -> Iterator[tuple[str, Any, bool]]:
+    """Yield the name and the value of each field of a state, and whether it has one row per node."""
+    for name, is_rows in state_fields(type(state)).items():
+        yield name, getattr(state, name), is_rows
 
 
 def refuse_missing_model(names: Iterable[str], algorithm: Algorithm) -> None:
@@ -60,15 +66,15 @@ def refuse_missing_model(names: Iterable[str], algorithm: Algorithm) -> None:
 
 def share(states: Sequence[Any]) -> None:
     """Replace the shared values of all blocks by those of the first block, so that there is only one copy."""
-    for name, is_rows in state_fields(type(states[0])).items() if len(states) > 1 else ():
+    for name, value, is_rows in parts_of(states[0]) if len(states) > 1 else ():
         if not is_rows:
             for state in states[1:]:
-                object.__setattr__(state, name, getattr(states[0], name))
+                object.__setattr__(state, name, value)
 
 
 def is_shared(rows: torch.Tensor, state: Any) -> bool:
     """Return whether rows are an expanded shared value of the state. The answer is the same on every rank."""
-    values = [getattr(state, name) for name, is_rows in state_fields(type(state)).items() if not is_rows]
+    values = [value for _, value, is_rows in parts_of(state) if not is_rows]
     place = rows.untyped_storage().data_ptr()
     return any(isinstance(v, torch.Tensor) and v.untyped_storage().data_ptr() == place for v in values)
 
@@ -94,9 +100,8 @@ def merged(states: Sequence[Any], before: Any, cohort: Cohort, changes: NDArray[
 def taken(state: Any, cohort: Cohort, blocks: Sequence[slice]) -> list[Any]:
     """Return the state of the clients that this rank runs, by block."""
     by_block: dict[str, Sequence[torch.Tensor]] = {}
-    for name, is_rows in state_fields(type(state)).items():
-        value = getattr(state, name) if is_rows else None
-        if value is None:
+    for name, value, is_rows in parts_of(state):
+        if not is_rows or value is None:
             continue
         if cohort.moves:
             rows = cohort.fetched(value.take(cohort.rows))
@@ -112,8 +117,7 @@ def stay(state: Any, before: Any, moves: NDArray[np.bool_]) -> Any:
     if moves.all():
         return state
     chosen, new = torch.from_numpy(moves), {}
-    for name, is_rows in state_fields(type(state)).items():
-        value = getattr(state, name)
+    for name, value, is_rows in parts_of(state):
         if is_rows and value is not None:
             there = chosen.to(value.device).reshape(-1, *[1] * (value.dim() - 1))
             new[name] = torch.where(there, value, getattr(before, name))
@@ -139,8 +143,7 @@ def refuse_divergence(states: Sequence[Any], nodes: Sequence[Ints], number: int)
         Diverged: a row, or a shared value, is no longer finite.
     """
     for state, own in zip(states, nodes, strict=True):
-        for name, is_rows in state_fields(type(state)).items():
-            value = getattr(state, name)
+        for name, value, is_rows in parts_of(state):
             if isinstance(value, np.ndarray | Request):
                 such = "use torch.from_numpy" if isinstance(value, np.ndarray) else "await the request"
                 raise RunError(
@@ -196,9 +199,8 @@ def saved_fields(fields: Mapping[str, NDArray | Kept], layout: Layout) -> dict[s
 def restored(state: Any, saved: Mapping[str, NDArray], rows: slice, layout: Layout, device: torch.device) -> Any:
     """Return the saved state of some rows of this rank. The types of its fields are those of `state`."""
     values: dict[str, Any] = {}
-    for name, is_rows in state_fields(type(state)).items():
+    for name, before, is_rows in parts_of(state):
         value = saved.get(f"state.{name}")
-        before = getattr(state, name)
         # Some fields, such as numbers of steps, stay on the CPU.
         place = before.device if isinstance(before, torch.Tensor | ClientRows) else device
         if f"clients.{name}" in saved:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedsim.errors import InputError
-from fedsim.files import M_MMAP_MAX, M_TRIM_THRESHOLD, set_allocator
+from fedsim.files import M_MMAP_MAX, M_TRIM_THRESHOLD, group_limits, set_allocator
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
@@ -59,7 +59,8 @@ def within_memory() -> Iterator[None]:
     try:
         said = Path("/proc/meminfo").read_text(encoding="utf-8") + Path("/proc/self/status").read_text(encoding="utf-8")
         kilobytes = dict(re.findall(r"(MemAvailable|VmData):\s*(\d+) kB", said))
-        limit = 1024 * (int(kilobytes["MemAvailable"]) + int(kilobytes["VmData"]))
+        # A container or a job may have less memory than its host.
+        limit = min([1024 * int(kilobytes["MemAvailable"]), *group_limits()]) + 1024 * int(kilobytes["VmData"])
         soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
         resource.setrlimit(resource.RLIMIT_DATA, (limit if soft < 0 else min(soft, limit), hard))
     # This system has no /proc.

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError
 from fedsim.files import patiently, sha256_of, temporary, whole
 from fedsim.flower import REPLIES
@@ -104,7 +105,7 @@ class RunFolder:
         grown = growing_arrays.save(root, number, long, last[0].get("grown", {}) if last else {})
         with whole(root / name) as file:
             rest = {name: array for name, array in arrays.items() if name not in long}
-            np.savez(file, allow_pickle=False, **rest)  # type: ignore[arg-type]
+            np.savez(file, **rest)  # type: ignore[arg-type]
             file.flush()
             os.fsync(file.fileno())
             sha256 = sha256_of(Path(file.name))
@@ -245,10 +246,10 @@ def _as_number(key: str, value: Any) -> Any:
 
 def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
     """Write `run.json` or `study.json`. They contain the inode of the folder, so that a copy can be recognised."""
+    # Work on a copy does not make it trusted, nor the folders that are made from its scenarios.
+    inode = None if is_distrusting() else file.parent.stat().st_ino
     # The hash exists already if the facts were read from such a file.
-    text = to_json(
-        {name: fact for name, fact in facts.items() if name != "sha256"} | {"inode": file.parent.stat().st_ino}
-    )
+    text = to_json({name: fact for name, fact in facts.items() if name != "sha256"} | {"inode": inode})
     write_whole(file, f'{text[:-2]},\n  "sha256": "{_hash(json.loads(text))}"\n}}\n')
 
 

@@ -175,3 +175,16 @@ def test_code_is_stopped_where_it_would_start(sections, marked, monkeypatch):
         with pytest.raises(InputError, match="would run this code"):
             fedsim.run(copy, overrides=["seed=1"], folder="new")
     assert not marked.exists()
+
+
+@pytest.mark.slow
+def test_a_variant_called_name_needs_trust_but_the_same_sweep_of_the_user_does_not(marked):
+    """The printed command is quoted for the shell, and the user's sweep does not make the copy trusted."""
+    mine = PLAIN | {"variants": {"name": {"algorithm": {"kind": "mark.py:Mine", "eta": 0.01}}}}
+    fedsim.sweep(mine, folder="one")
+    shutil.copytree("one", "a b;c")
+    assert fedsim.sweep(mine, overrides={"sweep.algorithm.eta": [0.01, 0.02]}, folder="a b;c").status == "finished"
+    marked.unlink()
+    with pytest.raises(InputError, match=r"mark.py:Mine. .*`fedsim resume --trust 'a b;c'`"):
+        fedsim.resume("a b;c")
+    assert not marked.exists()
