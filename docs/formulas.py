@@ -255,6 +255,67 @@ x^+ = \frac{\sum_i p_i x_i}{\sum_i p_i}""",
     "fednova": [
         r"""x^+ = x + \left(\sum_i p_i a_i\right) \sum_i p_i \frac{x_i - x}{a_i}, \quad \sum_i p_i = 1""",
     ],
+    "fedavg_ft": [
+        r"""\begin{aligned}
+x_i &: \text{ local steps on } f_i \text{ from } x, \quad x^+ = \sum_i p_i x_i \\
+v_i &: \text{ further steps on } f_i \text{ from } x^+
+\end{aligned}"""
+    ],
+    "ditto": [
+        r"""\begin{aligned}
+x_i &: \text{ local steps on } f_i \text{ from } x, \quad x^+ = \sum_i p_i x_i \\
+v_i^+ &: \text{ local steps on } f_i(v) + \tfrac\gamma2 \|v - x\|^2 \text{ from } v_i
+\end{aligned}"""
+    ],
+    "pfedme": [
+        r"""\begin{aligned}
+v_i &\approx \arg\min_v f_i(v) + \tfrac\gamma2 \|v - x_i\|^2, \quad x_i \leftarrow x_i - \eta \gamma (x_i - v_i) \\
+x^+ &= \sum_i p_i x_i
+\end{aligned}"""
+    ],
+    "fedper": [
+        r"""\begin{aligned}
+(x_i, h_i^+) &: \text{ local steps on } f_i \text{ from } (x, h_i) \\
+x^+ &= \sum_i p_i x_i
+\end{aligned}"""
+    ],
+    "fedbn": [
+        r"""\begin{aligned}
+(x_i, b_i^+) &: \text{ local steps on } f_i \text{ from } (x, b_i), \text{ with the layers of batch norm } b_i \\
+x^+ &= \sum_i p_i x_i
+\end{aligned}"""
+    ],
+    "fedrep": [
+        r"""\begin{aligned}
+h_i^+ &: \text{ local steps on } f_i(x, \cdot), \quad x_i : \text{ local steps on } f_i(\cdot, h_i^+) \\
+x^+ &= \sum_i p_i x_i
+\end{aligned}"""
+    ],
+    "moon": [
+        r"""\begin{aligned}
+x_i^+ &: \text{ local steps on } f_i - \gamma \log \frac{e^{a}}{e^{a} + e^{b}} \\
+a &= \cos(z, z_x) / \tau, \quad b = \cos(z, z_{x_i}) / \tau \\
+x^+ &= \sum_i p_i x_i^+
+\end{aligned}"""
+    ],
+    "fedproto": [
+        r"""\begin{aligned}
+x_i^+ &: \text{ local steps on } f_i + \tfrac\gamma{h} \|z - c_y\|^2 \\
+c_y^+ &= \text{ mean over clients of their mean features } z \text{ of class } y
+\end{aligned}"""
+    ],
+    "ifca": [
+        r"""\begin{aligned}
+j_i &= \arg\min_j f_i(w_j), \quad x_i : \text{ local steps on } f_i \text{ from } w_{j_i} \\
+w_j^+ &= \text{ mean of the } x_i \text{ with } j_i = j
+\end{aligned}"""
+    ],
+    "dfedavg": [
+        r"""\begin{aligned}
+v &\leftarrow \beta v + \nabla f_i(u_i), \quad u_i \leftarrow u_i - \eta v \quad (K \text{ times, from } u_i = x_i) \\
+x^+ &= W u
+\end{aligned}"""
+    ],
     "feddyn": [
         r"""\begin{aligned}
 x_i &: \text{ local steps on } f_i(u) - \langle l_i, u \rangle + \tfrac\alpha2 \|u - x\|^2, \quad

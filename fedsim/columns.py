@@ -82,6 +82,7 @@ TABLE = (
     ),
     Column("messages", "cost", "messages", "messages"),
     Column("exchanges", "detail", "sequential exchanges"),
+    Column("forwards", "detail", "forward passes", meaning="records that pass through a model without a gradient"),
     Column("failures", "detail", "failed evaluations"),
     Column(
         "tokens",
@@ -153,6 +154,7 @@ class Counts:
         queries: number of queried function values.
         failures: number of failed evaluations, including retries.
         hessian_products: number of products of a node's Hessian with a vector.
+        forwards: number of records that custom losses and statistics have passed through a model without a gradient.
     """
 
     gradients: int = 0
@@ -167,6 +169,7 @@ class Counts:
     queries: int = 0
     failures: int = 0
     hessian_products: int = 0
+    forwards: int = 0
 
     def charge_sum(self, up: int, down: int, bytes_up: int, bytes_down: int) -> None:
         """Add the cost of a sum: the number of uploaded and downloaded messages, and their lengths in bytes."""
@@ -196,6 +199,22 @@ APP_PARTS = ("server", "evaluate", "train")  # prefixes of the metrics that a Fl
 # Words in the names of an app's metrics that improve if they increase. All others are taken for errors.
 SCORES = {"acc", "accuracy", "auc", "dice", "f1", "iou", "precision", "r2", "recall", "reward", "score", "specificity"}
 OVER_NODES = {"worst": "worst tenth of the nodes", "spread": "standard deviation over nodes"}  # as in `METRIC.worst`
+# The name of a score: whose model, which records, which function, and which summary over clients.
+SCORED = re.compile(
+    r"(?P<scope>own_|node_|pooled_)?(?P<records>test|validation)_(?P<score>\w+)(?:\.(?P<over>worst|spread|unseen|\d+))?"
+)
+_SCOPES = {None: "", "own_": " on own records", "node_": " of the nodes", "pooled_": ", pooled"}
+_WORDS = {"f1": "F1", "auc": "AUC", "mae": "MAE", "r2": "R2"}
+
+
+def on_test_records(name: str) -> str:
+    """Return the name of the same score on the test records if it uses validation records, and otherwise the name."""
+    return re.sub(r"(^|\.)(own_|node_|pooled_)?validation_", r"\1\2test_", name, count=1)
+
+
+def score_in(name: str) -> re.Match[str] | None:
+    """Return the parts of a score's name (see `SCORED`), which may begin with the name of a model, or None."""
+    return SCORED.fullmatch(name) or SCORED.fullmatch(name.partition(".")[2])
 
 
 def recorded_as(condition: str) -> str:
@@ -223,14 +242,26 @@ def column_of(name: str) -> Column:
         return Column(name, "detail", f"{_BY_NAME[str(count_of(name))].label} per node")
     whole, _, of = name.partition(".")
     if of and whole in _BY_NAME:
-        known, label = _BY_NAME[whole], OVER_NODES.get(of, f"node {of}")
+        known, label = _BY_NAME[whole], _summary(of)
         better = known.higher_is_better and of != "spread"
         return replace(known, name=name, label=f"{known.label}, {label}", stop=name, higher_is_better=better, of=None)
     if whole in APP_PARTS and of in _BY_NAME and _BY_NAME[of].kind == "metric":
         return Column(name, "metric", f"{_BY_NAME[of].label}, {whole}", name, _BY_NAME[of].higher_is_better)
+    if whole not in APP_PARTS[1:] and (score := score_in(name)) and name not in _BY_NAME:
+        words = score["score"].split("_")
+        label = f"{score['records']} {' '.join(_WORDS.get(word, word) for word in words)}{_SCOPES[score['scope']]}"
+        label += f", {_summary(score['over'])}" if score["over"] else ""
+        label += "" if score.string == name else f", {whole} model"
+        return Column(name, "metric", label, name, not SCORES.isdisjoint(words) and score["over"] != "spread")
+    if whole not in APP_PARTS and of in _BY_NAME and _BY_NAME[of].kind == "metric":
+        return Column(name, "metric", f"{_BY_NAME[of].label}, {whole} model", name, _BY_NAME[of].higher_is_better)
     if whole in APP_PARTS:
         is_score = not SCORES.isdisjoint(re.split(r"[^a-z0-9]+", of.lower()))
         return Column(name, "metric", f"{of.replace('_', ' ')}, {whole}", name, is_score)
     family = name.partition("_")[0] if name.startswith("epsilon_") else name
     known = _BY_NAME.get(family)
     return known or Column(name, "detail" if name in COUNTS else "metric", name.replace("_", " "))
+
+
+def _summary(over: str) -> str:
+    return "unseen clients" if over == "unseen" else OVER_NODES.get(over, f"node {over}")

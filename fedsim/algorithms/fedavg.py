@@ -74,7 +74,7 @@ class OnGradients(Averaging):
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error for problems without gradients, for batches that form no epochs, and for `weights`."""
-        setting.require(self.kind, "gradient")
+        setting.require(self.called, "gradient")
         if self.epochs is not None and self.batch is not None and self.batch.kind not in ("epoch", "full_batches"):
             raise InputError(
                 f"algorithm.batch.kind: got {self.batch.kind}, which has no epochs. Use epoch or full_batches"
@@ -104,7 +104,11 @@ class OnGradients(Averaging):
     def estimate(self, f: Oracle, x: torch.Tensor, rng: Draws, purpose: str, at: Ints | None = None) -> torch.Tensor:
         """Return the clipped gradients of the clients' own mean losses, on all records or on a batch."""
         f.numbers = at
-        return clipped(f.own(f.gradient(x, self.batch, rng)), self.clip_grad)
+        return self.gradient(f, x, self.batch, rng)
+
+    def gradient(self, f: Oracle, x: torch.Tensor, batch: Any, rng: Draws | None = None, **loss: Any) -> torch.Tensor:
+        """Return `f.gradient` without the clients' weights, and with `clip_grad`. It also takes `loss` and `given`."""
+        return clipped(f.own(f.gradient(x, batch, rng, **loss)), self.clip_grad)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,8 @@ resulting models.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any, ClassVar, Literal, Self
@@ -90,7 +91,7 @@ class WithServer(SyncAlgorithm):
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error if `participants` does not fit the number of clients."""
-        refuse_unusable(self.participants, setting.n, setting.base)
+        refuse_unusable(self.participants, setting.n - setting.problem.unseen_clients, setting.base)
         return self.derived(_common=setting.common_start, _base=setting.base)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
@@ -278,6 +279,7 @@ class Averaging(Federated):
     keeps_layers: ClassVar[bool] = True
     keeps_gradients: ClassVar[bool] = False  # whether the method needs the mean of a client's estimates
     scalars: ClassVar[int] = 0  # numbers that a client sends in addition to vectors, such as its number of steps
+    scalars_are: ClassVar[str] = "number of steps"
     applied_by: ClassVar[dict[str, tuple[str, ...]]] = {"server": ("advance",), "safeguard": ("advance", "guarded")}
 
     estimator: Estimator
@@ -318,6 +320,10 @@ class Averaging(Federated):
         """Return the number of local steps of clients with these numbers of records."""
         return np.full(len(records), self.local_steps)
 
+    def gradients(self, records: Ints) -> Ints:
+        """Return the number of gradients in the local training of clients with these numbers of records."""
+        return self.steps(records)
+
     @property
     def extra(self) -> int:
         """Number of gradient estimates of one client in one round, in addition to those of its local steps."""
@@ -331,14 +337,14 @@ class Averaging(Federated):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the costs of a round per client, averaged over all clients, and how many parameters Muon trains."""
         p, each, checks = setting.problem, self.estimator.queries, {"2 for the safeguard": 2 * self.safeguard}
-        steps = float(self.steps(setting.records).mean())
+        steps = float(self.gradients(setting.records).mean())
         gradients = {"local steps, mean over clients": steps, "1 at the server's point": self.extra}
         queries = {f"{each} for every gradient": each * (steps + self.extra), "1 repeated": self.repeat_query}
         times = "" if self.vectors == 1 else f"{self.vectors:g} x "
         numbers = {
             f"{times}parameters": self.vectors * (p.dim - p.local_dim),
-            "running statistics": p.buffers - p.local_buffers,
-            "number of steps": self.scalars,
+            "running statistics": (p.buffers - p.local_buffers) * bool(self.vectors),
+            self.scalars_are: self.scalars,
         }
         costs = {"gradients": {} if each else gradients, "queries": queries | checks, "numbers sent": numbers | checks}
         return *self.optimiser.constants(), *(
@@ -364,22 +370,34 @@ class Averaging(Federated):
         server: torch.Tensor,
         k: int,
         f: Oracle,
-        rng: Draws,
+        rng: Any,
         correction: torch.Tensor | None = None,
         memory: Memory | None = None,
+        *,
+        direction: Callable[[Oracle, torch.Tensor], torch.Tensor] | None = None,
+        only: torch.Tensor | None = None,
     ) -> Trained:
         """Run the clients' local steps of round k.
 
         Clients with the most steps come first. The clients that still train are therefore always the first rows.
 
         Args:
+            server: the models at the start. Whole models (`f.whole`) train with their own running statistics, and the
+                result is whole, too.
             correction: `[rows, dim]`, added to every estimate.
             memory: state of the clients' optimisers. By default, the optimisers start again.
+            direction: function `(f, x)` that replaces the gradient. It gets the rows of the clients that still train.
+            only: bool `[dim]`, the numbers that are trained. By default, all are.
         """
+        if server.shape[1] > f.dim:
+            with f.using(server) as x:
+                trained = self.train(x, k, f, rng, correction, memory, direction=direction, only=only)
+                return replace(trained, x=f.whole(trained.x))
         steps, ended, everybody = self.steps(f.records), [], f
         x = f.with_layers(server)
         # Code of users may keep the points that it receives. Otherwise, the steps can overwrite a copy of the state.
-        is_copy = not self._shows_points(f)
+        is_copy = direction is None and only is None and not self._shows_points(f)
+        frozen = None if only is None else (~only.to(x.device), x)
         x = x.clone(memory_format=torch.contiguous_format) if is_copy else x
         moments, taken = (self.optimiser.start(x), 0) if memory is None else (memory.moments, memory.steps)
         # A single row that represents all clients is shared.
@@ -398,12 +416,19 @@ class Averaging(Federated):
                 f, x, total = f.first(left), x[:left], total[:left]
                 moments, correction = _first(moments, left), _first(correction, left)
                 taken = taken if isinstance(taken, int) else taken[:left]
-            g = self.estimate(f, x, rng, f"directions {t}", self.batches(k, t, f.records))
+            at = self.batches(k, t, f.records)
+            if direction is None:
+                g = self.estimate(f, x, rng, f"directions {t}", at)
+            else:
+                f.numbers = at
+                g = direction(f, x)
             total = total + g if self.keeps_gradients else total
             for extra in (correction, self.pull(x, server, k)):
                 g = g if extra is None else g + f.travelling(extra)
             last = Pass() if self.uses_values else f.take_pass()
             x, moments = self.optimiser(last.applied(x), g, moments, taken + t, reuse=is_copy, missing=last.missing)
+            # A gradient of 0 would not stop weight decay.
+            x = x if frozen is None else torch.where(frozen[0], frozen[1][: len(x)], x)
             x = f.inside(x) if self.clip else x
             del g, extra  # before the next gradient needs memory
         if ended:

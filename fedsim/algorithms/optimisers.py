@@ -390,7 +390,7 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
     Raises:
         InputError: the problem has no such tensors.
     """
-    places: dict[str, Any] = {"_skipped": problem.skipped} if problem.skipped else {}
+    places: dict[str, Any] = {"_skipped": problem.skipped_tensors} if problem.skipped_tensors else {}
     if isinstance(optimiser, Adam) and problem.skips_vary:
         places["_counts"] = True
     if isinstance(optimiser, Muon):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, Self
 
@@ -202,11 +203,49 @@ class Oracle(Protocol):
         batch: Sampling | Minibatch | None = None,
         rng: Draws | None = None,
         rows: NDArray[np.bool_] | None = None,
+        *,
+        loss: Callable[..., torch.Tensor] | None = None,
+        given: Sequence[torch.Tensor] = (),
     ) -> torch.Tensor:
         """Return gradients `[rows, dim]`.
 
-        `rows` is a mask by node number, for partial participation. The gradients of all other nodes are 0.
+        Args:
+            rows: mask by node number, for partial participation. The gradients of all other nodes are 0.
+            loss: function `(model, inputs, labels, *given)` that replaces the loss of a network. It returns one value
+                for each record of the batch, or their mean.
+            given: tensors with one row for each node, or one row for all. The function gets the row of its node.
         """
+        ...
+
+    def statistic(
+        self, function: Callable[..., torch.Tensor], x: torch.Tensor, given: Sequence[torch.Tensor] = ()
+    ) -> torch.Tensor:
+        """Return the sum of `function(model, inputs, labels, *given)` over parts of each node's records, `[rows, ...]`.
+
+        The network is in evaluation mode. The models `x` may have their own running statistics (see `whole`).
+        """
+        ...
+
+    def mask(self, *patterns: str) -> torch.Tensor:
+        """Return which numbers of x belong to these layers, bool `[dim]`. Patterns work as in `problem.local`."""
+        ...
+
+    def whole(self, x: torch.Tensor) -> torch.Tensor:
+        """Return the models x followed by the nodes' current running statistics, `[rows, dim + buffers]`."""
+        ...
+
+    def using(self, models: torch.Tensor) -> AbstractContextManager[torch.Tensor]:
+        """Return a context that yields the parameters of whole models, and in which nodes use their statistics."""
+        ...
+
+    @property
+    def initial_buffers(self) -> torch.Tensor:
+        """Running statistics of the initial model, `[buffers]`."""
+        ...
+
+    @property
+    def dim(self) -> int:
+        """Number of parameters of a model."""
         ...
 
     def take_pass(self) -> Pass:
@@ -316,6 +355,10 @@ class Oracle(Protocol):
         ...
 
 
+Model = Callable[[Any, Oracle], "torch.Tensor"]
+"""Function from a state and an oracle to models, with one row for each node or one for all."""
+
+
 class Draws(Protocol):
     """Random numbers of a block in one round.
 
@@ -420,6 +463,14 @@ class Algorithm(ABC):
         """Whether the algorithm limits the influence of Byzantine nodes, which only protects the parameters."""
         return False
 
+    def models(self) -> Mapping[str, Model]:
+        """Return further models of a synchronous algorithm by name, as functions `(s, f)` like `local_model`.
+
+        `NAME.METRIC` records a metric of such a model. The model `server` replaces the mean model in all metrics. The
+        functions may train, which neither changes the run nor counts as cost.
+        """
+        return {}
+
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the derived constants that `check` prints with their formulas. Call it on a resolved instance."""
         return ()
@@ -455,11 +506,14 @@ class SyncAlgorithm(Algorithm):
         on_device: whether the state may be stored on an accelerator. Otherwise only gradients are computed there.
         keeps_layers: whether clients start a round with `f.with_layers(x)` and end it with `f.keep_layers(x)`. This
             allows personal layers of a network (`problem.local`).
+        shares_buffers: whether the running statistics of a network are sent and averaged with the last exchange of a
+            round. Otherwise, they stay with their node.
         routes_anywhere: whether `Route` may connect all nodes directly, as in a data centre, whatever the topology.
     """
 
     on_device: ClassVar[bool] = True
     keeps_layers: ClassVar[bool] = False
+    shares_buffers: ClassVar[bool] = True
     routes_anywhere: ClassVar[bool] = False
 
     @abstractmethod

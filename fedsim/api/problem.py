@@ -114,6 +114,26 @@ class Pass:
         return x if self.change is None else x + self.change.to(x.device)
 
 
+class Predictions(NamedTuple):
+    """The answers of a model for m records, on the CPU.
+
+    Attributes:
+        outputs: outputs of the model, `[m, ...]`.
+        labels: the right answers, `[m, ...]`, with -100 at positions that do not count.
+        classes: predicted classes in the shape of the labels, or None if the labels are no classes.
+        scores: numbers that increase with the probability of each class, `[*labels.shape, classes]`, or None.
+        losses: loss of each record. If only the whole set has a loss, every record has this value.
+        weights: weight of each record in the mean loss.
+    """
+
+    outputs: torch.Tensor | None
+    labels: torch.Tensor
+    classes: torch.Tensor | None
+    scores: torch.Tensor | None
+    losses: torch.Tensor
+    weights: torch.Tensor
+
+
 @dataclass(frozen=True)
 class CompiledObjective:
     """A compiled gradient for asynchronous algorithms, with the data of its nodes.
@@ -245,7 +265,7 @@ class Problem(ABC):
     initial_buffers: torch.Tensor | None = None  # initial buffers `[buffers]`, if `trains` is true
     local_dim: int = 0  # number of personal parameters, which are the last ones of x and are never sent
     local_buffers: int = 0  # number of personal buffers
-    skipped: tuple[tuple[int, int], ...] = ()  # begin and end in x of the tensors that may get no gradient
+    skipped_tensors: tuple[tuple[int, int], ...] = ()  # begin and end in x of tensors that may get no gradient
     skips_vary: bool = False  # whether such tensors get a gradient in some steps
     _seeds: NDArray[np.uint64] | None = None  # see `follow`
 
@@ -291,9 +311,62 @@ class Problem(ABC):
         """Begin and end in x of each trained bias and parameter of a norm in a network. By default, none."""
         return []
 
+    @property
+    def unseen_clients(self) -> int:
+        """Number of clients that never train, which are the last ones."""
+        return 0
+
     def take_pass(self) -> Pass:
         """Return what the last call of `gradient` did apart from the gradient, and forget it. By default, nothing."""
         return Pass()
+
+    def mask(self, patterns: Sequence[str], key: str = "mask") -> torch.Tensor:
+        """Return which numbers of x belong to these layers of a network, bool `[dim]`. Errors name the `key`."""
+        raise self._without_network(key)
+
+    def custom_gradient(
+        self,
+        loss: Callable[..., torch.Tensor],
+        x: torch.Tensor,
+        nodes: Nodes,
+        batch: Minibatch | None,
+        given: Sequence[torch.Tensor],
+        training: Training,
+    ) -> tuple[torch.Tensor, list[int]]:
+        """Return the gradients of a custom loss, and the number of each row's forward passes without a gradient."""
+        raise self._without_network("loss")
+
+    def statistic(
+        self,
+        function: Callable[..., torch.Tensor],
+        x: torch.Tensor,
+        nodes: Nodes,
+        given: Sequence[torch.Tensor],
+        records: int | None = None,
+    ) -> tuple[torch.Tensor, list[int]]:
+        """Return sums over the nodes' first `records` records (None: all), and each row's number of forward passes."""
+        raise self._without_network("statistic")
+
+    def _without_network(self, key: str) -> Unsupported:
+        return Unsupported(
+            f"{key}: this needs a network, but the problem is {self.kind!r}. Use problem.kind: module, with model: "
+            "softmax for a linear model"
+        )
+
+    def has_records(self, use: str, own: bool) -> bool:
+        """Return whether there are `test` or `validation` records: `own` ones of each node, or else common ones."""
+        return False
+
+    def answer_kinds(self) -> tuple[str, ...]:
+        """Return what `predictions` contain: `classes`, `scores` of the classes, or `numbers`."""
+        return ()
+
+    def predictions(self, x: torch.Tensor, use: str, node: int | None, with_outputs: bool = True) -> Predictions:
+        """Return the answers of the model `x` for the `test` or `validation` records of a node, or the common ones.
+
+        Outputs and scores may need much memory. They can be None unless `with_outputs` is true.
+        """
+        raise Unsupported(f"record.metrics: problem {self.kind!r} has no scores")
 
     @property
     def has_composite(self) -> bool:

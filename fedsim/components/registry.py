@@ -69,6 +69,16 @@ KINDS: dict[str, dict[str, str]] = {
         "fednova": f"{_A}.fedavg:FedNova",
         "feddyn": f"{_A}.fedavg:FedDyn",
         "diloco": f"{_A}.fedavg:DiLoCo",
+        "fedavg_ft": f"{_A}.personalised:FedAvgFT",
+        "ditto": f"{_A}.personalised:Ditto",
+        "pfedme": f"{_A}.personalised:PFedMe",
+        "fedper": f"{_A}.personalised:FedPer",
+        "fedbn": f"{_A}.personalised:FedBN",
+        "fedrep": f"{_A}.personalised:FedRep",
+        "moon": f"{_A}.representations:MOON",
+        "fedproto": f"{_A}.representations:FedProto",
+        "ifca": f"{_A}.ifca:IFCA",
+        "dfedavg": f"{_A}.dfedavg:DFedAvg",
         "local_only": f"{_A}.baselines:LocalOnly",
         "centralised": f"{_A}.baselines:Centralised",
         "own_client": f"{_A}.own_client:OwnClient",
@@ -134,7 +144,13 @@ KINDS["model"] = {
 }
 
 MODULES = {
-    "data": ("fedsim.data.known", "fedsim.data.texts", "fedsim.data.files", "fedsim.data.synthetic"),
+    "data": (
+        "fedsim.data.known",
+        "fedsim.data.texts",
+        "fedsim.data.files",
+        "fedsim.data.synthetic",
+        "fedsim.data.splits",
+    ),
     "partition": ("fedsim.data.partition",),
     "composite": ("fedsim.problems.composite",),
     "compressor": ("fedsim.compression.compressors",),

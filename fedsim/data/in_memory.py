@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from fedsim.data.lazy_inputs import Items, stacked
 from fedsim.data.missing import Missing, filled
 from fedsim.data.named_inputs import Accepted, NamedInput, described, packed
-from fedsim.data.readers.arrow import frame_columns
+from fedsim.data.readers.arrow import arrow_columns, frame_columns
 from fedsim.data.table import IGNORED, Data, Task, encode, part
 from fedsim.errors import InputError
 from fedsim.files import memory
@@ -41,6 +41,7 @@ def as_data(
     missing: Missing = "refuse",
     accepted: Accepted | Collection[str] | None = None,
     ignored: int = IGNORED,
+    validation: Any = None,
 ) -> Data:
     """Return training data for a network, with the records of `test` as the common test set.
 
@@ -59,41 +60,95 @@ def as_data(
         accepted: the arguments of the network's `forward`. It receives all keys of the records that it accepts. By
             default, it receives the usual input, or the three outputs of a tokenizer.
         ignored: the label that the loss ignores.
+        validation: the common validation records, in the same form as the others.
 
     Raises:
         InputError: the data have another form, inputs and labels do not fit, or values are missing.
     """
+    takes = accepted if isinstance(accepted, Accepted | None) else Accepted(tuple(accepted))
+    others = {which: one for which, one in (("test", test), ("validation", validation)) if one is not None}
+    if _is_table(train, label, takes, drop):
+        label = label or next((key for key in LABELS if key in train.column_names), None)
+        train, others = train.to_pandas(), {which: one.to_pandas() for which, one in others.items()}
     if hasattr(train, "iloc"):
-        return _of_frames(train, test, label, name, drop, missing)
+        return _with_validation(train, others, label, name, drop, missing)
     if missing != "refuse":
         raise InputError(f"Network.missing: {missing} is for pandas frames; fill the missing values of other data")
-    takes = accepted if isinstance(accepted, Accepted | None) else Accepted(tuple(accepted))
     keys = _Keys(label, takes, drop)
-    pairs = [_pair(train, "train", keys), *([] if test is None else [_pair(test, "test", keys)])]
-    (inputs, _, names), (tests, _, of_tests) = pairs[0], pairs[-1]
+    pairs = {which: _pair(one, which, keys) for which, one in {"train": train, **others}.items()}
+    inputs, _, names = pairs["train"]
     if not len(inputs):
         raise InputError("train: it has no records")
-    if names != of_tests:
-        raise InputError(
-            f"test: its inputs are {_listed(of_tests)}, but those of train are {_listed(names)}. Use the same names"
-        )
-    if inputs.shape[1:] != tests.shape[1:]:
-        raise InputError(
-            f"test: its inputs have the shape {list(tests.shape[1:])}, but those of train {list(inputs.shape[1:])}. "
-            "Use the same shape"
-        )
-    labels, classes = _numbered([labels for _, labels, _ in pairs])
-    labels = [one[:, 0] if one.dim() == 2 and one.shape[1] == 1 else one for one in labels]
-    if labels[0].shape[1:] != labels[-1].shape[1:]:
-        of_train, of_test = (list(one.shape[1:]) for one in (labels[0], labels[-1]))
-        raise InputError(
-            f"test: its labels have the shape {of_test}, but those of train {of_train}. Use the same shape"
-        )
-    task, classes = _task(torch.cat(labels), classes, ignored)
+    numbered, classes = _numbered([labels for _, labels, _ in pairs.values()])
+    labels = {
+        k: one[:, 0] if one.dim() == 2 and one.shape[1] == 1 else one for k, one in zip(pairs, numbered, strict=True)
+    }
+    for which, (theirs, _, their_names) in pairs.items():
+        if names != their_names:
+            raise InputError(
+                f"{which}: its inputs are {_listed(their_names)}, but those of train are {_listed(names)}. Use the same"
+                " names"
+            )
+        for what, own, of_train in (("inputs", theirs, inputs), ("labels", labels[which], labels["train"])):
+            if own.shape[1:] != of_train.shape[1:]:
+                raise InputError(
+                    f"{which}: its {what} have the shape {list(own.shape[1:])}, but those of train "
+                    f"{list(of_train.shape[1:])}. Use the same shape"
+                )
+    task, classes = _task(torch.cat(list(labels.values())), classes, ignored)
     if classes[-1:] == (str(ignored),):
-        labels = [one.masked_fill(one == ignored, len(classes) - 1) for one in labels]
-    rest = None if test is None else _table(tests, labels[1], f"{name} (test)", task, classes, None)
-    return replace(_table(inputs, labels[0], name, task, classes, rest), inputs=names, left_out=keys.left_out)
+        labels = {which: one.masked_fill(one == ignored, len(classes) - 1) for which, one in labels.items()}
+    rest = {which: _table(pairs[which][0], labels[which], f"{name} ({which})", task, classes, None) for which in others}
+    data = _table(inputs, labels["train"], name, task, classes, rest.get("test"))
+    return replace(
+        data, inputs=names, left_out=keys.left_out, columns=_columns(train), validation=rest.get("validation")
+    )
+
+
+def _single_values(dataset: Any) -> list[str]:
+    """Return the columns of a Dataset of Hugging Face that have one number or text for each record."""
+    features = dataset.features if hasattr(dataset, "select_columns") else {}
+    return [name for name, kind in features.items() if type(kind).__name__ in ("Value", "ClassLabel")]
+
+
+def _columns(dataset: Any) -> dict[str, NDArray[Any]]:
+    """Return the columns that a partition can use. `dataset.data` would ignore `shuffle` and `select`."""
+    names = _single_values(dataset)
+    return arrow_columns(dataset.select_columns(names).with_format("arrow")[:]) if names else {}
+
+
+def _is_table(dataset: Any, label: str | None, accepted: Accepted | None, drop: Collection[str]) -> bool:
+    """Return whether a Dataset of Hugging Face has several features, each in a separate column, like a frame."""
+    names = _single_values(dataset)
+    if not names or names != dataset.column_names or dataset.format["type"] == "custom":
+        return False
+    features = set(names) - {*drop, *(LABELS if label is None else (label,))}
+    return len(features) > 1 and "text" not in features and not features <= set(accepted.names if accepted else ())
+
+
+def _with_validation(
+    train: Any, others: Mapping[str, Any], label: str | None, name: str, drop: Collection[str], missing: Missing
+) -> Data:
+    """Return the records of frames. All of them are encoded together, so that they have the same columns."""
+    if "validation" not in others:
+        return _of_frames(train, others.get("test"), label, name, drop, missing)
+    import pandas as pd
+
+    if missing == "drop":
+        raise InputError("Network.missing: drop does not work with validation. Call dropna() on the frames")
+    if not all(hasattr(one, "iloc") for one in others.values()):
+        raise InputError("validation: train is a frame. Give frames for test and validation, too")
+    data = _of_frames(train, pd.concat(list(others.values()), ignore_index=True), label, name, drop, missing)
+    assert data.held_out is not None
+    tests, validation = np.split(np.arange(len(data.held_out)), [len(others.get("test", ()))])
+    held_out = part(data.held_out, tests) if len(tests) else None
+    return replace(data, held_out=held_out, validation=part(data.held_out, validation), refill=None)
+
+
+def is_pair(data: Any) -> bool:
+    """Return whether data are a pair of all inputs and all labels, and not a list of two records."""
+    is_two = isinstance(data, tuple | list) and len(data) == 2
+    return is_two and (isinstance(data[0], Mapping) or hasattr(data[0], "shape")) and bool(np.ndim(data[1]))
 
 
 def _table(
@@ -142,8 +197,8 @@ def _task(labels: torch.Tensor, names: Sequence[str], ignored: int) -> tuple[Tas
 
 def _pair(given: Any, which: str, keys: _Keys) -> tuple[Inputs, Labels, Names]:
     """Return the inputs, the labels, and the names of the inputs if a record has several."""
-    label, pair = keys.label, isinstance(given, tuple | list) and len(given) == 2
-    if pair and (isinstance(given[0], Mapping) or hasattr(given[0], "shape")) and np.ndim(given[1]):
+    label = keys.label
+    if is_pair(given):
         if label is not None:
             raise InputError(
                 f"Network: label {label!r} names a column of a frame or a key of records, and arrays have none. "

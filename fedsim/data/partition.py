@@ -24,7 +24,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.api.ranges import Count, Fraction, NonNegativeFloat, Positive, Seed
+from fedsim.api.ranges import Count, Fraction, NonNegativeFloat, NonNegativeInt, Positive, Seed
 from fedsim.components.factory import build
 from fedsim.data.apportionment import apportion, balanced, draw_classes, log_dirichlet, raise_to
 from fedsim.data.draws import generator
@@ -47,12 +47,18 @@ class Partition(ABC):
         noise: standard deviation of the Gaussian noise that is added once to the features of the last node. Node i gets
             noise with i / (n - 1) of this standard deviation. (`--noise` of NIID-Bench samples new noise for each
             batch.)
+        validation: share of each node's remaining records that it keeps for validation, at least one record. Tune on
+            them, as with `own_validation_accuracy`. The partition and the test records do not depend on this key.
+        unseen: number of clients that never train. They are the last ones, and have metrics such as
+            `own_test_accuracy.unseen`.
     """
 
     kind: ClassVar[str] = ""
     seed: Seed | None = None
     held_out: Fraction = 0.0
     noise: NonNegativeFloat = 0.0
+    validation: Fraction = 0.0
+    unseen: NonNegativeInt = 0
 
     @abstractmethod
     def split(self, data: Data, n: int, rng: np.random.Generator) -> Sequence[NDArray[np.int64]]:
@@ -382,33 +388,41 @@ def shared_out(
     """
     chosen, parts = build("partition", spec), partition(data, n, spec, seed)
     data, noise_seed = chosen.described(data, parts), seed if chosen.seed is None else chosen.seed
-    rest, tests = _own_tests(chosen, parts, seed) if chosen.held_out else (parts, ())
+    rest, tests = _set_aside(parts, data.own_tests, chosen.held_out, "held_out", noise_seed)
+    rest, validation = _set_aside(rest, data.own_validation, chosen.validation, "validation", noise_seed)
+    if chosen.unseen >= n:
+        raise InputError(f"partition.unseen: got {chosen.unseen} of {n} clients. Use at most {n - 1}")
     if data.refill is not None:
-        if tests:
+        if tests or validation:
             fresh = data.refill(np.sort(np.concatenate(rest)))
             data = replace(data, features=fresh.features, held_out=fresh.held_out)
         # This releases the records before scaling.
         data = replace(data, refill=None)
     if chosen.noise:
         data = _noisy(data, parts, chosen.noise, generator(noise_seed, "noise"))
-    return replace(data, own_tests=tests), rest
+    data = replace(data, tests_follow_seed=bool(chosen.held_out) and chosen.seed is None)
+    return replace(data, own_tests=tests, own_validation=validation, unseen=chosen.unseen), rest
 
 
-def _own_tests(chosen: Partition, parts: Parts, seed: int) -> tuple[Parts, Parts]:
-    """Return the training records and the test records of each node.
+def _set_aside(parts: Parts, present: Parts, share: float, key: str, seed: int) -> tuple[Parts, Parts]:
+    """Return the remaining records of each node, and a share of them for tests or validation, or the `present` ones.
 
     Raises:
-        InputError: a node has only one record.
+        InputError: a node has only one record, or the nodes have such records already.
     """
+    if not share:
+        return parts, present
+    if len(present):
+        raise InputError(f"partition.{key}: the clients have such a split already. Remove this key")
     lone = [node for node, part in enumerate(parts) if len(part) < 2]
     if lone:
         raise InputError(
-            f"partition.held_out: node {lone[0]} has only one record, and needs a second one for its tests. Give "
-            "every node more (min_size: 2), or use fewer nodes"
+            f"partition.{key}: node {lone[0]} has only one record, and needs a second one for its tests. Give "
+            f"every node more (min_size: {2 if key == 'held_out' else 3}), or use fewer nodes"
         )
-    rng, tests, rest = generator(seed if chosen.seed is None else chosen.seed, "held out"), [], []
+    rng, tests, rest = generator(seed, key.replace("_", " ")), [], []
     for part in parts:
-        count = min(max(1, round(chosen.held_out * len(part))), len(part) - 1)
+        count = min(max(1, round(share * len(part))), len(part) - 1)
         kept, own = np.split(rng.permutation(part), [count])
         tests.append(np.sort(kept))
         rest.append(np.sort(own))

@@ -50,6 +50,9 @@ class Data:
         vocabulary: for text data, the characters by their codes.
         inputs: names and shapes of the inputs if records have several. `features` `[N, width]` contains them side by
             side.
+        validation, own_validation: validation records, in the same forms as `held_out` and `own_tests`.
+        unseen: number of clients that never train, which are the last ones.
+        tests_follow_seed: whether `own_tests` are other records for every seed of the scenario.
         left_out: keys of the records that are neither inputs nor labels.
         places: index in this table of each record of the source, or -1 if the record was removed or held out. None if
             the table contains all records of the source.
@@ -82,6 +85,29 @@ class Data:
     refill: Callable[[NDArray[np.int64]], Data] | None = None
     room: list[NDArray[np.float64]] = field(default_factory=list)
     left_out: tuple[str, ...] = ()
+    validation: Data | None = None
+    own_validation: Sequence[NDArray[np.int64]] = ()
+    unseen: int = 0
+    tests_follow_seed: bool = False
+
+    def held_out_for(self, use: str) -> tuple[Data | None, Sequence[NDArray[np.int64]]]:
+        """Return the common `test` or `validation` records, and the numbers of those of each node."""
+        return (self.held_out, self.own_tests) if use == "test" else (self.validation, self.own_validation)
+
+    def records_for(self, use: str, node: int | None) -> tuple[Data, NDArray[np.int64]]:
+        """Return the table and the numbers of the `test` or `validation` records of a node, or of the common ones."""
+        common, own = self.held_out_for(use)
+        if node is not None:
+            return self, own[node]
+        if common is not None:
+            return common, np.arange(len(common))
+        # Tuning must not use the records of unseen clients.
+        return self, np.concatenate(list(own)[: len(own) - (0 if use == "test" else self.unseen)])
+
+    @property
+    def validation_records(self) -> int:
+        """Number of validation records, in the common set and in those of the nodes."""
+        return (0 if self.validation is None else len(self.validation)) + sum(map(len, self.own_validation))
 
     def __len__(self) -> int:
         return len(self.labels)

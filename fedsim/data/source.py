@@ -84,6 +84,10 @@ class Source(ABC):
         return replace(self._scaled(filled(data, training)), gaps=())
 
     def _scaled(self, data: Data) -> Data:
+        if data.validation is not None:
+            # Validation records are scaled like test records.
+            validation = self._scaled(replace(data, held_out=data.validation, validation=None)).held_out
+            return replace(self._scaled(replace(data, validation=None)), validation=validation)
         data = normalised(data, self.normalise)
         if self.target == "max":
             data = with_target(data)

@@ -295,7 +295,9 @@ def split_off(data: Data, share: float, seed: int) -> Data:
     if data.places is not None:
         # Some records of the source were already removed.
         places = np.where(data.places >= 0, places[data.places], -1)
-    rest = replace(part(data, order[count:]), held_out=part(data, order[:count]), places=places)
+    rest = replace(
+        part(data, order[count:]), held_out=part(data, order[:count]), places=places, validation=data.validation
+    )
     return rest if data.vocabulary else checked(rest, "keep")
 
 
@@ -304,7 +306,7 @@ def part(data: Data, records: NDArray[np.int64]) -> Data:
     columns = {name: values[records] for name, values in data.columns.items()}
     some = replace(data, features=data.features[records], labels=data.labels[records], columns=columns)
     gaps = gaps_of_records(data.gaps, records, len(data))
-    return replace(some, held_out=None, own_tests=(), places=None, gaps=gaps)
+    return replace(some, held_out=None, own_tests=(), places=None, gaps=gaps, validation=None, own_validation=())
 
 
 def shaped(data: Data, shape: Sequence[int]) -> Data:
@@ -325,7 +327,8 @@ def flat(data: Data) -> Data:
     if data.features.ndim == 2:
         return data
     features = data.features.reshape(len(data), -1).astype(np.float64)
-    return replace(data, features=features, held_out=None if data.held_out is None else flat(data.held_out))
+    held_out, validation = (None if other is None else flat(other) for other in (data.held_out, data.validation))
+    return replace(data, features=features, held_out=held_out, validation=validation)
 
 
 def with_target(data: Data) -> Data:

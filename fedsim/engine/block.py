@@ -5,6 +5,8 @@ Algorithms see a block as an `Oracle`, whose computations are in `oracle.py`.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from copy import copy
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self
@@ -106,6 +108,32 @@ class Block:
         if self.layers is not None:
             self.layers = x[:, -self.layers.shape[1] :]
 
+    @property
+    def dim(self) -> int:
+        return self.problem.dim
+
+    @property
+    def initial_buffers(self) -> torch.Tensor:
+        return torch.empty(0) if self.problem.initial_buffers is None else self.problem.initial_buffers
+
+    def whole(self, x: torch.Tensor) -> torch.Tensor:
+        x = x.expand(len(self.nodes), -1)
+        if not self.buffers.shape[1]:
+            return x
+        # Equal rows stay one expanded row, so that clients need no memory before they participate.
+        is_one_row = x.stride(0) == self.buffers.stride(0) == 0
+        rows = slice(1 if is_one_row else None)
+        return torch.cat([x[rows], self.buffers[rows].to(x)], dim=1).expand(len(x), -1)
+
+    @contextmanager
+    def using(self, models: torch.Tensor) -> Iterator[torch.Tensor]:
+        before, models = (self.buffers, self.layers, self._whole), models.expand(len(self.nodes), -1)
+        self.buffers, self.layers, self._whole = models[:, self.dim :], None, None
+        try:
+            yield models[:, : self.dim]
+        finally:
+            self.buffers, self.layers, self._whole = before
+
     def travelling(self, v: torch.Tensor) -> torch.Tensor:
         if self.layers is None:
             return v
@@ -134,7 +162,7 @@ class Block:
         """Weight of the participating clients in the objective, as a fraction of all."""
         if self.cohort is None:
             return 1.0
-        return float(self._scales[self.cohort].sum() / self._scales.sum())
+        return float(self._scales[self.cohort].sum() / self._scales[: self.n - self.problem.unseen_clients].sum())
 
     def next_draws(self) -> NDArray[np.int64]:
         """Return the number of each row's next draw."""

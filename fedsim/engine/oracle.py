@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from copy import copy
 from typing import Any, NoReturn
@@ -56,6 +56,9 @@ class BlockOracle(Block):
         batch: Sampling | Minibatch | None = None,
         rng: Draws | None = None,
         rows: NDArray[np.bool_] | None = None,
+        *,
+        loss: Callable[..., torch.Tensor] | None = None,
+        given: Sequence[torch.Tensor] = (),
     ) -> torch.Tensor:
         """Return `grad f_i(x_i)` `[rows, dim]`: exact, on a given minibatch, or on a new one.
 
@@ -65,12 +68,17 @@ class BlockOracle(Block):
             RunError: x has a wrong shape. Compiled gradients would read beyond its end.
         """
         if x.requires_grad and torch.is_grad_enabled():
-            return _NotDifferentiable.apply(self.gradient(x.detach(), batch, rng, rows), x)  # pyright: ignore
+            g = self.gradient(x.detach(), batch, rng, rows, loss=loss, given=given)
+            return _NotDifferentiable.apply(g, x)  # pyright: ignore
         if isinstance(batch, Sampling):
             batch = self.sample(batch, rng)
         x = self._one_row_each(x, "gradient")
         if self.here is not None:
             rows = self.here if rows is None else rows & self.here
+        if loss is not None:
+            return self._custom_gradient(loss, x, batch, self._rows_of(given), rows)
+        if len(given):
+            raise RunError("given: only a custom loss gets these tensors. Pass it as loss=")
         if rows is not None:
             return self._gradient_of_some(x, batch, np.flatnonzero(rows[self.nodes]))
         self.counts.gradients += len(self.nodes)
@@ -83,6 +91,74 @@ class BlockOracle(Block):
             for computing in self.hooks.computing:
                 contexts.enter_context(computing(len(self.nodes)))
             return self._gradient_of(x, all_rows, batch)
+
+    def _custom_gradient(
+        self,
+        loss: Callable[..., torch.Tensor],
+        x: torch.Tensor,
+        batch: Minibatch | None,
+        given: Sequence[torch.Tensor],
+        rows: NDArray[np.bool_] | None,
+    ) -> torch.Tensor:
+        """Return the gradients of a custom loss. Rows outside the mask `rows` are 0."""
+        chosen = np.arange(len(x)) if rows is None else np.flatnonzero(rows[self.nodes])
+        draws = self.next_draws() if batch is None or batch.draws is None else batch.draws
+        g, nodes, some = torch.zeros_like(x), self.nodes[chosen], None if batch is None else batch.of(chosen)
+        if len(chosen):
+            training = Training(self.streams.seeds("model", nodes, draws[chosen]), self.buffers[chosen].to(x))
+            g[chosen], forwards = self.problem.custom_gradient(
+                loss, x[chosen], nodes, some, [v[chosen] for v in given], training
+            )
+            after = self.buffers.clone()
+            after[chosen] = training.buffers.to(after)
+            self.keep_buffers(after)
+            self.counts.gradients += len(chosen)
+            self.counts.samples += int(self.records[chosen].sum()) if some is None else some.records
+            self.note(chosen, batch)
+            self._count_forwards(chosen, batch, forwards)
+        return g
+
+    def statistic(
+        self, function: Callable[..., torch.Tensor], x: torch.Tensor, given: Sequence[torch.Tensor] = ()
+    ) -> torch.Tensor:
+        """Return the sum of `function(model, inputs, labels, *given)` over parts of each node's records."""
+        is_whole = x.shape[1:] == (self.dim + self.problem.buffers,)
+        x = self._rows_of([x])[0] if is_whole else self.whole(self._one_row_each(x, "statistic"))
+        chosen = np.arange(len(x)) if self.here is None else np.flatnonzero(self.here[self.nodes])
+        if len(chosen):
+            tensors = [v[chosen] for v in self._rows_of(given)]
+            values, forwards = self.problem.statistic(function, x[chosen], self.nodes[chosen], tensors)
+            self._count_forwards(chosen, None, forwards)
+        else:
+            # A process without clients needs the shape for its requests. One record shows it, and is not counted.
+            first, *tensors = (v[:1] if len(v) else v.new_zeros(1, *v.shape[1:]) for v in (x, *given))
+            values = self.problem.statistic(function, first, np.zeros(1, np.int64), tensors, records=1)[0][:0]
+        result = values.new_zeros(len(x), *values.shape[1:])
+        result[chosen] = values
+        return result
+
+    def mask(self, *patterns: str) -> torch.Tensor:
+        return self.problem.mask(patterns)
+
+    def _rows_of(self, given: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Return one row of each tensor for every node. The view of the first rows of a block takes the first ones."""
+        block, count = self, len(self.nodes)
+        allowed = {1, count}
+        while (block := block._whole) is not None:
+            allowed.add(len(block.nodes))
+        if isinstance(given, torch.Tensor) or not all(isinstance(v, torch.Tensor) and v.dim() for v in given):
+            raise RunError("given: pass a tuple of tensors with one row for each node, or one row for all")
+        if not {len(v) for v in given} <= allowed:
+            raise RunError(f"given: got {[len(v) for v in given]} rows. Give one row for each node, or one row for all")
+        return [v.expand(count, *v.shape[1:]) if len(v) == 1 else v[:count] for v in given]
+
+    def _count_forwards(self, chosen: NDArray[np.int64], batch: Minibatch | None, forwards: Sequence[int]) -> None:
+        """Count passes without a gradient. On a cluster, a pass through a batch takes as long as a function value."""
+        self.counts.forwards += sum(forwards)
+        records = self.records if batch is None else np.count_nonzero(batch.weights, axis=1)
+        passes = -(-np.asarray(forwards) // np.maximum(records[chosen], 1))
+        for count in np.unique(passes[passes > 0]).tolist():
+            self.note(chosen[passes == count], batch, count)
 
     def _gradient_of(self, x: torch.Tensor, chosen: NDArray[np.int64], batch: Minibatch | None) -> torch.Tensor:
         """Return the gradients of some rows of the block at given points and records."""

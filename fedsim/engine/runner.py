@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from fedsim.errors import Unsupported
+
 if TYPE_CHECKING:
     import numpy as np
     import torch
@@ -55,6 +57,10 @@ class Runner(Protocol):
     @abstractmethod
     def outputs(self) -> torch.Tensor:
         """Return every node's model `[rows, dim]` in position order, at the time `now`. This is not counted."""
+
+    def named_outputs(self, name: str) -> torch.Tensor:
+        """Return the same for one of the algorithm's further models (`Algorithm.models`)."""
+        raise Unsupported(f"algorithm.models: only methods with rounds on all nodes have models such as {name!r}")
 
     @abstractmethod
     def state_metrics(self) -> Mapping[str, float | None]:

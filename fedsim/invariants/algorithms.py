@@ -15,6 +15,7 @@ from fedsim.api.algorithm import Algorithm, EventAlgorithm, ServerAlgorithm, Syn
 from fedsim.api.frozen import field_values
 from fedsim.api.requests import Gathered, Request, Routed
 from fedsim.certify.answer import at_once
+from fedsim.engine.features.buffers import BUFFERS
 from fedsim.errors import InputError, RunError
 from fedsim.invariants.report import Report, generators, no_own_generators
 
@@ -190,7 +191,8 @@ def _check_states(play: _Play, report: Report) -> None:
         player.advance(until)
         player._states, after = before, player._states
         for name, value in player.save().items():
-            if name.startswith("state.") and value.tobytes() != bits[name].tobytes():
+            # The buffers and personal layers of a network are saved like fields, but belong to the engine.
+            if name.startswith("state.") and name != f"state.{BUFFERS}" and value.tobytes() != bits[name].tobytes():
                 raise AssertionError(f"{name[6:]} of the state that round {until - 1} was given was modified in place")
         player._states = after
     report.held.append("rounds do not change the state that they receive")

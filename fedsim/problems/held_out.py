@@ -46,6 +46,14 @@ class HeldOut(Problem):
     def on_own_tests(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return loss and accuracy of each node's model on the test records of this node."""
 
+    @property
+    def unseen_clients(self) -> int:
+        return self.data.unseen
+
+    def has_records(self, use: str, own: bool) -> bool:
+        common, of_nodes = self.data.held_out_for(use)
+        return bool(len(of_nodes)) or (common is not None and not own)
+
     def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return the test loss and accuracy of the mean model."""
         return self._named("test", self._of_mean) if self.data.tests else {}
@@ -93,5 +101,8 @@ class HeldOut(Problem):
             "data": self.data.name,
             "records": int(self.records.sum()),
             "held_out": self.data.tests,
+            **({"validation": count} if (count := self.data.validation_records) else {}),
+            **({"tests_follow_seed": True} if count and self.data.tests_follow_seed else {}),
+            **({"unseen": self.data.unseen} if self.data.unseen else {}),
             "partition": {**shared, **({"names": list(names)} if names else {})},
         }

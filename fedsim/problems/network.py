@@ -14,10 +14,12 @@ import torch
 from fedsim.api.problem import Problem, ProblemSpec
 from fedsim.components import factory, registry
 from fedsim.components.generators import seeded
+from fedsim.data.flower_partition import FlowerPartition
 from fedsim.data.in_memory import as_data
 from fedsim.data.missing import Missing
 from fedsim.data.partition import Column, Iid, Partition, shared_out
 from fedsim.data.record_lists import Parts
+from fedsim.data.splits import of_clients, splits_of
 from fedsim.data.table import flat
 from fedsim.errors import InputError, did_you_mean, quoted
 from fedsim.problems.models.mlp import mlp
@@ -86,11 +88,16 @@ class Network(ProblemSpec):
         model: a module, or a class or function that creates one with `arguments`, or the name of such a class or
             function (`nets.py:ResNet`). All nodes start from the same initial weights.
         train: training records, as a pair `(inputs, labels)` of arrays or tensors, a torch Dataset of such pairs, or a
-            pandas frame with the column `label`.
+            pandas frame with the column `label`. A DatasetDict or a dictionary may have the splits `train`, `test` and
+            `validation`.
         test: test records, in the same form. No node trains on them.
+        validation: common validation records, in the same form.
+        clients: one data set for each client instead of `train`, as a list or a dictionary by name. Each may have the
+            splits `train`, `test` and `validation`. `partition` then only takes keys such as `held_out`.
         partition: distribution of the records over the nodes, as in a scenario. You can also pass a list of record
-            numbers for each node, or a custom Partition. By default, every node gets the same number of random records.
-            If the partition uses a column of the frame, this column is not an input of the model.
+            numbers for each node, a custom Partition, or a partitioner of flwr-datasets. By default, every node gets
+            the same number of random records. If the partition uses a column of the frame, this column is not an input
+            of the model.
         missing: treatment of rows of a frame with missing cells: `refuse` (raise an error), `drop` (omit these rows),
             or `mean` (replace missing numbers by the mean of the training rows, and missing text by its most frequent
             value).
@@ -102,9 +109,11 @@ class Network(ProblemSpec):
     def __init__(
         self,
         model: Model,
-        train: Any,
+        train: Any = None,
         test: Any = None,
         *,
+        validation: Any = None,
+        clients: Sequence[Any] | Mapping[Any, Any] | None = None,
         label: str | None = None,
         partition: Mapping[str, Any] | str | Sequence[Any] | Partition | None = None,
         arguments: Mapping[str, Any] | None = None,
@@ -136,10 +145,16 @@ class Network(ProblemSpec):
         given |= {key: None if kind is None else str(kind).removeprefix("torch.") for key, kind in types.items()}
         keys = factory.make(ModelKeys, given, at=("Network",))
         self._keys = replace(keys, arguments=dict(arguments or {}))  # scripts may pass values of any type
-        self._objects, self._records = (model, loss, augment, predict), (train, test, label)
+        if (train is None) == (clients is None):
+            raise InputError("Network: give either train or clients")
+        common = {name: one for name, one in (("test", test), ("validation", validation)) if one is not None}
+        splits = {} if train is None else splits_of(train, "train")
+        for name in splits.keys() & common.keys():
+            raise InputError(f"Network.{name}: train has such a split already. Remove one of them")
+        self._objects, self._records = (model, loss, augment, predict), (splits | common, clients, label)
         self._weights: Weights | None = weights
         self._missing: Missing = missing
-        self._partition = Iid() if partition is None else factory.build("partition", partition)
+        self._partition = _partition_of(partition, has_clients=clients is not None)
         self._composite = None if composite is None else factory.build("composite", composite)
 
     def with_keys(self, changes: Mapping[str, Any]) -> Network:
@@ -159,7 +174,8 @@ class Network(ProblemSpec):
         return twin
 
     def problem(self, n: int, seed: int, base: Path, weights: str = "uniform") -> Problem:
-        train, test, label = self._records
+        (splits, clients, label), partition = self._records, self._partition
+        train = splits.get("train")
         followed = [self._partition.column] if isinstance(self._partition, Column) else []
         drop = [name for name in followed if name in getattr(train, "columns", followed)]
         model, loss, *functions = self._objects
@@ -168,12 +184,37 @@ class Network(ProblemSpec):
             isinstance(model, type) and issubclass(model, torch.nn.Module)
         )
         accepted = accepted_by(model) if is_known else None  # type: ignore[arg-type]
-        data = as_data(train, test, label, "own data", drop, self._missing, accepted, losses.ignored_by(loss))
-        data, parts = shared_out(data, n, self._partition, seed=seed)
+        options = {"label": label, "drop": drop, "missing": self._missing, "accepted": accepted}
+        if clients is None:
+            data = as_data(**splits, **options, ignored=losses.ignored_by(loss))
+        elif len(clients) != n:
+            raise InputError(
+                f"Network.clients: got {len(clients)} clients for {n} nodes. Set topology.n: {len(clients)}"
+            )
+        else:
+            data, records = of_clients(clients, **splits, **options, ignored=losses.ignored_by(loss))
+            partition = replace(partition, records=records)
+        data, parts = shared_out(data, n, partition, seed=seed)
         default: Weights = "samples" if weights == "samples" else "uniform"
         own = default if self._weights is None else self._weights
         made = on_records(keys, data, parts, seed, base, own, model, loss, *functions)
         return with_term(made, self._composite)
+
+
+def _partition_of(partition: Any, has_clients: bool) -> Partition:
+    """Return the partition of a `Network`. With one data set for each client, it lists their records."""
+    if has_clients:
+        if not isinstance(partition, Mapping | None) or "kind" in (partition or {}):
+            raise InputError(
+                "Network.partition: the clients have their records. Give only keys such as {'held_out': 0.2}"
+            )
+        return factory.build("partition", {"kind": "listed", "records": [], **(partition or {})})
+    if hasattr(partition, "load_partition"):
+        partition = {"kind": "flower", "partitioner": partition}
+    if isinstance(partition, Mapping) and partition.get("kind") == FlowerPartition.kind:
+        keys = {key: value for key, value in partition.items() if key not in ("kind", "partitioner")}
+        return replace(factory.make(FlowerPartition, keys, at=("partition",)), partitioner=partition.get("partitioner"))
+    return Iid() if partition is None else factory.build("partition", partition)
 
 
 def _made_if_possible(keys: ModelKeys, model: Model, seed: int, base: Path) -> tuple[Model, ModelKeys]:

@@ -33,7 +33,7 @@ class Pooled(Problem):
         self.box, self.notes = problem.box, problem.notes
         self.block_bytes, self.rows_alone, self.trains = problem.block_bytes, problem.rows_alone, problem.trains
         self.buffers, self.initial_buffers = problem.buffers, problem.initial_buffers
-        self.skipped, self.skips_vary = problem.skipped, problem.skips_vary
+        self.skipped_tensors, self.skips_vary = problem.skipped_tensors, problem.skips_vary
         self._shares = problem.shares / problem.shares.sum()
         self._ends = np.cumsum(problem.records)
         # Networks may use statistics of the whole batch, and are much faster on a batch than on single records.

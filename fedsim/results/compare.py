@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.columns import APP_PARTS, CLOCKS, COSTS, ENORMOUS, MAIN, column_of
+from fedsim.columns import APP_PARTS, CLOCKS, COSTS, ENORMOUS, MAIN, column_of, score_in
 from fedsim.errors import InputError, did_you_mean
-from fedsim.results.comparison.choices import default_costs, default_metric, tuned_goal
+from fedsim.results.comparison.choices import decisive_metric, default_costs, default_metric, overlap_notes, tuned_goal
 from fedsim.results.comparison.curves import (
     EDGE,
     broke_off,
@@ -124,6 +124,8 @@ def compare(
     frame.attrs = {"metric": to[0], "goal": to[1]} if to else {}
     frame.attrs |= {"question": question, "reference": first, "paired": "ratio" if to else "difference", "notes": notes}
     first_costs = [*([tuned[2]] if tuned else []), *default_costs(runs)] if to else []
+    if not to and runs and (decisive := decisive_metric(runs)):
+        first_costs = [decisive, f"{decisive}.worst"]
     frame.attrs |= {"chosen": shown, "first": first_costs, "ratios": reference is not None}
     return frame
 
@@ -184,7 +186,8 @@ def _at(runs: list[Result], cost: str, amount: float, columns: Sequence[str]) ->
         columns = [
             c
             for c in recorded
-            if column_of(c).kind in ("metric", "budget") and ("." not in c or c.partition(".")[0] in APP_PARTS)
+            if column_of(c).kind in ("metric", "budget")
+            and ("." not in c or c.partition(".")[0] in APP_PARTS or _is_shown(c))
         ]
         # The runs of a Flower app may have no metrics. Then their costs are compared.
         columns = columns or [c for c in COSTS if any(c in run.metrics and run.metrics[c].any() for run in runs)]
@@ -206,6 +209,12 @@ def _at(runs: list[Result], cost: str, amount: float, columns: Sequence[str]) ->
                 found.older.setdefault(column, []).append(float(seen[cost][last]))
         found.by_run.append((run.seed, {c: float(seen[c].ffill().iloc[-1]) for c in columns}))
     return found
+
+
+def _is_shown(name: str) -> bool:
+    """Return whether a score with a dot in its name belongs into a default table: not a spread or a single node."""
+    score = score_in(name)
+    return score is not None and score["over"] in (None, "worst", "unseen")
 
 
 def _diverged_at(run: Result, row: int) -> bool:
@@ -319,7 +328,7 @@ def _notes(results: Sequence[Result | StudyResult]) -> list[str]:
                 notes.append(
                     f"{name}: the nodes' models drifted apart in {apart} of {len(runs)} runs, which count as diverged"
                 )
-        notes += edge_notes(found)
+        notes += [*edge_notes(found), *overlap_notes(found)]
         states = [run.status for run in found.runs]
         for state in ("running", "interrupted", "waiting"):
             if state in states:
@@ -354,7 +363,10 @@ def _default(runs: Sequence[Result]) -> tuple[tuple[str, float] | None, tuple[st
     ended = [run for run in runs if not broke_off(run)]
     # Loads of experts oscillate and do not stay below a level.
     level = bool(ended) and not all("maxvio" in run.metrics for run in runs)
-    for metric in MAIN if level else ():
+    decisive = decisive_metric(runs) if runs else None
+    # Clients are compared by their final scores, which show the worst of them, too.
+    level = level and not (decisive and (score := score_in(decisive)) and score["scope"])
+    for metric in (*filter(None, [decisive]), *MAIN) if level else ():
         goal = default_goal(ended, metric) if all(metric in run.metrics for run in ended) else None
         if goal is not None:
             return (metric, goal), None

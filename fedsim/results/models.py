@@ -48,9 +48,12 @@ def trust(folder: Path) -> None:
 
 
 def write_mean(
-    folder: Path, mean: NDArray[Any], tensors: list[dict[str, Any]], fixed: Mapping[str, torch.Tensor]
+    folder: Path, mean: NDArray[Any], tensors: list[dict[str, Any]], fixed: Mapping[str, torch.Tensor], users: int = 0
 ) -> None:
-    """Write the mean model with the layout of its tensors, and write the shared tensors to a separate file."""
+    """Write the mean model with the layout of its tensors, and write the shared tensors to a separate file.
+
+    `users` is the number of nodes if all of them use this model, and otherwise 0.
+    """
     if fixed:
         once = {FIXED + name: (t.view(torch.int16) if t.dtype == UNKNOWN else t).numpy() for name, t in fixed.items()}
         with whole(folder / FROZEN) as file:
@@ -58,7 +61,7 @@ def write_mean(
         with suppress(OSError):  # Some file systems do not support links.
             _share(folder / FROZEN)
     with whole(folder / MEAN) as file:
-        np.savez(file, mean=mean, tensors=np.array(json.dumps(tensors)))
+        np.savez(file, mean=mean, tensors=np.array(json.dumps(tensors)), users=users)
 
 
 def _share(file: Path) -> None:
@@ -108,7 +111,9 @@ def read_vector(folder: Path, which: Which) -> NDArray[Any]:
     if not (folder / POINTS).exists():
         return from_unit_box(folder, vector)
     with np.load(folder / POINTS, allow_pickle=False) as points:
-        return points[which] if isinstance(which, str) else points["nodes"][which]
+        return (
+            points[which] if isinstance(which, str) else points["nodes"][which] if "nodes" in points else points["mean"]
+        )
 
 
 def _kept_vector(folder: Path, which: Which) -> NDArray[Any]:
@@ -132,12 +137,16 @@ def _kept_vector(folder: Path, which: Which) -> NDArray[Any]:
         if not 0 <= which < len(rows):
             raise InputError(f"node {which}: the run has nodes 0 to {len(rows) - 1}")
         return np.array(rows[which])
-    if which != "mean":
-        raise InputError(
-            f"{folder}: the models of single nodes were not saved, because they need more than 1 GB or are all equal"
-        )
     with np.load(folder / MEAN, allow_pickle=False) as file:
-        return file["mean"]
+        mean, users = file["mean"], int(file["users"]) if "users" in file else 0
+    if which != "mean" and not users:
+        raise InputError(
+            f"{folder}: the models of single nodes were not saved. Runs leave them out if they need more than 1 GB, "
+            "and in a tuning. Sweeps only save personal models"
+        )
+    if which != "mean" and not 0 <= which < users:
+        raise InputError(f"node {which}: the run has nodes 0 to {users - 1}")
+    return mean
 
 
 def read_state(folder: Path, vector: NDArray[Any]) -> dict[str, torch.Tensor]:

@@ -21,15 +21,15 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from fedsim.api.problem import goal_of, private_dim, refuse_step
-from fedsim.api.rows import alike, squared_distances, squares
-from fedsim.columns import OVER_NODES, TABLE, column_of
+from fedsim.api.rows import alike, repeated, squared_distances, squares
+from fedsim.columns import MAIN, OVER_NODES, TABLE, column_of, on_test_records, score_in
 from fedsim.components.generators import seeded
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.sums import total, total_of_array, total_of_equal
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
     from fedsim.api.problem import Problem
     from fedsim.parallel.layout import Layout
+    from fedsim.results.scores import Cache, Scores
 
 BUILT_IN = tuple(c.name for c in TABLE if c.of)
 
@@ -51,6 +52,28 @@ BUILT_IN = tuple(c.name for c in TABLE if c.of)
 MEANINGLESS = {"minimum": (), "equilibrium": ("suboptimality",), "bilevel": ("suboptimality", "stationarity")}
 ROUNDING = 1000  # rounding error of an objective, in units of its last place
 MOST_NATS = 700  # the exponential of a larger loss has no float64
+
+
+class Evaluation(NamedTuple):
+    """The models and scores that the names of metrics can refer to.
+
+    Attributes:
+        models: names of the algorithm's further models.
+        scores: computes metrics from outputs and labels.
+        tuned_on: the metric of `select`. If it is a score, it is recorded together with its value on the test records.
+    """
+
+    models: Sequence[str] = ()
+    scores: Scores | None = None
+    tuned_on: str = ""
+
+
+class _Models(NamedTuple):
+    """The models of this rank's nodes, the common one, and their predictions so far."""
+
+    rows: torch.Tensor
+    common: torch.Tensor
+    predictions: Cache
 
 
 class Observer:
@@ -62,7 +85,11 @@ class Observer:
         names: names of the metrics. With None, all metrics of the problem are computed, except `stationarity`.
         step: step size of the proximal gradient mapping in `stationarity` (default 1 / max L).
         own: metrics of the algorithm, which replace those of the problem.
-        attack: the Byzantine nodes. They are left out of all metrics and of the optimum.
+        attack: the Byzantine nodes. They are left out of all metrics and of the optimum, as are unseen clients.
+        evaluation: further models and scores.
+
+    Attributes:
+        named: function that returns the rows of one of the algorithm's further models. The run sets it.
 
     Raises:
         InputError: a metric is unknown, or needs a unique optimum that does not exist.
@@ -76,15 +103,22 @@ class Observer:
         step: float | None = None,
         own: Mapping[str, Callable[[torch.Tensor], float | None]] | None = None,
         attack: Attack | None = None,
+        evaluation: Evaluation | None = None,
     ) -> None:
+        self._models, self._scores, tuned_on = evaluation or Evaluation()
+        self.named: Callable[[str], torch.Tensor] | None = None
         self._problem, self._layout, self._is_builtin = problem, layout, comes_with_fedsim(problem)
         self.optimum, self._count, self._bad = problem.optimum(), layout.n, None
         self._goal, self._private = goal_of(problem), private_dim(problem)
         if self.optimum is not None and self._private:
             self.optimum = self.optimum[layout.nodes]
         self.notes: list[str] = []  # for readers of the results
-        if attack is not None:
-            self._leave_out(attack.bad(layout.n))
+        self._left_out = np.arange(layout.n) >= layout.n - problem.unseen_clients
+        # The weights of the other clients must have the mean 1.
+        self._mean_scale = float(problem.scale[~self._left_out].mean()) if problem.unseen_clients else 1.0
+        if attack is not None or problem.unseen_clients:
+            self._left_out |= attack is not None and attack.bad(layout.n)
+            self._leave_out(self._left_out)
         extra = problem.metrics() if own is None else own
         self._extra: Mapping[str, Callable[[torch.Tensor], float | None]] = extra
         self._local = {} if own is not None else dict(problem.local_metrics())
@@ -97,7 +131,9 @@ class Observer:
         default += [f"{name}{of}" for name in kept for of in ("", *(f".{of}" for of in OVER_NODES))]
         families = [name for name in extra if "." not in name]  # Metrics such as `load.3` are only recorded on request.
         possible = [*extra, *(f"{name}.{node}" for name in self._local for node in range(layout.n))]
-        self.names = (*default, *families) if names is None else tuple(_expanded(names, possible))
+        families += self._default_scores() if own is None else []
+        chosen = (*default, *families) if names is None else tuple(_expanded(names, possible))
+        self.names = tuple(dict.fromkeys((*chosen, *self._needed_for(tuned_on, with_worst=names is None))))
         if step is not None and "stationarity" not in self.names:
             raise InputError(
                 "record.step: only the metric stationarity uses it. Add stationarity to record.metrics, "
@@ -109,6 +145,34 @@ class Observer:
         self._refuse_unknown()
         self.times = MetricTimes(self.names, {}, 1.0)
 
+    def _default_scores(self) -> list[str]:
+        """Return the scores that are recorded by default if the run has their records."""
+        problem, custom = self._problem, () if self._scores is None else self._scores.custom
+        usual = ["accuracy", "loss"] if "accuracy" in self._extra or "test_accuracy" in self._extra else ["loss"]
+        names = []
+        for records, scores in (("test", custom), ("validation", (*usual, *custom))):
+            scopes = [scope for scope in ("own_", "") if problem.has_records(records, own=bool(scope))]
+            names += [f"{scope}{records}_{score}" for scope in scopes for score in scores]
+        names += [f"{name}.unseen" for name in self.client_metrics if problem.unseen_clients]
+        return [] if self._scores is None else names
+
+    def _needed_for(self, tuned_on: str, with_worst: bool) -> list[str]:
+        """Return the score that a study is tuned for, and the same one on the test records."""
+        score, name = score_in(tuned_on), self._split(tuned_on)[1]
+        if score is None or name in (*BUILT_IN, *self._extra) or not self._problem.answer_kinds():
+            return []
+        if not self._problem.has_records("test", own=score["scope"] in ("own_", "pooled_")):
+            return [tuned_on]
+        reported = on_test_records(tuned_on)
+        has_worst = with_worst and score["scope"] == "own_" and not score["over"]
+        return [tuned_on, reported, *([f"{reported}.worst"] if has_worst else [])]
+
+    @property
+    def lower_is_better(self) -> list[str]:
+        """Metrics of a custom problem whose names look like scores, such as `test_f1`. Small values are better."""
+        custom = (name for name in (*self._extra, *self._local) if score_in(name))
+        return [name for name in custom if name not in MAIN and column_of(name).higher_is_better]
+
     def _leave_out(self, bad: NDArray[np.bool_]) -> None:
         """Leave the Byzantine nodes out of metrics and optimum."""
         self._count, self._bad = int((~bad).sum()), torch.from_numpy(bad[self._layout.nodes])[:, None]
@@ -116,28 +180,77 @@ class Observer:
             self.optimum = minimiser(self._problem, np.flatnonzero(~bad)) if self._goal == "minimum" else None
 
     @property
-    def facts(self) -> dict[str, float]:
-        """Facts that are necessary to interpret the metrics: the step size in `stationarity`."""
-        return {"stationarity_step": self._step} if "stationarity" in self.names and self._step is not None else {}
+    def facts(self) -> dict[str, Any]:
+        """Facts for interpreting the metrics: the step size in `stationarity`, and unusual directions."""
+        step = {"stationarity_step": self._step} if "stationarity" in self.names and self._step is not None else {}
+        return step | ({"lower_is_better": self.lower_is_better} if self.lower_is_better else {})
 
     def __call__(self, x: torch.Tensor, skipped: Collection[str] = ()) -> dict[str, float | None]:
         """Return the metrics by name, in the requested order. A metric without a value, or a skipped one, is None.
 
         If all nodes have the server's model, x is one expanded row, which is evaluated only once.
         """
-        mean = self.mean = self.mean_of(x)
+        self.mean = self.common(x)
+        models = {"": _Models(x, self.mean, {})}
         values: dict[str, float | None] = {}
         with self._repeatable():
             for name in self.names:
                 begun = time.perf_counter() - COMPILATION.seconds
-                values[name] = None if name in skipped else self._metric(name, x, mean)
+                values[name] = None if name in skipped else self._of_model(name, models)
                 self.times.seconds[name] += time.perf_counter() - COMPILATION.seconds - begun
         return values
+
+    def common(self, x: torch.Tensor) -> torch.Tensor:
+        """Return the server's model if the algorithm names one, and otherwise the mean of x, `[1, dim + buffers]`."""
+        return self.mean_of(self._rows_of("server") if "server" in self._models else x)
+
+    def _rows_of(self, model: str) -> torch.Tensor:
+        assert self.named is not None
+        return self.named(model)
+
+    def _split(self, name: str) -> tuple[str, str]:
+        """Return the name of the model, which is empty for the one that the nodes use, and the name of the metric."""
+        model, _, metric = name.partition(".")
+        return (
+            (model, metric) if metric and model in ("server", *self._models) and name not in self._extra else ("", name)
+        )
+
+    def _chosen(self, model: str, models: dict[str, _Models]) -> _Models:
+        """Return a model by its name, and compute it only once for an observation."""
+        if model == "server":
+            x, common, _ = models[""]
+            models.setdefault(model, _Models(repeated(common, len(x)), common, {}))
+        elif model not in models:
+            rows = self._rows_of(model)
+            models[model] = _Models(rows, self.mean_of(rows), {})
+        return models[model]
+
+    def _of_model(self, name: str, models: dict[str, _Models]) -> float | None:
+        model, metric = self._split(name)
+        x, common, predictions = self._chosen(model, models)
+        if self._scores is not None and not self._is_provided(metric):
+            return self._scores(metric, x, common, self._left_out, predictions)
+        return self._metric(metric, x, self.mean_of(x) if metric == "consensus" and self._models else common)
+
+    def _is_provided(self, name: str) -> bool:
+        """Return whether the observer, the problem or the algorithm computes this metric. Others may be scores."""
+        return name in BUILT_IN or name in self._extra or name in self._local or self._is_of_a_node(name)
 
     def of_clients(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name."""
         with self._repeatable():
-            return {name: metric(x, self._layout.nodes) for name, metric in self.client_metrics.items()}
+            values = {name: metric(x, self._layout.nodes) for name, metric in self.client_metrics.items()}
+        models: dict[str, _Models] = {}
+        for name in self.names:
+            model, metric = self._split(name)
+            family = metric.partition(".")[0]
+            column = f"{model}.{family}".lstrip(".")
+            is_score = (score := score_in(family)) and score["scope"] == "own_" and self._problem.answer_kinds()
+            if self._scores is not None and is_score and column not in values:
+                models = models or {"": _Models(x, self.common(x), {})}
+                rows, _, predictions = self._chosen(model, models)
+                values[column] = self._scores.of_nodes(family, rows, predictions)
+        return values
 
     def _repeatable(self) -> AbstractContextManager[None]:
         """Return a context with a fixed seed, because custom problems may use random numbers for a metric."""
@@ -165,7 +278,7 @@ class Observer:
         """Return the mean over nodes of a metric of their own models, that of one node, or one of `OVER_NODES`."""
         values = self._local[name](x).double()
         if node in OVER_NODES:
-            return self._over_nodes(values, node, column_of(name).higher_is_better)
+            return self._over_nodes(values, node, column_of(name).higher_is_better and name not in self.lower_is_better)
         if node:
             values = torch.where(torch.from_numpy(self._layout.nodes) == int(node), values, 0.0)
         return float(total(values[:, None], self._layout)[0]) if node else float(self.mean_of(values[:, None])[0, 0])
@@ -183,6 +296,7 @@ class Observer:
     def objective(self, mean: torch.Tensor) -> float:
         """Return `(1/n) sum f_i + r` at one point `[1, dim]`."""
         smooth = self._mean_number(self._problem.loss(mean, self._layout.nodes).numpy(force=True))
+        smooth = smooth / self._mean_scale if self._problem.unseen_clients else smooth
         has_term = self._problem.has_composite or not self._is_builtin
         return float(smooth + self._problem.composite(mean).numpy(force=True)[0] if has_term else smooth)
 
@@ -265,7 +379,14 @@ class Observer:
         meaningless = MEANINGLESS[self._goal] + (("relative_error",) if self._private else ())
         meaningless += ("loss", "suboptimality", "stationarity") if self._problem.only_ranks else ()
         allowed = [name for name in (*BUILT_IN, *self._extra, *self._local) if name not in (*missing, *meaningless)]
-        for name in self.names:
+        metrics = [self._split(name)[1] for name in self.names]
+        for name in metrics:
+            if self._scores is not None and not self._is_provided(name) and self._scores.knows(name):
+                continue
+            model, _, rest = name.partition(".")
+            if score_in(rest) and not self._is_provided(name):
+                models = ", ".join(dict.fromkeys(("server", *self._models)))
+                raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
             if name in meaningless:
                 raise InputError(
                     f"record.metrics: {name!r} has no meaning for problem {self._problem.kind!r}. Use one of"
@@ -279,18 +400,18 @@ class Observer:
                         f" (metrics of held-out records need {needs}, and accuracy needs classes, as does perplexity)"
                     )
                 raise InputError(f"record.metrics: {name!r} is unknown{hint}. This problem has {', '.join(allowed)}")
-        lacking = [name for name in ("distance", "relative_error", "suboptimality") if name in self.names]
+        lacking = [name for name in ("distance", "relative_error", "suboptimality") if name in metrics]
         if lacking and self.optimum is None:
             kind = self._problem.kind
             raise InputError(
                 f"record.metrics: {lacking[0]!r} needs a unique optimum, which problem {kind!r} does "
                 "not have here (mu = 0, or not convex). Remove it, or add l2"
             )
-        if "relative_error" in self.names and self.optimum is not None and not self.optimum.any():
+        if "relative_error" in metrics and self.optimum is not None and not self.optimum.any():
             raise InputError("record.metrics: 'relative_error' is relative to ||x*||, which is 0 here. Use 'distance'")
-        if "stationarity" in self.names and self._step is None:
+        if "stationarity" in metrics and self._step is None:
             raise InputError("record.metrics: 'stationarity' needs record.step, because L is unknown for this problem")
-        if "stationarity" in self.names and self._step is not None:
+        if "stationarity" in metrics and self._step is not None:
             refuse_step(self._problem, self._step, "record.step")
 
 

@@ -35,12 +35,13 @@ from fedsim.results.journal import Journal, note_lost_writer
 from fedsim.results.ownership import resuming
 from fedsim.results.query_log import write_queries
 from fedsim.results.result import Result
+from fedsim.results.scores import Scores
 from fedsim.runtime.checkpoints import Checkpoints
 from fedsim.runtime.divergence import Growth
 from fedsim.runtime.drift import drift_note, naming_the_compressor
 from fedsim.runtime.framing import TRAFFIC, Framer
 from fedsim.runtime.metric_times import MetricTimes
-from fedsim.runtime.metrics import Observer
+from fedsim.runtime.metrics import Evaluation, Observer
 from fedsim.runtime.run_json import final_digest, initial_facts, non_private_facts
 from fedsim.runtime.saved_models import Keeper
 from fedsim.runtime.shutdown import CHECKPOINT, SIGNAL, GracefulShutdown, handle_signals
@@ -79,6 +80,7 @@ def play(
         until: a cost and its amount. At the first observation that has reached it, the run saves its state and waits.
     """
     observer, layout, player = observer_of(prepared), prepared.layout, prepared.player()
+    observer.named = player.named_outputs
     moved = layout.transport.moved  # bytes that earlier runs have sent
     player.start()
     facts = {**initial_facts(prepared, notes, started_with), "status": "running"}
@@ -278,7 +280,7 @@ class _Running:
         self.growth.observed(models, row)
         del models
         row |= {**player.state_metrics(), **reduce_counts(player.counts.as_dict(), p.layout), "wall_seconds": self.wall}
-        reason = _fulfilled(conditions, row) or player.reason or _spent(conditions, player)
+        reason = _fulfilled(conditions, row, observer.lower_is_better) or player.reason or _spent(conditions, player)
         if reason and skipped:
             row |= observer(player.outputs())
         if self.journal:
@@ -323,7 +325,12 @@ def observer_of(p: Prepared) -> Observer:
     record = p.scenario.record
     own = p.algorithm_metrics()
     with p.scenario.origin.with_source_location("record"):
-        observer = Observer(p.problem, p.layout, record.get("metrics"), record.get("step"), own, p.setting.adversary)
+        custom = {**(record.get("scores") or {}), **p.scenario.score_functions}
+        scores = Scores(p.problem, p.layout, custom, p.scenario.base)
+        evaluation = Evaluation(tuple(p.algorithm.models()), scores, p.scenario.tuned_on)
+        observer = Observer(
+            p.problem, p.layout, record.get("metrics"), record.get("step"), own, p.setting.adversary, evaluation
+        )
         observer.times = MetricTimes(observer.names, record.get("intervals") or {}, float(record.get("every", 1.0)))
     recorded = (*observer.names, *COUNTS, "seconds", p.kind.clock, *(("epsilon",) if p.setting.privacy else ()))
     recorded += ("cluster_seconds",) if p.platform else ()
@@ -397,13 +404,13 @@ WRITERS: dict[str, Callable[[Path, Any, Layout], None]] = {"queries": write_quer
 """The functions that write the tables of `Feature.logs`, by the names of the tables."""
 
 
-def _fulfilled(conditions: dict[str, float], row: dict[str, Any]) -> str | None:
+def _fulfilled(conditions: dict[str, float], row: dict[str, Any], lower: Sequence[str]) -> str | None:
     """Return the first fulfilled condition: a count has reached its bound, or a metric its value."""
     for name, bound in conditions.items():
         if name == "epsilon":
             continue  # The guard ensures this limit before each release.
         key = recorded_as(name)
-        at_least = column_of(key).kind != "metric" or column_of(key).higher_is_better
+        at_least = column_of(key).kind != "metric" or (column_of(key).higher_is_better and key not in lower)
         if row[key] is None:
             continue  # a metric without a value yet
         if row[key] >= bound if at_least else row[key] <= bound:

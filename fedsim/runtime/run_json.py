@@ -49,6 +49,7 @@ def initial_facts(p: Prepared, notes: Sequence[str], started_with: str | None) -
         "parameters": parameters_of(p.algorithm),
         "constants": [asdict(c) for c in p.algorithm.constants(p.setting)],
         "notes": list(notes),
+        **({"personal": True} if has_personal_models(p) else {}),
         "guarantee": None if guarantee is None else asdict(guarantee),
         **provenance(p.algorithm),
     }
@@ -87,6 +88,12 @@ def guarantee_of(p: Prepared) -> Guarantee | None:
     given = " and ".join(p.problem.assumed)
     source = f"{found.source}; if {given} {'hold' if 'and' in given else 'holds'} as given" if given else found.source
     return replace(found, broken=tuple(broken), source=source)
+
+
+def has_personal_models(p: Prepared) -> bool:
+    """Return whether the nodes are meant to use different models, so that none of them uses the mean model."""
+    has_layers = p.problem.local_dim or p.problem.local_buffers
+    return bool(has_layers or p.algorithm.models()) or not (p.algorithm.communicates or p.algorithm.pools_records)
 
 
 def non_private_facts(p: Prepared, observer: Observer) -> dict[str, Any]:

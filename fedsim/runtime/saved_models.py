@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from fedsim.api.problem import private_dim
+from fedsim.api.rows import alike
 from fedsim.columns import column_of
 from fedsim.parallel.collectives import gather_rows
 from fedsim.results.client_metrics import write_clients
 from fedsim.results.models import BEST, NODES, remember, write_mean, write_points, write_rows
 from fedsim.results.recorder import read_metrics
+from fedsim.runtime.run_json import has_personal_models
 
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
@@ -37,7 +41,11 @@ class Keeper:
     def __init__(self, prepared: Prepared, observer: Observer, folder: Path, observed: int) -> None:
         self._prepared, self._observer, self._folder = prepared, observer, folder
         self._metric = (prepared.scenario.keep or {}).get("best")
-        self._sign = 1.0 if column_of(str(self._metric)).higher_is_better else -1.0
+        self._sign = (
+            1.0
+            if column_of(str(self._metric)).higher_is_better and self._metric not in observer.lower_is_better
+            else -1.0
+        )
         again = self._metric and observed and prepared.layout.rank == 0
         known = read_metrics(folder)[self._metric].to_pylist()[:observed] if again else []
         self._best = max((self._sign * value for value in known if value is not None), default=-math.inf)
@@ -60,14 +68,17 @@ class Keeper:
         if not self._prepared.kind.has_models:
             return
         p, models = self._prepared, player.outputs()
-        mean = self._observer.mean_of(models)[0].numpy()
+        mean, are_equal = self._observer.common(models)[0].numpy(), self._are_equal(models)
         tensors, fixed = p.problem.tensors()
         # Under a launcher, every process runs the user's script, which may use the model at its end.
         remember(self._folder, p.problem.module)
         if p.layout.rank == 0:
-            write_mean(self._folder, self._common(mean), tensors, fixed)
-        apart = not p.topology.is_server or p.problem.local_dim > 0 or not p.algorithm.communicates
-        if apart and not p.scenario.cell and p.layout.n * mean.nbytes <= LARGE:
+            write_mean(self._folder, self._common(mean), tensors, fixed, p.layout.n * are_equal)
+        # A sweep has many runs, and nodes of a graph that approach one model would fill its disk.
+        is_wanted = not p.scenario.cell or (
+            (p.topology.is_server or has_personal_models(p)) and not p.scenario.is_tuning
+        )
+        if is_wanted and not are_equal and p.layout.n * mean.nbytes <= LARGE:
             rows = gather_rows(models.numpy(), p.layout)
             if rows is not None:
                 write_rows(self._folder / NODES, rows, p.topology.position)
@@ -75,6 +86,18 @@ class Keeper:
         self._keep_clients(player)
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)
+
+    def _are_equal(self, models: torch.Tensor) -> bool:
+        """Return whether all nodes of all ranks use the server's model, or the same model if there is no such name."""
+        p, named = self._prepared, self._observer.named
+        if not p.topology.is_server or private_dim(p.problem):
+            return False
+        first = models[:1] if named is None or "server" not in p.algorithm.models() else named("server")[:1]
+        rows = models[:1] if alike(models) else models
+        is_equal = torch.equal(rows, first.expand_as(rows))
+        mark = hashlib.sha256(first.contiguous().numpy().data).digest() if is_equal else b"-"
+        marks = p.layout.transport.all_gather(np.frombuffer(mark, np.uint8).copy())
+        return is_equal and all(other.tobytes() == mark for other in marks)
 
     def _common(self, mean: NDArray[Any]) -> NDArray[Any]:
         """Return the mean model without the private variables of the nodes, whose mean has no meaning."""
@@ -85,9 +108,11 @@ class Keeper:
         p = self._prepared
         if p.setting.privacy is not None and not any(name.startswith("own_test") for name in self._observer.names):
             return  # The user keeps these metrics out of the results, because the guarantee does not cover them.
-        if not self._observer.client_metrics:
+        if not self._observer.client_metrics and not p.problem.has_records("validation", own=True):
             return
         values = self._observer.of_clients(player.outputs())
+        if not values:
+            return
         columns = np.stack([column.double().numpy() for column in values.values()], axis=1)
         rows = gather_rows(columns, p.layout)
         if rows is None:

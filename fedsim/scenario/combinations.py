@@ -122,6 +122,10 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
     with at("algorithm"):
         refuse_other_goal(problem, algorithm)
         _refuse_no_prox(problem, algorithm, scenario.base)
+        selects_clients = isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts
+        if problem.unseen_clients and (not selects_clients or algorithm.pools_records or "privacy" in sections):
+            who = "a private run" if "privacy" in sections else algorithm.called
+            raise InputError(f"problem.partition.unseen: {who} trains on all nodes. Remove it, or use fedavg")
         virtual = scenario.schedule.get("kind") not in ("live", "cluster")
         _refuse_what_stays(problem, algorithm, sections.get("privacy"), virtual)
         if "adversary" in sections or algorithm.aggregates_robustly:

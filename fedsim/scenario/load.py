@@ -22,7 +22,7 @@ from fedsim.errors import InputError, did_you_mean, printable, quoted
 from fedsim.scenario.apps import with_app
 from fedsim.scenario.grid import Range, axes_of, cells_of, count_cells, count_values, probes
 from fedsim.scenario.overrides import KEYS, OF_STUDY, apply, known_sections, plain, read_overrides
-from fedsim.scenario.provided_objects import Provided, ProvidedObjects, objects_in
+from fedsim.scenario.provided_objects import Provided, ProvidedObjects, objects_in, score_functions
 from fedsim.scenario.reported import Part, for_each_value, reported_keys
 from fedsim.scenario.run_folders import with_folders
 from fedsim.scenario.scenario import SECTIONS, Scenario, named_files, own_code
@@ -232,6 +232,7 @@ class _Reader:
             has_new_kind = any(key.endswith((".kind", ".file")) for key in cell)
             errors = apply(merged, {**part.reported, **cell} if has_new_kind else cell, ("sweep",), plan.errors)
             first = replace(self._scenario(merged, plan.seeds[0], errors), of=variant, cell=cell)
+            first = replace(first, tuned_on=select.judged) if select else first
             if part.value:
                 method = methods[0 if select else k] or self.name
                 first = replace(first, reported_as={"method": method, "value": part.value})
@@ -306,6 +307,7 @@ class _Reader:
         provided = self._provided(merged, errors)
         given = {key: merged[key] for key in SECTIONS if merged.get(key) is not None and key not in provided.names}
         given = {key: section for key, section in given.items() if is_section((key,), section, errors)}
+        functions = score_functions(given)
         problem, kind = provided.problem, given.get("problem", {}).get("kind")
         has_own_start = kind in OWN_START if problem is None else problem.own_start
         weights = self.weights if weighs_samples(merged, self.base) else None
@@ -332,6 +334,7 @@ class _Reader:
             base=self.base,
             claim=_text("claim", merged.get("claim", ""), errors),
             provided=provided,
+            score_functions=functions,
             given={key: merged[key] for key in provided.names},
             sources=dict(sorted(pair for one in checked.values() for pair in one.code.items())),
             named_files=tuple(name for one in checked.values() for name in one.files),

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 PLAIN = Mapping, str, int, float, list, tuple, type(None)  # types that values from a file can have
 
+OF_SCRIPT = "function of a script"  # stands for a Python function in a saved scenario
+
 
 @dataclass(frozen=True, eq=False)
 class Provided:
@@ -84,6 +86,16 @@ def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
     if isinstance(problem, Mapping) and isinstance(problem.get("data"), Provided):
         given["problem"] = _on_arrays(_values(problem))
     return ProvidedObjects(**given)
+
+
+def score_functions(sections: dict[str, Any]) -> dict[str, Any]:
+    """Return the Python functions in `record.scores`, and replace them in `sections` by texts with their hashes."""
+    scores = sections.get("record", {}).get("scores")
+    functions = {k: v for k, v in scores.items() if isinstance(v, Provided)} if isinstance(scores, Mapping) else {}
+    if functions:
+        texts = {name: f"{OF_SCRIPT} {function.fingerprint[:16]}" for name, function in functions.items()}
+        sections["record"] = {**sections["record"], "scores": {**scores, **texts}}
+    return {name: function.value for name, function in functions.items()}
 
 
 def _changed(name: str, given: Provided, base: Path) -> Any:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
+from fedsim.columns import score_in
 from fedsim.components import registry
 from fedsim.engine.features.order import FEATURES
 from fedsim.files import sha256_of
@@ -48,6 +49,8 @@ class Scenario:
         variant: name of the variant in the study.
         folder: name of the run's folder in the study.
         of: in a sweep, the variant to which this cell belongs.
+        tuned_on: the metric of `select`, if the run belongs to a study that has one.
+        score_functions: the Python functions in `record.scores`.
         cell: in a sweep, the values of the swept keys.
         is_tuning: whether this run only serves to select a cell.
         provided: Python objects that replace sections.
@@ -81,6 +84,8 @@ class Scenario:
     weights: str = "uniform"
     dropped: Mapping[str, Any] = field(default_factory=dict)
     reported_as: Mapping[str, str] = field(default_factory=dict)
+    tuned_on: str = ""
+    score_functions: Mapping[str, Any] = field(default_factory=dict)
     started_as: str | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -127,6 +132,7 @@ class Scenario:
         dropped = {"dropped": dict(self.dropped)} if self.dropped else {}
         reported = {"reported_as": dict(self.reported_as)} if self.reported_as else {}
         cell |= {"is_tuning": True} if self.is_tuning else {}
+        own |= {"tuned_on": self.tuned_on} if self.tuned_on else {}
         return {**own, **cell, **objects, **dropped, **reported}
 
     def marks(self) -> dict[str, Any]:
@@ -148,6 +154,7 @@ class Scenario:
             self._hashes(),
             __version__,
             *([self.cluster] if self.cluster else []),
+            *([self.tuned_on] if score_in(self.tuned_on) else []),
             *([self.keep] if self.keep else []),
             *([code] if (code := self.app_code()) else []),
             *([content_of(self.given), self.weights] if self.given else []),
@@ -200,6 +207,11 @@ def _own_code(value: Any, base: Path) -> set[str]:
 
 def named_files(value: Any, base: Path) -> Iterator[str]:
     """Yield the files that the values of a section refer to."""
+    if isinstance(value, Mapping) and value.get("kind") == "huggingface" and (base / str(value.get("file"))).is_dir():
+        folder = base / value["file"]
+        # The library writes caches of `map` and `shuffle` next to the data.
+        files = (file for file in sorted(folder.rglob("*")) if file.is_file() and not file.name.startswith("cache-"))
+        yield from ((Path(value["file"]) / file.relative_to(folder)).as_posix() for file in files)
     if isinstance(value, Mapping | list):
         inner = value.values() if isinstance(value, Mapping) else value if len(value) < 100 else ()
         for part in inner:

@@ -61,6 +61,8 @@ class Record:
         every: rounds or units of time between two observations.
         metrics: names of the metrics. The default is `distance` (if the optimum is known), `consensus`, `loss` and the
             metrics of the problem.
+        scores: custom scores by name, such as `{cost: "mine.py:cost"}`: functions `(outputs, labels) -> number`.
+            `metrics` can then list `test_cost`, `own_validation_cost` and so on. A script can pass the functions.
         output: `flowed` observes all models at the time of the observation, `lazy` those of each node's last event.
         step: step size of the proximal gradient mapping in the metric `stationarity` (default 1/L).
         intervals: longer intervals for expensive metrics, such as `{loss: 10, accuracy: 10}`. The rows in between have
@@ -72,6 +74,7 @@ class Record:
     output: Literal["flowed", "lazy"] = "flowed"
     step: Positive | None = None
     intervals: dict[str, Positive] | None = None
+    scores: dict[str, str] | None = None
 
 
 @dataclass(frozen=True)

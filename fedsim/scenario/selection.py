@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeInt, Positive
-from fedsim.columns import CLOCKS, CONDITIONS, COUNTS, column_of
+from fedsim.columns import CLOCKS, CONDITIONS, COUNTS, column_of, score_in
 from fedsim.errors import InputError, did_you_mean, refusal
 from fedsim.scenario.grid import Axes, count_cells
 
@@ -28,7 +28,8 @@ class Select:
     """How the best cell of each variant is selected: by a metric, or by the cost to reach a precision.
 
     Attributes:
-        metric: the metric to compare. Its median over the tuning seeds counts.
+        metric: the metric to compare. Its median over the tuning seeds counts. Prefer one on validation records, such
+            as `own_validation_accuracy`. The study then reports the same score on the test records.
         to: a precision, such as `distance=1e-10`, instead of `metric`. The cell with the lowest `cost` to reach it is
             selected.
         cost: the cost for `to`, such as `communications`, `gradients_per_node` or `round`.
@@ -138,6 +139,26 @@ class Select:
     def highest(self) -> bool:
         """Whether higher values are better."""
         return self.best == "highest" if self.best else column_of(self.judged).higher_is_better
+
+
+def overlap_note(metric: str, problem: Mapping[str, Any]) -> str | None:
+    """Return a note if tuning by this metric sees the test records. `problem` has the facts of the problem."""
+    score = score_in(metric)
+    if score is None or not problem.get("held_out"):
+        return None
+    if score["records"] == "test":
+        cure = metric.replace("test_perplexity", "test_loss").replace("test_", "validation_", 1)
+        key = "" if problem.get("validation") else "problem.partition.validation: 0.2 and "
+        return (
+            f"select tunes on {metric}, which uses the test records that the study reports, so its results are too "
+            f"optimistic. Set {key}select.metric: {cure}"
+        )
+    if problem.get("tests_follow_seed"):
+        return (
+            "every seed holds out other records, so the tuning seeds have seen the test records of the reported ones. "
+            "Set problem.partition.seed"
+        )
+    return None
 
 
 def tuning_seeds(select: Select, reporting: Sequence[int]) -> list[int]:

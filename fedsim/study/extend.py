@@ -47,7 +47,7 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
     short = read_pending_run(run.folder, objects)
     study = load_study(run.folder / SCENARIO, overrides={**objects, **overrides}, base=run.base)
     kept = {"variant": short.variant, "dropped": short.dropped, "reported_as": short.reported_as}
-    long = replace(study.runs[0], **kept, weights=short.weights)
+    long = replace(study.runs[0], **kept, weights=short.weights, tuned_on=short.tuned_on)
     before, now = short.schedule["horizon"], long.schedule["horizon"]
     if now == before:
         return None

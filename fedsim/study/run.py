@@ -171,6 +171,7 @@ def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Stud
                 f"{folder}: finished runs cannot get new seeds or sweeps. Run the original scenario with them"
             )
         kept = {"variant": facts["variant"], "reported_as": facts.get("reported_as", {})}
+        kept["tuned_on"] = facts.get("tuned_on", "")
         runs.append(replace(again.runs[0], **kept, folder=result.folder.name))
         earlier[result.folder.name] = result
     return Study(runs[0].name, tuple(runs), runs[0].claim, reported=found.facts.get("reported") or ""), earlier

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedsim.algorithms.diff2 import DIFF2GD
 from fedsim.algorithms.own_client import OwnClient
-from fedsim.columns import column_of
+from fedsim.columns import column_of, score_in
 from fedsim.components import registry
 from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import broken_bits
 from fedsim.runtime.build import prepare
 from fedsim.runtime.play import observer_of
+from fedsim.scenario.selection import overlap_note
 from fedsim.scenario.validate import ValidationErrors
 
 if TYPE_CHECKING:
@@ -102,6 +103,7 @@ def notes(p: Prepared) -> list[str]:
         *_dropped_keys(p),
         *p.topology.notes,
         *p.problem.notes,
+        *filter(None, [score_in(p.scenario.tuned_on) and overlap_note(p.scenario.tuned_on, p.problem.facts())]),
         *_numbers_of_named_nodes(p),
         *p.algorithm.notes(p.setting),
         *_same_phase(p),

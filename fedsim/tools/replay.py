@@ -41,7 +41,9 @@ def replay(folder: Path) -> dict[str, Any]:
     digest = final_digest(prepared, player)
     counts = reduce_counts(player.counts.as_dict(), prepared.layout)
     totals = {**counts, "wall_seconds": summary["totals"].get("wall_seconds", 0.0)}
-    seen = {**observer_of(prepared)(player.outputs()), **player.state_metrics(), **counts}
+    observer = observer_of(prepared)
+    observer.named = player.named_outputs
+    seen = {**observer(player.outputs()), **player.state_metrics(), **counts}
     return {
         "folder": str(folder),
         "status": "replayed",

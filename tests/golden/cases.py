@@ -19,6 +19,12 @@ SOFTMAX = {"kind": "multinomial", "l2": 0.1, "data": CLASSES}
 QUADRATIC = {"kind": "quadratic", "dim": 6}
 AVERAGE = {"kind": "consensus", "dim": 3}
 NETWORK = {"kind": "module", "hidden": [4], "data": CLASSES, "dtype": "float32"}
+NORMED = {
+    "kind": "module",
+    "model": f"{Path(__file__).with_name('client.py')}:normed",
+    "data": CLASSES,
+    "dtype": "float64",
+}
 BLACK_BOX = {"kind": "synthetic_quadratic", "dim": 4}
 TEXT = str(Path(__file__).parents[2] / "LICENSE")  # Python's own text, the default, differs between its versions
 LANGUAGE = {
@@ -153,6 +159,16 @@ CASES: dict[str, Section | list[Section]] = {
             "compress": {"kind": "top_k", "ratio": 0.3, "values": "int4", "block": 16},
         },
     ),
+    "fedavg_ft": _case(SERVER, NETWORK, {"kind": "fedavg_ft", **LOCAL, "tune_steps": 2}),
+    "ditto": _case(SERVER, NETWORK, {"kind": "ditto", **LOCAL, "batch": EPOCH, "participants": 3}),
+    "pfedme": _case(SERVER, NETWORK, {"kind": "pfedme", **LOCAL, "batch": FEW, "inner_steps": 2}),
+    "fedper": _case(SERVER, {**NETWORK, "local": ["2"]}, {"kind": "fedper", **LOCAL, "participants": 3}),
+    "fedrep": _case(SERVER, {**NETWORK, "local": ["2"]}, {"kind": "fedrep", **LOCAL, "personal": 2}),
+    "fedbn": _case(SERVER, {**NORMED, "local": ["BatchNorm*"]}, {"kind": "fedbn", **LOCAL}),
+    "moon": _case(SERVER, NORMED, {"kind": "moon", **LOCAL, "participants": 3}),
+    "fedproto": _case(SERVER, NORMED, {"kind": "fedproto", **LOCAL, "participants": 3, "predict": "nearest"}),
+    "ifca": _case(SERVER, NORMED, {"kind": "ifca", **LOCAL, "participants": 3}),
+    "dfedavg": _case(RING, LOGISTIC, {"kind": "dfedavg", "eta": 0.05, "momentum": 0.5, "batch": FEW}),
     "local_only": _case(SERVER, NETWORK, {"kind": "local_only", **LOCAL, "batch": EPOCH, "participants": 3}),
     "local_only on a ring": _case(RING, LOGISTIC, {"kind": "local_only", **LOCAL}),
     "centralised": _case(SERVER, NETWORK, {"kind": "centralised", **LOCAL, "batch": EPOCH}),

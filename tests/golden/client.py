@@ -4,3 +4,10 @@
 def client(x, data, rng):
     """Return a shorter model with some noise, and its weight."""
     return 0.5 * x + 0.1 * rng.random(), 1
+
+
+def normed(features, outputs):
+    """Return a network with batch norm."""
+    from torch import nn
+
+    return nn.Sequential(nn.Linear(features, 4, bias=False), nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, outputs))

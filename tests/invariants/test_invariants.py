@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from cases import Tracking, TrackingState, bits, quadratic
+from golden.cases import NETWORK, NORMED
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -63,6 +64,7 @@ BASELINES = (
 )
 SERVERS = ("fedavg", "fedprox", "scaffold", "fedasync", "fedbuff", "local_only", "centralised")
 CLIPPED = {"eta": 0.2, "clip_grad": 0.5}
+PERSONAL = ("ditto", "pfedme", "fedper", "fedbn", "moon", "fedproto", "ifca")
 PARAMETERS: dict[str, dict] = {
     "gossip_sgd": {"step": 0.01},
     "a2cid2": {"step": 0.01},
@@ -74,6 +76,9 @@ PARAMETERS: dict[str, dict] = {
     "fednova": {"optimiser": SGD("sgd", 0.05, momentum=0.5), "local_steps": 3, "participants": 3},
     **{kind: {"eta": 0.05, "participants": 3} for kind in ("ef21", "diana")},
     "feddyn": {"optimiser": SGD("sgd", 0.05), "local_steps": 3, "alpha": 1.0, "participants": 3},
+    **{kind: {"optimiser": SGD("sgd", 0.05), "local_steps": 2, "participants": 3} for kind in PERSONAL},
+    **{kind: {"optimiser": SGD("sgd", 0.05), "local_steps": 2, "tune_steps": 2} for kind in ("fedavg_ft", "fedrep")},
+    "dfedavg": {"eta": 0.01, "momentum": 0.5},
     "diff2_gd": {**CLIPPED, "restart_period": 3, "clip_diff": 0.4},
     "diff2_bvr_l_sgd": {
         **CLIPPED,
@@ -103,6 +108,9 @@ PARAMETERS: dict[str, dict] = {
 # What an algorithm is played on where it is not made for every problem.
 PLAYED_ON: dict[str, dict] = {
     **dict.fromkeys(("heterofl", "zo_rank_sgd", "decomfl"), PROBLEMS["softplus network"]),
+    **dict.fromkeys(("moon", "fedproto", "ifca"), NETWORK),
+    **{kind: {**NETWORK, "local": ["2"]} for kind in ("fedper", "fedrep")},
+    "fedbn": {**NORMED, "local": ["BatchNorm*"]},
     "fednest": {"kind": "ridge_tuning", "data": NUMBERS},
     "dual_diffusion": {"kind": "allocation"},
     "router_replay": {"kind": "router_scores", "tokens": 47, "fresh": True, "layers": 2},
@@ -123,6 +131,8 @@ LONG = (
     "adom_plus",
     "fednest",
     "heterofl",
+    "fedrep",
+    *PERSONAL,
 )  # with the slow proofs
 
 
@@ -135,6 +145,7 @@ def test_every_algorithm_keeps_the_laws(kind):
 
 
 ON_VALUES = ("fedzo", "fedprox_zo", "scaffold_zo")  # their batches are those of fd_sgd, in many more steps
+AS_OTHERS = ("fedper", "fedbn", "fedrep", "fedproto", "ifca")  # they sample batches as fedavg, ditto and moon do
 WAYS = (Sampling(3), Sampling(3, "epoch"), Sampling(3, "poisson"))
 
 
@@ -148,7 +159,7 @@ WAYS = (Sampling(3), Sampling(3, "epoch"), Sampling(3, "poisson"))
             marks=pytest.mark.slow if (turn + i) % len(WAYS) or kind in PLAYED_ON else [],
         )
         for turn, kind in enumerate(
-            k for k in registry.kinds("algorithm") if hasattr(_made(k), "batch") and k not in ON_VALUES
+            k for k in registry.kinds("algorithm") if hasattr(_made(k), "batch") and k not in (*ON_VALUES, *AS_OTHERS)
         )
         for i, way in enumerate(WAYS)
     ],

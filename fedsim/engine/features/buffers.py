@@ -35,7 +35,8 @@ class _Averaged(Feature):
 
     def join(self, run: Run) -> None:
         self._run = run
-        self._sent = run.problem.buffers - run.problem.local_buffers if run.algorithm.communicates else 0
+        is_shared = run.algorithm.communicates and run.algorithm.shares_buffers
+        self._sent = run.problem.buffers - run.problem.local_buffers if is_shared else 0
         self._last: list[Any] = []
         self._extends = True
         self._pass_on: PassOn = run.network.respond

@@ -90,8 +90,9 @@ class Clients:
             may_overwrite: whether clients can reuse the memory of their state, because nothing will need `state` again.
         """
         layout, no_nodes = self._layout, np.empty(0, np.int64)
-        chosen = drive_one(algorithm.cohort(k, layout.n, RoundDraws(self._streams, no_nodes, k)), self._network)
-        members = np.arange(layout.n) if chosen is None else checked_members(chosen, layout.n)
+        n = layout.n - self._everybody.problem.unseen_clients
+        chosen = drive_one(algorithm.cohort(k, n, RoundDraws(self._streams, no_nodes, k)), self._network)
+        members = np.arange(n) if chosen is None else checked_members(chosen, n)
         members = members if here is None else members[here[members]]
         self.idle = not len(members) and self.idle is not False
         if len(members) < algorithm.min_clients:

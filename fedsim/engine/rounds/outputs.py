@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from fedsim.api.algorithm import SyncAlgorithm
+from fedsim.api.algorithm import Model, SyncAlgorithm
 from fedsim.api.rows import joined, repeated
 from fedsim.columns import Counts
 from fedsim.components.registry import comes_with_fedsim
@@ -17,10 +17,13 @@ from fedsim.engine.features.order import STANDALONE, Features
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import drive
 from fedsim.engine.sums import total
+from fedsim.errors import RunError
 
 if TYPE_CHECKING:
     from fedsim.engine.feature import Run
     from fedsim.engine.streams import Streams
+
+OBSERVATION = 1 << 30  # number of the first batch that fine-tuning samples
 
 
 class Outputs:
@@ -34,7 +37,7 @@ class Outputs:
 
     def __init__(self, run: Run, features: Features, streams: Streams) -> None:
         self._run = run
-        self._features = features
+        self._features, self._streams = features, streams
         self._is_builtin_problem = comes_with_fedsim(run.problem)
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
         # These oracles do not add to the counts of the run.
@@ -42,12 +45,39 @@ class Outputs:
         for oracle in self._oracles:
             oracle.hooks = STANDALONE
 
-    def models(self, blocks: Sequence[Any]) -> torch.Tensor:
-        """Return every node's model with its buffers, `[rows, dim + buffers]`.
+    def models(self, blocks: Sequence[Any], name: str | None = None) -> torch.Tensor:
+        """Return every node's model with its buffers, `[rows, dim + buffers]`: the one that it uses, or a named one.
 
         If all nodes have the server's model, the result is one row, expanded to all of them.
         """
-        return self._features.complete(self._parameters(blocks))
+        algorithm, problem = self._run.algorithm, self._run.problem
+        if named := algorithm.models():
+            return self._computed(blocks, algorithm.local_model if name is None else named[name])
+        x = self._parameters(blocks)
+        return x if problem.buffers and x.shape[1] == problem.dim + problem.buffers else self._features.complete(x)
+
+    def _computed(self, blocks: Sequence[Any], model: Model) -> torch.Tensor:
+        """Return models that may train during the observation, on copies of the nodes' layers and buffers."""
+        problem, rows, device, parts = self._run.problem, self._run.layout.rows, self._run.start.device, []
+        stored = self._features.complete(repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), rows))
+        sizes = [len(f.nodes) for f in self._oracles]
+        for s, before, own in zip(self._views(blocks), self._oracles, stored.split(sizes), strict=True):
+            # A new oracle samples the same batches in every observation, and other ones than the training.
+            f = BlockOracle(problem, before.nodes, self._streams, Counts())
+            f.hooks, f.draws, f.buffers = STANDALONE, OBSERVATION, own[:, problem.dim :].to(device)
+            if problem.local_dim and self._run.algorithm.plays_in_cohorts:
+                f.layers = own[:, problem.dim - problem.local_dim : problem.dim].to(device)
+            x = model(s, f).detach()
+            if x.dim() != 2 or len(x) not in (1, len(own)) or x.shape[1] not in (problem.dim, own.shape[1]):
+                raise RunError(
+                    f"algorithm: a model has the shape {list(x.shape)}. Return {problem.dim} parameters for each node, "
+                    "or one row for all"
+                )
+            if states.is_shared(x, blocks[0]) and (len(x) == 1 or x.stride(0) == 0):
+                x = repeated(x[:1].cpu(), rows)
+                return self._features.complete(x) if x.shape[1] == problem.dim else x
+            parts.append((f.whole(x) if x.shape[1] == problem.dim else x.expand(len(own), -1)).cpu())
+        return torch.cat(parts)
 
     def _parameters(self, blocks: Sequence[Any]) -> torch.Tensor:
         algorithm, run = self._run.algorithm, self._run

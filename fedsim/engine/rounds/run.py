@@ -231,6 +231,9 @@ class Rounds(Runner):
         """Return every node's model with its buffers, `[rows, dim + buffers]`; see `Outputs.models`."""
         return self._outputs.models(self._states)
 
+    def named_outputs(self, name: str) -> torch.Tensor:
+        return self._outputs.models(self._states, name)
+
     def state_metrics(self) -> dict[str, float | None]:
         """Return the columns of features, and the means over all nodes of the algorithm's own metrics."""
         return self._features.merged("columns") | self._outputs.metrics(self._states)

@@ -17,7 +17,7 @@ from numba import types
 from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
-from fedsim.api.problem import CompiledObjective, Minibatch, Nodes, Problem
+from fedsim.api.problem import CompiledObjective, Minibatch, Nodes, Predictions, Problem
 from fedsim.components.kernels import njit
 from fedsim.data.record_lists import Parts, RecordLists
 from fedsim.data.records import size_of_numbers
@@ -300,6 +300,18 @@ class RecordsProblem(HeldOut, CompiledProblem):
 
     def on_own_tests(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         return self._judged(x, [part(self.data, self.data.own_tests[node]) for node in nodes])
+
+    def answer_kinds(self) -> tuple[str, ...]:
+        return ("classes", "scores") if self.tells_classes else ("numbers",)
+
+    def predictions(self, x: torch.Tensor, use: str, node: int | None, with_outputs: bool = True) -> Predictions:
+        data, point = part(*self.data.records_for(use, node)), x.double().numpy(force=True).copy()
+        outputs = torch.from_numpy(data.features @ point.reshape(-1, data.features.shape[1]).T)
+        labels, losses = torch.from_numpy(data.labels), torch.from_numpy(self.judge(point, data)[0])
+        if not self.tells_classes:
+            return Predictions(outputs, labels, None, None, losses, torch.ones_like(losses))
+        scores = torch.cat([-outputs, outputs], dim=1) if outputs.shape[1] == 1 else outputs.log_softmax(dim=1)
+        return Predictions(outputs, labels, scores.argmax(dim=1), scores, losses, torch.ones_like(losses))
 
     def _judged(self, x: torch.Tensor, tests: Sequence[Data]) -> torch.Tensor:
         """Return mean loss and, if there are classes, accuracy of each model on its test records, `[rows, .]`."""

@@ -41,6 +41,16 @@ class Classes:
             return (output > self.threshold).reshape(label.shape).long()
         return output.argmax(dim=self.axis)
 
+    def scores(self, output: torch.Tensor, label: torch.Tensor) -> torch.Tensor | None:
+        """Return numbers that rank the records for each class, `[*label.shape, classes]`, or None with `predict`."""
+        if self.predict is not None:
+            return None
+        if self.axis is None:
+            return torch.stack([-output.reshape(label.shape), output.reshape(label.shape)], dim=-1).double()
+        scores = output.movedim(self.axis, -1).double()
+        are_probabilities = bool((scores >= 0).all() and ((scores.sum(dim=-1) - 1).abs() < 1e-3).all())
+        return scores if are_probabilities else scores.log_softmax(dim=-1)
+
 
 def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | None) -> Classes | None:
     """Return the rule for a model with this output for records with these labels, or None if it predicts no classes.

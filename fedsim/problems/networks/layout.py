@@ -64,6 +64,7 @@ class ModelLayout:
         self._modules = list(model.modules())
         self._ends = list(accumulate(self.sizes, initial=0))
         self._addresses: list[int] = []
+        self._buffer_addresses: dict[int, int] = {}
         self.initial = torch.cat([p.detach().reshape(-1) for p in self.trained]).clone()
         self.initial_buffers = self.read_buffers()
         self._loaded = torch.empty(0)
@@ -85,9 +86,12 @@ class ModelLayout:
         if buffers is not None:
             parts = buffers.split(self._buffer_sizes)
             for (tensors, name), buffer, part in zip(self._buffer_slots, self._moving, parts, strict=True):
-                # The module may have assigned a tensor whose memory belongs to the records or to another tensor.
+                if tensors[name] is not buffer or buffer.data_ptr() != self._buffer_addresses.get(id(buffer)):
+                    # The module may have assigned a tensor whose memory belongs to the records or to another tensor.
+                    buffer.data, tensors[name] = torch.empty_like(buffer), buffer
+                    self._buffer_addresses[id(buffer)] = buffer.data_ptr()
                 whole = part if buffer.is_floating_point() else part.round()
-                buffer.data, tensors[name] = whole.view_as(buffer).to(buffer, copy=True), buffer
+                buffer.copy_(whole.view_as(buffer))
 
     def has_moved(self) -> bool:
         """Return whether a parameter has left the memory of the loaded row, as after an assignment to its `data`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
@@ -15,7 +16,7 @@ from torch.autograd.functional import vhp
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedsim.api.per_record import ModuleRecords, RecordGradients
-from fedsim.api.problem import Matrix, Minibatch, Nodes, Pass, Problem, Training
+from fedsim.api.problem import Matrix, Minibatch, Nodes, Pass, Predictions, Problem, Training
 from fedsim.components.generators import seeded
 from fedsim.components.modules import copied
 from fedsim.data.lazy_inputs import Items
@@ -30,6 +31,7 @@ from fedsim.problems.networks.augment import Augment, refuse_misfit
 from fedsim.problems.networks.classes import Classes, Predict, classes_of
 from fedsim.problems.networks.comparison import samples_of
 from fedsim.problems.networks.layout import ModelLayout
+from fedsim.problems.networks.local_model import custom_gradients, statistic
 from fedsim.problems.networks.losses import OF_MODEL, Loss, PerRecord, default, refuse_width, tokens_per_record
 from fedsim.problems.networks.objective import notes_on, settle
 from fedsim.problems.networks.plain import Plain
@@ -40,6 +42,7 @@ from fedsim.problems.networks.single_records import PlainRecords, first_that_agr
 from fedsim.problems.weights import Weights, intercept_under, scale_of
 
 TOGETHER = 64 << 20  # bytes of one variable in a block, if rows are computed together; large blocks need fewer calls
+SHARED = 16  # mean number of records of a node from which loss and accuracy share their forward passes
 DTYPES = {"float64": torch.float64, "float32": torch.float32}
 
 
@@ -128,6 +131,10 @@ class ModuleProblem(HeldOut):
                 self._objective.find_ignored(output, self._b[:: 1 + self._b.numel() // (1 << 20)])
             self.classes: Classes | None = classes_of(output, self._objective.targets(b), self._objective, predict)
             self.tells_classes = self.classes is not None
+            # Losses of torch need two classes as the numbers 0.0 and 1.0. Such labels have scores such as the AUC.
+            is_binary = b.is_floating_point() and bool(((self._b == 0) | (self._b == 1)).all())
+            is_single = isinstance(output, torch.Tensor) and output.numel() == b.numel()
+            self._binary = classes_of(output, b.long(), self._objective, None) if is_binary and is_single else None
             self._prepare()
 
     def _scale_by_labels(self, weights: Weights, labels: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -196,13 +203,14 @@ class ModuleProblem(HeldOut):
         self.notes = (*self.data.notes, *notes_on(self._rows, self.data), *remark)
         self._weigh()
         skipped = [number for number, name in enumerate(self._layout.names) if name in effects.skipped]
-        self.skipped, self.skips_vary = tuple(map(self._layout.part, skipped)), effects.varies
+        self.skipped_tensors, self.skips_vary = tuple(map(self._layout.part, skipped)), effects.varies
         self.initial, self.dim = self._layout.initial.cpu(), self._layout.dim
         self.rows_alone, self.trains = self._rows.batch_support.alone is not None, effects.any
         self.block_bytes = Problem.block_bytes if self.rows_alone else TOGETHER
         self.buffers, self.initial_buffers = self._layout.buffers, self._layout.initial_buffers.cpu()
         self.local_dim, self.local_buffers = self._layout.local_dim, self._layout.local_buffers
         self._seen = {}
+        self._last_passes: tuple[bytes, dict[int, tuple[torch.Tensor, int, int]]] = b"", {}
         lone = np.flatnonzero(self.records == 1)
         if len(lone) and not self.trains_on_one:
             who = f"node {lone[0]} has" if len(lone) == 1 else f"{len(lone)} nodes (the first: node {lone[0]}) have"
@@ -231,6 +239,7 @@ class ModuleProblem(HeldOut):
         one = copy(self)
         one.n, one.parts, one.records = 1, [np.concatenate(self.parts)], np.array([self.records.sum()])
         one.scale, one._scale, one._scaled = np.ones(1), torch.ones(1, dtype=self._dtype), False
+        one._last_passes = b"", {}
         one._places = _padded(one.parts).to(self._device)
         full = _full_weights(one.records)
         if self._shares is not None:
@@ -292,6 +301,44 @@ class ModuleProblem(HeldOut):
         g = self._rows.gradient(x.to(self._device), *self._inputs(nodes, batch), given).to(x.device)
         return self._of_objective(g, x, nodes)
 
+    def custom_gradient(
+        self,
+        loss: Callable[..., torch.Tensor],
+        x: torch.Tensor,
+        nodes: Nodes,
+        batch: Minibatch | None,
+        given: Sequence[torch.Tensor],
+        training: Training,
+    ) -> tuple[torch.Tensor, list[int]]:
+        places, weights = self._inputs(nodes, batch)
+        # `model.loss` weights the records by their labels itself.
+        plain = _full_weights(self.records)[nodes] if batch is None and self._shares is not None else None
+        plain = plain if batch is None else batch.weights
+        weights = weights if plain is None else torch.from_numpy(plain).to(weights)
+        tensors, training.buffers = [v.to(self._device) for v in given], training.buffers.to(self._device)
+        g, forwards = custom_gradients(self._rows, loss, x.to(self._device), (places, weights), tensors, training)
+        return self._of_objective(g.to(x.device), x, nodes), forwards
+
+    def statistic(
+        self,
+        function: Callable[..., torch.Tensor],
+        x: torch.Tensor,
+        nodes: Nodes,
+        given: Sequence[torch.Tensor],
+        records: int | None = None,
+    ) -> tuple[torch.Tensor, list[int]]:
+        (points, buffers), results = self._apart(x.to(self._device)), []
+        for row, node in enumerate(nodes.tolist()):
+            places, tensors = (
+                self._places[node, : records or self.records[node]],
+                [v[row].to(self._device) for v in given],
+            )
+            results.append(statistic(self._rows, function, points[row], buffers[row], places, tensors))
+        return torch.stack([value for value, _ in results]).to(x.device), [count for _, count in results]
+
+    def mask(self, patterns: Sequence[str], key: str = "mask") -> torch.Tensor:
+        return self._layout.mask(patterns, key)
+
     def _of_objective(self, g: torch.Tensor, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Add the penalty and the weights of the nodes to the gradients of their mean losses."""
         self._rows.last_pass = replace(self._rows.last_pass, nodes=np.asarray(nodes))
@@ -302,8 +349,11 @@ class ModuleProblem(HeldOut):
         return g
 
     def loss(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
-        x, buffers = self._apart(x.expand(len(nodes), -1))
-        value = self._rows.losses(x.to(self._device), *self._inputs(nodes, batch), buffers.to(self._device)).cpu()
+        is_common, (x, buffers) = len(x) == 1 and batch is None, self._apart(x.expand(len(nodes), -1))
+        if is_common and self._shares_passes:
+            value = torch.stack([loss for loss, _, _ in self._passes(x[0], buffers[0], np.asarray(nodes).tolist())])
+        else:
+            value = self._rows.losses(x.to(self._device), *self._inputs(nodes, batch), buffers.to(self._device)).cpu()
         penalised = x if self._penalised is None else x * self._penalised
         return self._scale[nodes] * (value + 0.5 * self.l2 * (penalised * x).sum(dim=1).cpu() if self.l2 else value)
 
@@ -444,7 +494,28 @@ class ModuleProblem(HeldOut):
         return places.gather(1, chosen), torch.from_numpy(weights).to(self._device, self._dtype)
 
     def _trained_accuracy(self, x: torch.Tensor) -> float:
-        return float(self._on(x, [np.concatenate(self.parts)])[0, 1])
+        if not self._shares_passes:
+            return float(self._on(x, [np.concatenate(self.parts)])[0, 1])
+        _, right, answers = zip(*self._passes(*(part[0] for part in self._apart(x)), range(self.n)), strict=True)
+        return sum(right) / max(sum(answers), 1)
+
+    @property
+    def _shares_passes(self) -> bool:
+        """Whether loss and accuracy of the training records come from one pass. Small nodes are faster together."""
+        return self.rows_alone and self.tells_classes and self.records.mean() >= SHARED
+
+    def _passes(
+        self, x: torch.Tensor, buffers: torch.Tensor, nodes: Sequence[int]
+    ) -> list[tuple[torch.Tensor, int, int]]:
+        """Return one model's loss, right answers and all answers for each node. The last model's are cached."""
+        key = hashlib.sha256(torch.cat([x, buffers.to(x)]).numpy(force=True).data).digest()
+        known = self._last_passes[1] if self._last_passes[0] == key else {}
+        self._last_passes, row = (key, known), (x.to(self._device), buffers.to(self._device))
+        for node in (node for node in nodes if node not in known):
+            tally = _Tally(self.classes, self._objective)
+            loss = self._rows.one_loss(row[0], self._places[node], self._full[node], row[1], tally)
+            known[node] = loss.cpu(), tally.right, tally.answers
+        return [known[node] for node in nodes]
 
     def on_held_out(self, x: torch.Tensor) -> torch.Tensor:
         common = self.data.held_out
@@ -454,6 +525,33 @@ class ModuleProblem(HeldOut):
 
     def on_own_tests(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         return self._on(x, [self.data.own_tests[node] for node in nodes])
+
+    def answer_kinds(self) -> tuple[str, ...]:
+        rule = self.classes or self._binary
+        kinds = {"classes": rule, "scores": rule and rule.predict is None, "numbers": self._b.is_floating_point()}
+        return tuple(kind for kind, applies in kinds.items() if applies)
+
+    def predictions(self, x: torch.Tensor, use: str, node: int | None, with_outputs: bool = True) -> Predictions:
+        data, places = self.data.records_for(use, node)
+        a, b = (self._a, self._b) if data is self.data else self._tensors(data)
+        rule, outputs, classes, chosen = self.classes or self._binary, [], [], torch.from_numpy(places).to(self._device)
+
+        def keep(output: Any, label: torch.Tensor) -> None:
+            if with_outputs and not isinstance(output, torch.Tensor):
+                raise InputError(
+                    f"record.metrics: a score needs a tensor, but the model returns {type(output).__name__}"
+                )
+            outputs.extend([output.cpu()] if with_outputs else [])
+            classes.extend([] if rule is None else [rule(output, label).cpu()])
+
+        row, buffers = (part[0].to(self._device) for part in self._apart(x[None]))
+        loss, labels = self._rows.measure(row, buffers, (a, b, chosen), keep), b[chosen].cpu()
+        output, weights = torch.cat(outputs) if outputs else None, self._objective.amounts(labels)
+        scores = None if rule is None or output is None else rule.scores(output, labels)
+        answers = torch.cat(classes) if classes else None
+        return Predictions(
+            output, self._objective.targets(labels), answers, scores, torch.full_like(weights, loss), weights
+        )
 
     def _on(self, x: torch.Tensor, records: Sequence[NDArray[np.int64]]) -> torch.Tensor:
         """Return loss and accuracy of each row's model on the given training records, `[rows, 2]`."""
@@ -474,18 +572,10 @@ class ModuleProblem(HeldOut):
         places: torch.Tensor | None,
     ) -> torch.Tensor:
         """Return mean loss and accuracy on the records (or only those at `places`), float64 `[2]`."""
-        right = answers = 0
-
-        def count(output: torch.Tensor, label: torch.Tensor) -> None:
-            nonlocal right, answers
-            if self.classes is not None:
-                label = self._objective.targets(label)
-                answers += int((label != IGNORED).sum())
-                right += int((self.classes(output, label) == label).sum())
-
+        tally = _Tally(self.classes, self._objective)
         places = torch.arange(len(b), device=self._device) if places is None else places
-        loss = self._rows.measure(x, buffers, (a, b, places), count)
-        return torch.tensor([loss, right / max(answers, 1)], dtype=torch.float64)
+        loss = self._rows.measure(x, buffers, (a, b, places), tally)
+        return torch.tensor([loss, tally.right / max(tally.answers, 1)], dtype=torch.float64)
 
     def _tensors(self, data: Data) -> tuple[torch.Tensor | Items, torch.Tensor]:
         """Return the inputs and the labels of the model."""
@@ -499,6 +589,19 @@ class ModuleProblem(HeldOut):
             # Partitions need numbers from 0, so records with a negative label form the last class.
             labels = labels.masked_fill(labels == len(data.classes) - 1, self._objective.ignored)
         return features.to(self._device, features.dtype if features.dtype == torch.int64 else self._dtype), labels
+
+
+class _Tally:
+    """Counts the right answers and all answers in the outputs and labels that it is called with."""
+
+    def __init__(self, classes: Classes | None, loss: Loss) -> None:
+        self._classes, self._loss, self.right, self.answers = classes, loss, 0, 0
+
+    def __call__(self, output: torch.Tensor, label: torch.Tensor) -> None:
+        if self._classes is not None:
+            label = self._loss.targets(label)
+            self.answers += int((label != IGNORED).sum())
+            self.right += int((self._classes(output, label) == label).sum())
 
 
 def _has_tensors(loss: Any, model: torch.nn.Module) -> TypeGuard[torch.nn.Module]:

@@ -166,7 +166,7 @@ def notes_on(rows: RowGradients, data: Data) -> Iterator[str]:
         yield "the loss has parameters that are not part of the model, and are not trained. Move them into the model"
     if effects.writes:
         yield (
-            "the model changes its parameters in its forward pass. Federated methods with local steps and "
+            "the model changes its parameters in its forward pass. Federated methods with local steps, dfedavg and "
             "decentralized_sgd keep these changes, and other methods only use them for the gradient"
         )
     if not rows.repeats:

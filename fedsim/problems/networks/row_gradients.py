@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import numpy as np
@@ -30,7 +30,7 @@ from fedsim.data.lazy_inputs import Items
 from fedsim.errors import InputError
 from fedsim.problems.networks.augment import Augment
 from fedsim.problems.networks.batch_support import KEEPS_BITS, SHARED_MATRIX, BatchSupport, Operations
-from fedsim.problems.networks.comparison import Outcome, Samples, difference, independence, outcome
+from fedsim.problems.networks.comparison import Outcome, Samples, close, difference, independence, outcome
 from fedsim.problems.networks.cuda_graphs import Recorded
 from fedsim.problems.networks.dense_rows import DenseRows, dense_rows
 from fedsim.problems.networks.layout import ModelLayout
@@ -87,6 +87,7 @@ class RowGradients:
         self.batch_support = BatchSupport(self.why_plain, 1 << 20)
         self.last_pass, self._samples, self._is_divisible = Pass(), samples, False
         self._choose_shortcuts()
+        self._channels_last = not self.why_plain and self._allows_channels_last()
         layout.load(layout.initial, layout.initial_buffers)
 
     def gradient(
@@ -190,8 +191,8 @@ class RowGradients:
 
     def _terms_of_records(self, places: torch.Tensor, weights: torch.Tensor, augment: Augment | None) -> Iterator[Any]:
         for part in self._parts(len(places)) if self._is_divisible else [slice(None)]:
-            a = self._a[places[part]] if augment is None else augment(self._a[places[part]])
-            yield self._term(self._read(a), self._b[places[part]], weights[part])
+            a, b = self._a[places[part]], self._b[places[part]]
+            yield self._term(self._read(a if augment is None else augment(a)), b, weights[part])
 
     def _term(self, output: torch.Tensor, b: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
         if self._written and output.ndim == 2:
@@ -209,6 +210,10 @@ class RowGradients:
             return False
         return True
 
+    def batch(self, places: torch.Tensor, augment: Augment | None = None) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the inputs and the labels of some training records."""
+        return self._a[places] if augment is None else augment(self._a[places]), self._b[places]
+
     def of_record(self, x: torch.Tensor, place: torch.Tensor) -> torch.Tensor:
         """Return the gradient `[dim]` of a single record at `x [dim]`, by `backward()`."""
         return self.one_by_one(x[None], place.reshape(1, 1), x.new_ones(1, 1), self._training(1))[0]
@@ -225,7 +230,7 @@ class RowGradients:
         with torch.no_grad():
             if self._losses is None:
                 rows = [None] * len(x) if buffers is None else buffers
-                return torch.stack([self._one_loss(*row) for row in zip(x, places, weights, rows, strict=True)])
+                return torch.stack([self.one_loss(*row) for row in zip(x, places, weights, rows, strict=True)])
             total = x.new_zeros(len(x))
             with self.layout.evaluating():
                 for rows, own in self._chunks(*weights.shape):
@@ -233,18 +238,28 @@ class RowGradients:
                     total[rows] += self._losses(x[rows], self._a[chosen], self._b[chosen], weights[rows, own])
             return total
 
-    def _one_loss(
-        self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor, buffers: torch.Tensor | None
+    @torch.no_grad()
+    def one_loss(
+        self,
+        x: torch.Tensor,
+        places: torch.Tensor,
+        weights: torch.Tensor,
+        buffers: torch.Tensor | None,
+        see: Callable[[Any, torch.Tensor], None] | None = None,
     ) -> torch.Tensor:
+        """Return the loss of one row in evaluation mode. For a metric, show outputs and labels to `see`."""
+        read, see = self._read if see is None else self._read_for_metrics, see or (lambda scores, labels: None)
         places, weights = _used(places, weights)
         total = x.new_zeros(())
         with self.evaluating(x, buffers):
             if self.why_plain:
                 for chosen, weight in _equally_weighted(places, weights):
-                    total += weight * self.plain.measure(self._a, self._b, chosen, self.evaluation_size)
+                    total += weight * self.plain.measure(self._a, self._b, chosen, self.evaluation_size, see)
                 return total
             for chosen, part in zip(places.split(self.size), weights.split(self.size), strict=True):
-                total += (part * self._per_record(self._read(self._a[chosen]), self._b[chosen])).sum()
+                output, label = read(self._a[chosen]), self._b[chosen]
+                total += (part * self._per_record(output, label)).sum()
+                see(output, label)
         return total
 
     def measure(
@@ -261,12 +276,28 @@ class RowGradients:
                 return float(self.plain.measure(a, b, places, self.evaluation_size, see))
             total = count = 0.0
             for part in places.split(self.size):
-                output, label = self._read(a[part]), b[part]
+                output, label = self._read_for_metrics(a[part]), b[part]
                 amounts = self.plain.loss.amounts(label)
                 total += float((self._per_record(output, label).double() * amounts).sum())
                 count += float(amounts.sum())
                 see(output, label)
         return total / count if count else 0.0
+
+    def _read_for_metrics(self, a: torch.Tensor) -> torch.Tensor:
+        return self._read(a.to(memory_format=torch.channels_last) if self._channels_last else a)
+
+    def _allows_channels_last(self) -> bool:
+        """Return whether the model gives the same outputs for images with the channels last, which is faster.
+
+        Only metrics use this, because the iterates of a run must keep their bits.
+        """
+        layout, is_image = self.layout, len(self._a.shape) == 4 and self._a.dtype == torch.float32
+        if not is_image or not any(isinstance(part, torch.nn.Conv2d) for part in layout.model.modules()):
+            return False
+        a = self._a[self._samples.batches[0]]
+        with torch.no_grad(), self.evaluating(layout.initial, layout.initial_buffers), suppress(*FAILURES):
+            return close(self._read(a), self._read(a.to(memory_format=torch.channels_last)), self.tolerance)
+        return False
 
     @contextmanager
     def evaluating(self, x: torch.Tensor, buffers: torch.Tensor | None) -> Iterator[None]:

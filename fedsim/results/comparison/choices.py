@@ -5,14 +5,30 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from fedsim.columns import APP_PARTS, CLOCKS, COSTS, MAIN, column_of, recorded_as
+from fedsim.columns import APP_PARTS, CLOCKS, COSTS, MAIN, column_of, on_test_records, recorded_as
+from fedsim.scenario.selection import overlap_note
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
 
 
+def decisive_metric(runs: Sequence[Result]) -> str | None:
+    """Return the metric that the study was tuned for, on the test records if it was tuned on validation records.
+
+    Without one, studies with personal models have the clients' own tests, because no client uses the mean model.
+    """
+    tuned = {run.facts.get("tuned_on") for run in runs}
+    names = [on_test_records(name) for name in tuned if name and len(tuned) == 1]
+    if any(run.facts.get("personal") for run in runs):
+        names += ["own_test_accuracy", "own_test_loss"]
+    metrics = (name for name in names if column_of(name).kind == "metric")
+    return next((name for name in metrics if all(name in run.metrics for run in runs)), None)
+
+
 def default_metric(runs: Sequence[Result]) -> str:
     """Return the most important metric that all runs have recorded, or the bytes if there is none."""
+    if decisive := decisive_metric(runs):
+        return decisive
     columns = [column for column in runs[0].metrics if all(column in run.metrics for run in runs)]
     # Flower apps may give their metrics any name, and may also have none.
     of_apps = [column for part in APP_PARTS for column in columns if column.startswith(f"{part}.")]
@@ -27,7 +43,7 @@ def main_metric(result: Result | StudyResult) -> str:
     A metric of validation records only serves the tuning. Some runs must have observations.
     """
     runs = [run for run in result.runs if not run.metrics.empty]
-    tuned = str((result.facts.get("select") or {}).get("metric")).replace("validation_", "test_")
+    tuned = on_test_records(str((result.facts.get("select") or {}).get("metric")))
     is_usable = column_of(tuned).kind == "metric" and all(run.has(tuned) for run in runs)
     return tuned if is_usable else default_metric(runs)
 
@@ -69,3 +85,10 @@ def default_costs(runs: Sequence[Result]) -> tuple[str, ...]:
 
 def _sends(run: Result) -> bool:
     return {"bytes", "communications"} <= {*run.metrics} and run.metrics["communications"].iloc[-1] > 0
+
+
+def overlap_notes(result: Result | StudyResult) -> list[str]:
+    """Return a note if the tuning of a study has seen the test records that the study reports."""
+    runs = [run for run in result.runs if run.facts.get("problem")]
+    metric = (result.facts.get("select") or {}).get("metric")
+    return list(filter(None, [overlap_note(metric, runs[0].facts["problem"])])) if metric and runs else []

@@ -1,0 +1,60 @@
+"""Federated averaging on a graph, without a server."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import torch
+
+from fedsim.api.algorithm import Draws, Oracle, Sampling, SyncAlgorithm
+from fedsim.api.ranges import Count, Fraction
+from fedsim.api.requests import Mix, Rows
+from fedsim.api.step_sizes import StepSize
+from fedsim.api.traits import Traits
+
+
+@dataclass
+class ModelState:
+    """The models of the nodes."""
+
+    x: Rows
+
+
+@dataclass(frozen=True)
+class DFedAvg(SyncAlgorithm):
+    """DFedAvg: nodes take several local steps, and then average their models with their neighbours.
+
+    Use it to run federated averaging on a graph.
+
+        u = x;  v = 0;  K times:  v = momentum v + grad f_i(u),  u = u - eta v;    x = W u
+
+    Attributes:
+        eta: step size, a number or a schedule.
+        local_steps: number of gradient steps in a round, K.
+        momentum: momentum of the local steps, which starts again in every round (DFedAvgM).
+        batch: sampling of records for each step: `{size: B}`. By default, gradients use all records.
+
+    Reference: Sun, Li & Wang, *Decentralized federated averaging*, IEEE TPAMI 2023, without quantisation.
+    """
+
+    kind: ClassVar[str] = "dfedavg"
+    paper: ClassVar[str] = "Sun, Li & Wang, IEEE TPAMI 2023"
+    traits: ClassVar[Traits | None] = Traits("dim", exact=False, assumes="smooth", changing=True)
+    needs: ClassVar[tuple[str, ...]] = ("edges", "mixing")
+
+    eta: StepSize
+    local_steps: Count = 5
+    momentum: Fraction = 0.0
+    batch: Sampling | None = None
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ModelState:
+        return ModelState(x0)
+
+    async def round(self, s: ModelState, k: int, f: Oracle, rng: Draws) -> ModelState:
+        """Run one round: K gradients, one mixing."""
+        u, v = s.x, 0.0
+        for _ in range(self.local_steps):
+            v = self.momentum * v + f.gradient(u, self.batch, rng)
+            u = f.take_pass().applied(u) - self.eta * v
+        return ModelState(await Mix(u))

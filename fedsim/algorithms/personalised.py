@@ -1,0 +1,300 @@
+"""Personalised federated learning: clients use another model than the server's, or share only some of its layers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, Self
+
+import torch
+
+from fedsim.algorithms.fedavg import FedAvg, OnGradients
+from fedsim.algorithms.federated import ServerState
+from fedsim.api.algorithm import Draws, Model, Oracle, Setting
+from fedsim.api.ranges import Count, NonNegativeFloat, NonNegativeInt, Positive
+from fedsim.api.requests import Rows, Shared
+from fedsim.errors import InputError
+
+
+@dataclass
+class PersonalState:
+    """State of methods in which every client keeps a model.
+
+    Attributes:
+        x: the server's model.
+        moments: state of the server's optimiser.
+        own: the clients' models with their running statistics, `[rows, dim + buffers]`.
+    """
+
+    x: Shared
+    moments: Shared | None
+    own: Rows
+
+
+@dataclass(frozen=True, kw_only=True)
+class Personalised(OnGradients):
+    """Base of personalised methods. They name the models `server`, and `tuned` after fine-tuning.
+
+    Attributes:
+        tune_steps: number of local steps of fine-tuning for the model `tuned`. They start from the model that a client
+            uses, do not change the run, and are not counted as cost.
+        tune_layers: layers that fine-tuning trains, as in `problem.local`. By default, it trains all.
+    """
+
+    keeps_layers: ClassVar[bool] = False
+
+    tune_steps: NonNegativeInt = 10
+    tune_layers: list[str] | None = None
+
+    def resolve(self, setting: Setting) -> Self:
+        """Raise an error if `tune_layers` names no layer."""
+        if self.tune_layers is not None:
+            setting.problem.mask(self.tune_layers, "algorithm.tune_layers")
+        return super().resolve(setting)
+
+    def lasting(self, count: int | None) -> Self:
+        """Return a copy that trains for `count` epochs if `epochs` is set, and otherwise for `count` steps."""
+        return self if count is None else self.derived(**{"epochs" if self.epochs else "local_steps": count})
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> Any:
+        """Start the server and all clients at the same point."""
+        x = await self.begin(x0, f)
+        return PersonalState(x, self.memory(x), f.whole(x))
+
+    def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
+        """Return each client's own model."""
+        return s.own
+
+    def models(self) -> Mapping[str, Model]:
+        return {"server": lambda s, f: s.x, "tuned": lambda s, f: self.tuned(self.local_model(s, f), f)}
+
+    def tuned(self, x: torch.Tensor, f: Oracle) -> torch.Tensor:
+        """Return the models after fine-tuning on the clients' training records."""
+        only = f.mask(*self.tune_layers) if self.tune_layers else None
+        return self.derived(epochs=None, local_steps=self.tune_steps).train(x, 0, f, None, only=only).x
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedAvgFT(Personalised):
+    """FedAvg with fine-tuning: every client adapts the server's model to its own records before it uses it.
+
+    Use it as the first baseline for any personalised method. Training and its costs are those of `fedavg`.
+
+        v_i = x after `tune_steps` local steps on f_i
+
+    Attributes:
+        tune_steps: number of local steps of fine-tuning. They do not change the run, and are not counted as cost.
+        tune_layers: layers that fine-tuning trains, as in `problem.local`. By default, it trains all.
+
+    The other options work as in `fedavg`.
+
+    Reference: Wang et al., *Federated evaluation of on-device personalization*, arXiv 1910.10252. The authors of FedRep
+    fine-tune only the head in this baseline, which is `tune_layers`.
+    """
+
+    kind: ClassVar[str] = "fedavg_ft"
+    paper: ClassVar[str] = "Wang et al., arXiv 1910.10252"
+    keeps_layers: ClassVar[bool] = True
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ServerState:
+        x = await self.begin(x0, f)
+        return ServerState(x, self.memory(x))
+
+    def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
+        return self.tuned(s.x, f)
+
+    def models(self) -> Mapping[str, Model]:
+        return {**super().models(), "tuned": self.local_model}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ditto(Personalised):
+    """Ditto: FedAvg, and a personal model on every client, which a proximal term keeps close to the server's model.
+
+    Use it to choose any point between training alone (`gamma: 0`) and one common model. With x the model that a client
+    has received, it also takes steps along
+
+        grad f_i(v_i) + gamma (v_i - x)
+
+    Attributes:
+        gamma: strength of the proximal term (lambda in the paper).
+        personal: number of steps of the personal model in a round, or of epochs if `epochs` is set. By default, it
+            trains as long as the server's model.
+
+    The other options work as in `fedavg`. A personal model has its own running statistics.
+
+    Reference: Li, Hu, Beirami & Smith, *Ditto: Fair and robust federated learning through personalization*, ICML 2021.
+
+    Differences from the authors' code: it uses the same batch for both models, and an unweighted mean, which is
+    `problem.weights: uniform`.
+    """
+
+    kind: ClassVar[str] = "ditto"
+    paper: ClassVar[str] = "Li, Hu, Beirami & Smith, ICML 2021"
+
+    gamma: NonNegativeFloat = 0.1
+    personal: Count | None = None
+
+    def gradients(self, records: Any) -> Any:
+        return self.steps(records) + self.lasting(self.personal).steps(records)
+
+    async def round(self, s: PersonalState, k: int, f: Oracle, rng: Draws) -> PersonalState:
+        def direction(f: Oracle, v: torch.Tensor) -> torch.Tensor:
+            return self.gradient(f, v, self.batch) + self.gamma * (v - s.x)
+
+        x = self.train(s.x, k, f, rng).x
+        own = self.lasting(self.personal).train(s.own, k, f, rng, direction=direction).x
+        return PersonalState(*await self.advance(s, k, await self.mean(x, f), f), own)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PFedMe(Personalised):
+    """pFedMe: FedAvg on the Moreau envelopes of the clients' losses.
+
+    Use it if personal models should solve a proximal problem around the common one. A client starts from `u = v = x`:
+
+        for every batch:  K times v = v - inner_step (grad f_i(v) + gamma (v - u));   u = step(u, gamma (u - v))
+
+    The server averages the u, and the client uses v. The paper's beta is `server: {kind: sgd, step: beta}`.
+
+    Attributes:
+        gamma: strength of the proximal term (lambda in the paper).
+        inner_steps: number of gradient steps on each batch, K.
+        inner_step: their step size.
+
+    The other options work as in `fedavg`.
+
+    Reference: Dinh, Tran & Nguyen, *Personalized federated learning with Moreau envelopes*, NeurIPS 2020.
+
+    Differences from the paper and its code: they train all clients and average a sample, whereas fedsim trains only the
+    sample. The code adds a weight decay of 0.001 to the inner steps, which is `problem.l2`.
+    """
+
+    kind: ClassVar[str] = "pfedme"
+    paper: ClassVar[str] = "Dinh, Tran & Nguyen, NeurIPS 2020"
+
+    gamma: Positive = 15.0
+    inner_steps: Count = 5
+    inner_step: Positive = 0.01
+
+    def gradients(self, records: Any) -> Any:
+        return self.inner_steps * self.steps(records)
+
+    async def round(self, s: PersonalState, k: int, f: Oracle, rng: Draws) -> PersonalState:
+        own = s.x.repeat(len(f.nodes), 1)
+
+        def direction(f: Oracle, u: torch.Tensor) -> torch.Tensor:
+            v, batch = own[: len(u)], f.sample(self.batch)
+            for _ in range(self.inner_steps):
+                v = v - self.inner_step * (self.gradient(f, v, batch) + self.gamma * (v - u))
+            own[: len(u)] = v
+            return self.gamma * (u - v)
+
+        mean = await self.mean(self.train(s.x, k, f, rng, direction=direction).x, f)
+        return PersonalState(*await self.advance(s, k, mean, f), f.whole(own))
+
+
+def require_personal_layers(kind: str, setting: Setting) -> None:
+    """Raise an InputError if `problem.local` names no trained layer."""
+    if not setting.problem.local_dim:
+        last = setting.problem.tensor_names[-1].rpartition(".")[0] or "head"
+        raise InputError(
+            f"problem.local: {kind} needs personal layers of a network. Name them, as in local: ['{last}']"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedPer(FedAvg):
+    """FedPer: FedAvg in which the last layers stay with the clients.
+
+    Use it if the clients need the same features, but have different labels. Name their layers h_i in
+    `problem.local`.
+
+        (x_i, h_i): local steps on f_i from (x, h_i);   x = sum_i p_i x_i
+
+    The options are those of `fedavg`.
+
+    Reference: Arivazhagan, Aggarwal, Singh & Choudhary, *Federated learning with personalization layers*, arXiv
+    1912.00818.
+    """
+
+    kind: ClassVar[str] = "fedper"
+    paper: ClassVar[str] = "Arivazhagan et al., arXiv 1912.00818"
+
+    def resolve(self, setting: Setting) -> Self:
+        """Raise an error if there are no personal layers."""
+        require_personal_layers(self.kind, setting)
+        return super().resolve(setting)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedBN(FedAvg):
+    """FedBN: FedAvg in which the layers of batch norm stay with the clients, with their running statistics.
+
+    Use it if the clients' inputs differ, for example by their devices. Set `problem.local: ["BatchNorm*"]`.
+
+        (x_i, b_i): local steps on f_i from (x, b_i), with the layers of batch norm b_i;   x = sum_i p_i x_i
+
+    The options are those of `fedavg`.
+
+    Reference: Li, Jiang, Zhang, Kamp & Dou, *FedBN: Federated learning on non-IID features via local batch
+    normalization*, ICLR 2021.
+    """
+
+    kind: ClassVar[str] = "fedbn"
+    paper: ClassVar[str] = "Li, Jiang, Zhang, Kamp & Dou, ICLR 2021"
+
+    def resolve(self, setting: Setting) -> Self:
+        """Raise an error unless the model has running statistics, and all of them are personal."""
+        if not 0 < setting.problem.buffers == setting.problem.local_buffers:
+            raise InputError("problem.local: fedbn needs a network with personal batch norm. Set local: ['BatchNorm*']")
+        return super().resolve(setting)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedRep(Personalised):
+    """FedRep: every client first trains its personal head, and then the common layers, which the server averages.
+
+    Use it like FedPer if the head should fit a client's records before the features change. Name the head in
+    `problem.local`.
+
+        h_i: local steps on f_i(x, .);   x_i: local steps on f_i(., h_i);   x = sum_i p_i x_i
+
+    Attributes:
+        personal: number of steps of the head in a round, or of epochs if `epochs` is set.
+
+    The other options work as in `fedavg`, where `local_steps` and `epochs` apply to the common layers.
+
+    Reference: Collins, Hassani, Mokhtari & Shakkottai, *Exploiting shared representations for personalized federated
+    learning*, ICML 2021.
+
+    Differences from the paper and its code: their mean is unweighted, which is `problem.weights: uniform`. The code
+    trains all heads again at the end. This is the model `tuned`, with `tune_layers`.
+    """
+
+    kind: ClassVar[str] = "fedrep"
+    paper: ClassVar[str] = "Collins, Hassani, Mokhtari & Shakkottai, ICML 2021"
+    keeps_layers: ClassVar[bool] = True
+
+    personal: Count = 10
+
+    def resolve(self, setting: Setting) -> Self:
+        """Raise an error if there are no personal layers."""
+        require_personal_layers(self.kind, setting)
+        return super().resolve(setting)
+
+    def gradients(self, records: Any) -> Any:
+        return self.steps(records) + self.lasting(self.personal).steps(records)
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ServerState:
+        x = await self.begin(x0, f)
+        return ServerState(x, self.memory(x))
+
+    def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
+        return f.with_layers(s.x)
+
+    async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
+        body = f.travelling(torch.ones_like(s.x))[0] > 0
+        self.lasting(self.personal).train(s.x, k, f, rng, only=~body)
+        mean = await self.mean(self.train(s.x, k, f, rng, only=body).x, f)
+        return ServerState(*await self.advance(s, k, mean, f))

@@ -1,0 +1,179 @@
+"""Federated methods whose local loss compares the features of a network: MOON and FedProto."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Literal, Self
+
+import torch
+from torch.nn.functional import cosine_similarity, one_hot, pad
+
+from fedsim.algorithms.personalised import Personalised, PersonalState
+from fedsim.api.algorithm import Draws, Model, Oracle, Setting
+from fedsim.api.ranges import NonNegativeFloat, Positive
+from fedsim.api.requests import Rows, Shared, Sum
+from fedsim.errors import InputError
+
+FAR = 1e4  # distance from the prototype of a class that no client has sent
+
+
+@dataclass(frozen=True, kw_only=True)
+class OnFeatures(Personalised):
+    """Base of methods that use the features of a network, which are the input of one of its layers.
+
+    Attributes:
+        head: name of the layer whose input are the features. By default, it is the layer with the last parameters.
+    """
+
+    head: str | None = None
+
+    def resolve(self, setting: Setting) -> Self:
+        """Find the head. Raise an error if the problem is no network, or if it has no such layer."""
+        head = setting.problem.tensor_names[-1].rpartition(".")[0] if self.head is None else self.head
+        setting.problem.mask([head or "*"], "algorithm.head")
+        return super().resolve(setting).derived(head=head)
+
+
+@dataclass(frozen=True, kw_only=True)
+class MOON(OnFeatures):
+    """MOON: FedAvg with a contrastive loss, which keeps the clients' features close to those of the server's model.
+
+    Use it to train one deep network on heterogeneous data. Let a and b be the cosines of a record's features with those
+    of the server's model and of the client's last model, divided by the temperature. The local loss is
+
+        loss - gamma log(exp(a) / (exp(a) + exp(b)))
+
+    Attributes:
+        gamma: weight of the contrastive loss (mu in the paper).
+        temperature: temperature of the contrastive loss.
+
+    The other options work as in `fedavg`. Clients use the server's model. Both frozen models are in evaluation mode.
+
+    Reference: Li, He & Song, *Model-contrastive federated learning*, CVPR 2021.
+
+    Differences from the authors' code: its projection network belongs into your model. When a client participates for
+    the first time, its last model is the initial one.
+    """
+
+    kind: ClassVar[str] = "moon"
+    paper: ClassVar[str] = "Li, He & Song, CVPR 2021"
+
+    gamma: NonNegativeFloat = 1.0
+    temperature: Positive = 0.5
+
+    def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, *others: torch.Tensor) -> torch.Tensor:
+        """Return the losses of the records. `others` are the server's model and the client's last one."""
+        outputs, z = model(inputs, layer=self.head)
+        cosines = [cosine_similarity(z.flatten(1), model(inputs, w, self.head)[1].flatten(1)) for w in others]
+        return model.loss(outputs, labels) - self.gamma * (torch.stack(cosines) / self.temperature).log_softmax(0)[0]
+
+    async def round(self, s: PersonalState, k: int, f: Oracle, rng: Draws) -> PersonalState:
+        loss = {"loss": self.loss, "given": (f.whole(s.x), s.own)}
+        x = self.train(s.x, k, f, rng, direction=lambda f, x: self.gradient(f, x, self.batch, **loss)).x
+        return PersonalState(*await self.advance(s, k, await self.mean(x, f), f), f.whole(x))
+
+    def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
+        return s.x
+
+
+@dataclass
+class PrototypeState:
+    """State of FedProto.
+
+    Attributes:
+        own: the clients' models.
+        prototypes: mean features of each class, followed by 1 if a client has sent them, `[1, classes, features + 1]`.
+    """
+
+    own: Rows
+    prototypes: Shared | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedProto(OnFeatures):
+    """FedProto: clients keep their models, and only exchange the mean features of each class, the prototypes.
+
+    Use it if messages must be much smaller than a model. With z the h features of a record, and c_y the prototype of
+    its class:
+
+        x_i: local steps on f_i + (gamma/h) ||z - c_y||^2;   c_y = mean over clients of their mean features of class y
+
+    Attributes:
+        gamma: weight of the distance from the prototypes (lambda in the paper).
+        predict: with `nearest`, clients predict the class of the nearest prototype, as in the paper. Their evaluated
+            and saved models then have a linear head that computes this. With `head`, they use their trained head.
+
+    The other options work as in `fedavg`, except for `server` and `safeguard`. Running statistics stay with the
+    clients.
+
+    Reference: Tan et al., *FedProto: Federated prototype learning across heterogeneous clients*, AAAI 2022.
+
+    Differences from the paper: the server takes the plain mean, as in the authors' code, and keeps the prototype of a
+    class that no participant has. The code collects the features during the last epoch instead of after it.
+    """
+
+    kind: ClassVar[str] = "fedproto"
+    paper: ClassVar[str] = "Tan et al., AAAI 2022"
+    shares_buffers: ClassVar[bool] = False
+
+    gamma: NonNegativeFloat = 1.0
+    predict: Literal["head", "nearest"] = "head"
+    server: None = field(default=None, init=False)
+    safeguard: bool = field(default=False, init=False)
+
+    def resolve(self, setting: Setting) -> Self:
+        """Raise an error if the nearest prototype has no linear head to compute it."""
+        resolved = super().resolve(setting)
+        if self.predict == "nearest" and not {*resolved.of_head("weight", "bias")} <= {*setting.problem.tensor_names}:
+            raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
+        return resolved
+
+    @property
+    def vectors(self) -> float:
+        return 0
+
+    def of_head(self, *names: str) -> list[str]:
+        """Return the full names of tensors of the head."""
+        return [f"{self.head}.{name}".lstrip(".") for name in names]
+
+    def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, prototypes: torch.Tensor) -> torch.Tensor:
+        """Return the losses of the records. A class without a prototype has no distance."""
+        outputs, z = model(inputs, layer=self.head)
+        distance = (z.flatten(1) - prototypes[labels, :-1]).square().mean(1) * prototypes[labels, -1]
+        return model.loss(outputs, labels) + self.gamma * distance
+
+    def sums(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        """Return the sum of the features of each class, followed by its number of records."""
+        if labels.is_floating_point() or labels.dim() > 1:
+            raise InputError("algorithm: fedproto needs one class for each record. Use another method")
+        outputs, z = model(inputs, layer=self.head)
+        return one_hot(labels, max(2, outputs[0].numel())).to(z).T @ pad(z.flatten(1), (0, 1), value=1.0)
+
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> PrototypeState:
+        return PrototypeState(x0)
+
+    async def round(self, s: PrototypeState, k: int, f: Oracle, rng: Draws) -> PrototypeState:
+        loss = {} if s.prototypes is None else {"loss": self.loss, "given": (s.prototypes,)}
+        own = self.train(s.own, k, f, rng, direction=lambda f, x: self.gradient(f, x, self.batch, **loss)).x
+        sums = f.statistic(self.sums, own)
+        total = (await Sum((sums / sums[..., -1:].clamp(min=1)).flatten(1))).reshape(1, *sums.shape[1:])
+        new = total / total[..., -1:].clamp(min=1)
+        return PrototypeState(own, new if s.prototypes is None else new.where(new[..., -1:] > 0, s.prototypes))
+
+    def local_model(self, s: PrototypeState, f: Oracle) -> torch.Tensor:
+        """Return the clients' models. `-mean((z - c)^2)` is linear in z, apart from a term that all classes share."""
+        if self.predict == "head" or s.prototypes is None:
+            return s.own
+        x, centres, is_known = s.own.clone(), s.prototypes[0, :, :-1], s.prototypes[0, :, -1] > 0
+        weight, bias = map(f.part, self.of_head("weight", "bias"))
+        if bias.stop - bias.start != len(centres) or weight.stop - weight.start != centres.numel():
+            raise InputError("algorithm.predict: nearest needs a linear head with one output for each class")
+        x[:, weight], x[:, bias] = (
+            2 * centres.flatten() / centres.shape[1],
+            -centres.square().mean(1).where(is_known, FAR),
+        )
+        return x
+
+    def models(self) -> Mapping[str, Model]:
+        return {"tuned": lambda s, f: self.tuned(s.own, f)}

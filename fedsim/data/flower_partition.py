@@ -1,0 +1,45 @@
+"""Partitioners of the library flwr-datasets. They are Python objects, so scenario files cannot name them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.data.partition import Partition
+from fedsim.data.table import Data
+from fedsim.errors import InputError
+
+
+@dataclass(frozen=True, kw_only=True)
+class FlowerPartition(Partition):
+    """A partitioner of flwr-datasets. It sees the columns of the data, and the class numbers as `label`.
+
+    Attributes:
+        partitioner: the object, without a data set. Its own seed applies.
+    """
+
+    kind: ClassVar[str] = "flower"
+    partitioner: Any = None
+
+    def split(self, data: Data, n: int, rng: np.random.Generator) -> Sequence[NDArray[np.int64]]:
+        if not hasattr(self.partitioner, "load_partition"):
+            raise InputError("partition.partitioner: it is missing. Pass an object of flwr-datasets to fedsim.Network")
+        if self.partitioner.is_dataset_assigned():
+            raise InputError("partition.partitioner: it already has a data set. Give a new one, or use clients=")
+        from datasets import Dataset
+
+        # A partitioner accepts a data set only once, and returns no record numbers. It needs no inputs.
+        partitioner = deepcopy(self.partitioner)
+        columns = {"label": data.labels, **data.columns, "__record": np.arange(len(data))}
+        partitioner.dataset = Dataset.from_dict(columns)
+        if partitioner.num_partitions != n:
+            raise InputError(
+                f"partition.partitioner: it has {partitioner.num_partitions} partitions for {n} nodes. Set topology.n: "
+                f"{partitioner.num_partitions}"
+            )
+        return [np.array(partitioner.load_partition(node)[:]["__record"], np.int64) for node in range(n)]

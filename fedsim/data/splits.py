@@ -1,0 +1,160 @@
+"""Data that come in parts: splits for training, validation and tests, and one data set for each client."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.data.in_memory import as_data, is_pair
+from fedsim.data.source import LoadContext, Source
+from fedsim.data.table import Data
+from fedsim.errors import InputError, few
+
+SPLITS = ("train", "test", "validation")
+OTHER_NAMES = {"valid": "validation", "val": "validation", "dev": "validation"}
+
+
+def splits_of(data: Any, key: str) -> dict[str, Any]:
+    """Return the splits of a DatasetDict or of a dictionary. Anything else is the split `train`.
+
+    Raises:
+        InputError: `train` is missing, or a split has another name.
+    """
+    splits = (
+        {OTHER_NAMES.get(str(name), str(name)): one for name, one in data.items()}
+        if isinstance(data, Mapping)
+        else None
+    )
+    if splits is not None and ("train" not in splits or not splits.keys() <= set(SPLITS)):
+        raise InputError(
+            f"{key}: got the splits {few(map(str, data))}. Use train, and optionally test and validation, or pass "
+            "single splits as train, test and validation"
+        )
+    return {"train": data} if splits is None else splits
+
+
+class Joined:
+    """Several Datasets as one."""
+
+    def __init__(self, parts: Sequence[Any]) -> None:
+        self._parts, self._begins = parts, np.cumsum([0, *map(len, parts)])
+
+    def __len__(self) -> int:
+        return int(self._begins[-1])
+
+    def __getitem__(self, place: int) -> Any:
+        number = int(np.searchsorted(self._begins, place, side="right")) - 1
+        return self._parts[number][place - int(self._begins[number])]
+
+
+def _joined(parts: Sequence[Any]) -> Any:
+    """Return the records of several data sets of the same form, one after another."""
+
+    def concatenated(arrays: Sequence[Any]) -> Any:
+        if isinstance(arrays[0], Mapping):
+            return {name: concatenated([one[name] for one in arrays]) for name in arrays[0]}
+        return torch.cat(list(arrays)) if isinstance(arrays[0], torch.Tensor) else np.concatenate(arrays)
+
+    if len({(is_pair(one), hasattr(one, "iloc")) for one in parts}) > 1:
+        raise InputError("Network.clients: their data have different forms. Give all as pairs, frames or Datasets")
+    if hasattr(parts[0], "iloc"):
+        import pandas as pd
+
+        return pd.concat(parts, ignore_index=True)
+    try:
+        return tuple(map(concatenated, zip(*parts, strict=True))) if is_pair(parts[0]) else Joined(parts)
+    except (RuntimeError, ValueError, TypeError, KeyError) as error:
+        raise InputError(f"Network.clients: their records differ ({error}). Give all the same shape") from None
+
+
+def of_clients(clients: Sequence[Any] | Mapping[Any, Any], **options: Any) -> tuple[Data, list[list[int]]]:
+    """Return the records of all clients, and the numbers of their training records. `options` are those of `as_data`.
+
+    Raises:
+        InputError: the clients have different splits, or a split has no records.
+    """
+    names = tuple(map(str, clients)) if isinstance(clients, Mapping) else ()
+    splits = [
+        splits_of(one, "Network.clients") for one in (clients.values() if isinstance(clients, Mapping) else clients)
+    ]
+    if len({frozenset(one) for one in splits}) != 1:
+        raise InputError("Network.clients: the clients have different splits, or there are none. Give all the same")
+    labelled = [(split, client, one[split]) for split in SPLITS for client, one in enumerate(splits) if split in one]
+    sizes = [len(one[1] if is_pair(one) else one) for _, _, one in labelled]
+    for (split, client, one), size in zip(labelled, sizes, strict=True):
+        inputs = one[0] if is_pair(one) and not isinstance(one[0], Mapping) else range(size)
+        if not size or len(inputs) != size:
+            raise InputError(
+                f"Network.clients: client {names[client] if names else client} has {len(inputs)} inputs and {size} "
+                f"labels in its split {split}. Give it at least one record, with one label for each input"
+            )
+    data = as_data(_joined([one for _, _, one in labelled]), **options)
+    places: dict[str, list[NDArray[np.int64]]] = {}
+    for (split, _, _), own in zip(labelled, np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1]), strict=True):
+        # Rows of a frame with missing cells may have been removed.
+        own = own if data.places is None else data.places[own][data.places[own] >= 0]
+        places.setdefault(split, []).append(own)
+    tests, validation = places.get("test", ()), places.get("validation", ())
+    data = replace(data, own_tests=tests, own_validation=validation, node_names=names, places=None)
+    return data, [own.tolist() for own in places["train"]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class HuggingFace(Source):
+    """Data of the library `datasets`: a folder of `save_to_disk`, or a Parquet file, which may contain images.
+
+    The splits `test` and `validation` of a folder are the common test and validation records.
+
+    Attributes:
+        file: path of the folder or file. Relative paths start in the scenario's folder.
+        label: name of the column to predict, if it has no usual name such as `label`.
+        inputs: further columns that the model receives by name, such as `position_ids`.
+        drop: columns that are no inputs. A partition can still use them.
+    """
+
+    kind: ClassVar[str] = "huggingface"
+
+    file: str
+    label: str | None = None
+    inputs: tuple[str, ...] = ()
+    drop: tuple[str, ...] = ()
+
+    def read(self, around: LoadContext) -> Data:
+        path, datasets = around.base / Path(self.file).expanduser(), _library()
+        try:
+            # A cache would be a second copy of the file, in the user's home folder.
+            data = datasets.load_from_disk(str(path)) if path.is_dir() else _from_parquet(path)
+        except (OSError, ValueError) as error:
+            raise InputError(
+                f"data.file: {path} cannot be read ({error}). Give a folder of save_to_disk, or a Parquet file"
+            ) from None
+        splits = splits_of(data, "data.file")
+        return as_data(**splits, label=self.label, name=path.name, drop=self.drop, accepted=self.inputs or None)
+
+
+def _from_parquet(path: Path) -> Any:
+    """Return a Parquet file as a Dataset. The library finds the types of its columns in the file's metadata."""
+    import pyarrow.parquet
+
+    datasets, table = _library(), pyarrow.parquet.read_table(path)
+    data = datasets.Dataset(table)
+    for name, kind in data.features.items():
+        if isinstance(kind, dict) and kind.keys() == {"bytes", "path"}:
+            data = data.cast_column(name, datasets.Image())
+    return data
+
+
+def _library() -> Any:
+    try:
+        import datasets
+    except ImportError:
+        raise InputError(
+            "data: this needs the library datasets. Install it: pip install 'fedsim-opt[datasets]'"
+        ) from None
+    return datasets

@@ -1,0 +1,133 @@
+"""The model of one node, as custom losses and statistics see it."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+
+from fedsim.components.generators import seeded
+from fedsim.errors import InputError, RunError, did_you_mean, few
+from fedsim.problems.networks.row_gradients import RowGradients
+
+
+class LocalModel:
+    """A network with the parameters of one node. Custom losses and statistics get it as their first argument.
+
+    Args:
+        rows: the network, with the node's row loaded.
+        buffers: the node's buffers before the step.
+        inputs, labels: the batch that the function gets.
+
+    Attributes:
+        forwards: number of records that have passed through the network without a gradient.
+    """
+
+    def __init__(self, rows: RowGradients, buffers: torch.Tensor, inputs: torch.Tensor, labels: torch.Tensor) -> None:
+        self._rows, self._layout, self._buffers, self._batch = rows, rows.layout, buffers, (inputs, labels)
+        self._own_losses: list[tuple[Any, torch.Tensor]] = []
+        self.forwards = 0
+
+    @property
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """The trained parameters by name."""
+        return dict(zip(self._layout.names, self._layout.trained, strict=True))
+
+    @property
+    def x(self) -> torch.Tensor:
+        """All trained parameters as one vector `[dim]`, with a gradient."""
+        return torch.cat([parameter.reshape(-1) for parameter in self._layout.trained])
+
+    def __call__(self, inputs: torch.Tensor, at: torch.Tensor | None = None, layer: str | None = None) -> Any:
+        """Return the outputs for some records. With `layer`, return a pair: the outputs, and the input of this layer.
+
+        Args:
+            at: another model, which is frozen and in evaluation mode: `[dim]`, or `[dim + buffers]` with its own
+                running statistics.
+        """
+        layout, plain, features, tensors = self._layout, self._rows.plain, [], None
+        with ExitStack() as stack:
+            if at is not None:
+                if at.shape not in ((layout.dim,), (layout.dim + layout.buffers,)):
+                    raise RunError(f"at: got the shape {list(at.shape)}. Give one model with {layout.dim} parameters")
+                buffers = at[layout.dim :] if len(at) > layout.dim else self._buffers
+                tensors = layout.named(at[: layout.dim].clone()) | layout.named_buffers(buffers)
+                stack.enter_context(torch.no_grad())
+                stack.enter_context(layout.evaluating())
+            if layer is not None:
+                hook = self._layer(layer).register_forward_pre_hook(lambda _, args: features.append(args[0].clone()))
+                stack.callback(hook.remove)
+            self.forwards += 0 if torch.is_grad_enabled() else len(inputs)
+            if at is None and inputs is self._batch[0] and (plain.loss.of_model or plain.loss.auxiliary):
+                value, outputs = plain.forward(*self._batch)
+                self._own_losses.append((outputs, value))
+            else:
+                outputs = plain.read(inputs, tensors)
+        if layer is not None and not features:
+            raise InputError(f"layer: the model does not call its layer {layer!r}. Name a layer that it calls")
+        return outputs if layer is None else (outputs, features[-1])
+
+    def loss(self, outputs: Any, labels: torch.Tensor) -> torch.Tensor:
+        """Return the loss of the problem for each record, `[m]`.
+
+        If the loss of a batch is not the mean over its records, every record gets the loss of the batch.
+        """
+        loss = self._rows.plain.loss
+        value = next((value for scores, value in self._own_losses if scores is outputs), None)
+        if value is None and not (self._rows.why_plain or loss.some):
+            return loss.each(outputs, labels)
+        value = loss(outputs, loss.targets(labels) if loss.shifts else labels) if value is None else value
+        return value.expand(len(labels))
+
+    def _layer(self, name: str) -> torch.nn.Module:
+        try:
+            return self._layout.model.get_submodule(name)
+        except AttributeError:
+            names = [name for name, _ in self._layout.model.named_modules() if name]
+            hint = did_you_mean(name, names)
+            raise InputError(f"layer: the model has no layer {name!r}{hint}. Use one of {few(names)}") from None
+
+
+def custom_gradients(
+    rows: RowGradients,
+    loss: Any,
+    x: torch.Tensor,
+    records: tuple[torch.Tensor, torch.Tensor],
+    given: Any,
+    training: Any,
+) -> tuple[torch.Tensor, list[int]]:
+    """Return the gradients of a custom loss, `[rows, dim]`, and each row's number of forward passes without one."""
+    forwards, before = [0] * len(x), training.buffers
+
+    def terms_of(row: int) -> Any:
+        def terms(places: torch.Tensor, weights: torch.Tensor, augment: Any) -> Any:
+            inputs, labels = rows.batch(places, augment)
+            model = LocalModel(rows, before[row], inputs, labels)
+            # Results may depend on the memory alignment of a row, so the function gets copies.
+            values = loss(model, inputs, labels, *(v[row].detach().clone() for v in given))
+            if not isinstance(values, torch.Tensor) or values.shape not in ((), weights.shape):
+                got = f"the shape {list(values.shape)}" if isinstance(values, torch.Tensor) else type(values).__name__
+                raise RunError(f"loss: it returned {got}. Return one value for each record, or their mean")
+            if not values.requires_grad:
+                raise RunError("loss: its result has no gradient. Compute it from model(inputs), without `at`")
+            forwards[row] = model.forwards
+            yield (weights * values).sum()
+
+        return terms
+
+    return rows.one_by_one(x, *records, training, [terms_of(row) for row in range(len(x))]), forwards
+
+
+def statistic(
+    rows: RowGradients, function: Any, x: torch.Tensor, buffers: torch.Tensor, places: torch.Tensor, given: Any
+) -> tuple[torch.Tensor, int]:
+    """Return the sum of a function over parts of one node's records, and its number of forward passes."""
+    total, forwards = torch.zeros(()), 0
+    with torch.no_grad(), seeded(0), rows.evaluating(x, buffers):
+        for number, part in enumerate(places.split(rows.evaluation_size)):
+            inputs, labels = rows.batch(part)
+            model = LocalModel(rows, buffers, inputs, labels)
+            value = torch.as_tensor(function(model, inputs, labels, *(v.detach().clone() for v in given)))
+            total, forwards = total + value if number else value.clone(), forwards + model.forwards
+    return total, forwards

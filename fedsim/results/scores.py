@@ -1,0 +1,236 @@
+"""Metrics that are functions of outputs and labels, such as `own_validation_f1`. `columns.SCORED` has their names.
+
+A score gets all its records at once, in the order of the nodes. It therefore need not be a mean over records, and does
+not depend on the number of processes.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.problem import Predictions
+from fedsim.columns import SCORED, column_of
+from fedsim.components import registry
+from fedsim.components.generators import seeded
+from fedsim.data.table import IGNORED
+from fedsim.errors import InputError, RunError, did_you_mean, own_line
+from fedsim.parallel.transport import as_bytes
+from fedsim.scenario.provided_objects import OF_SCRIPT
+
+if TYPE_CHECKING:
+    from fedsim.api.problem import Problem
+    from fedsim.parallel.layout import Layout
+
+Cache = dict[tuple[str, str], list[Predictions]]
+
+
+def _of_sklearn(name: str, *arguments: torch.Tensor, **options: Any) -> float:
+    from sklearn import metrics
+
+    # scikit-learn warns of classes without records, which are usual for a single client.
+    with warnings.catch_warnings(action="ignore"):
+        return float(getattr(metrics, name)(*(v.numpy() for v in arguments), **options))
+
+
+def _labelled(p: Predictions) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the labels and the predicted classes of all positions that have a label."""
+    assert p.classes is not None
+    counts = p.labels != IGNORED
+    return p.labels[counts].long(), p.classes[counts]
+
+
+def _has_several_labels(p: Predictions) -> bool:
+    """Return whether every record has several answers of yes or no, with one output for each."""
+    return p.outputs is not None and p.labels.dim() == 2 and p.outputs.shape == p.labels.shape
+
+
+def _f1(p: Predictions) -> float:
+    if _has_several_labels(p) and p.classes is not None:
+        # Positions without a label count as a right no, which has no influence on the score.
+        yes = p.labels == 1, (p.classes == 1) & (p.labels != IGNORED)
+        return _of_sklearn("f1_score", *yes, average="macro")
+    return _of_sklearn("f1_score", *_labelled(p), average="macro")
+
+
+def _auc(p: Predictions) -> float:
+    """Return the mean AUC of each class against the rest, over the classes that occur, or nan if only one does."""
+    assert p.scores is not None
+    counts = p.labels != IGNORED
+    if _has_several_labels(p):
+        pairs = [(p.labels[own, k] == 1, p.scores[own, k, 1]) for k, own in enumerate(counts.T)]
+    else:
+        labels, scores = p.labels[counts].long(), p.scores[counts]
+        pairs = [(labels == k, scores[:, k]) for k in labels.unique().tolist()]
+    values = [_of_sklearn("roc_auc_score", *pair) for pair in pairs if pair[0].any() and not pair[0].all()]
+    return float(np.mean(values)) if values else math.nan
+
+
+def _of_numbers(name: str, p: Predictions) -> float:
+    assert p.outputs is not None
+    return _of_sklearn(name, *(v.reshape(len(v), -1).double() for v in (p.labels, p.outputs)))
+
+
+BUILT_IN: dict[str, tuple[str, Callable[[Predictions], float]]] = {
+    "loss": ("", lambda p: float((p.losses.double() * p.weights).sum() / p.weights.sum())),
+    "accuracy": ("classes", lambda p: float(torch.eq(*_labelled(p)).double().mean())),
+    "balanced_accuracy": ("classes", lambda p: _of_sklearn("balanced_accuracy_score", *_labelled(p))),
+    "f1": ("classes", _f1),
+    "auc": ("scores", _auc),
+    "mae": ("numbers", partial(_of_numbers, "mean_absolute_error")),
+    "r2": ("numbers", partial(_of_numbers, "r2_score")),
+}
+"""For each score, the kind of answers that it needs (`Problem.answer_kinds`), and its function."""
+WITHOUT_OUTPUTS = ("loss", "accuracy", "balanced_accuracy")
+
+
+class Scores:
+    """Computes scores of models. All ranks call it together.
+
+    Args:
+        custom: the key `record.scores`: functions `(outputs, labels) -> number` by name, or their names.
+        base: folder of the files in these names.
+
+    Raises:
+        InputError: a custom score has an unusable name, or is no function.
+    """
+
+    def __init__(self, problem: Problem, layout: Layout, custom: Mapping[str, Any], base: Path) -> None:
+        self._problem, self._layout, kinds = problem, layout, ("", *problem.answer_kinds())
+        self._functions = {name: function for name, (needs, function) in BUILT_IN.items() if needs in kinds}
+        for name, function in custom.items():
+            if str(function).startswith(OF_SCRIPT):
+                raise InputError(
+                    f"record.scores.{name}: it was a function of a script, which the folder does not contain. Run the "
+                    "script again, or name such functions as file.py:function"
+                )
+            function = registry.find("model", function, base) if isinstance(function, str) else function
+            if name in BUILT_IN or not name.isidentifier() or not callable(function):
+                raise InputError(
+                    f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
+                    f"other than {', '.join(BUILT_IN)}"
+                )
+            self._functions[name] = partial(_of_user, name, function)
+        self.custom, self._needs_outputs = tuple(custom), False
+
+    def knows(self, name: str) -> bool:
+        """Return whether this is the name of a score, and prepare to compute it.
+
+        Raises:
+            InputError: it is one, but the run does not have its records, its clients or its kind of labels.
+        """
+        match, problem = SCORED.fullmatch(name), self._problem
+        if not match or not problem.answer_kinds():
+            return False
+        scope, records, score, over = match.groups()
+        if score not in self._functions:
+            why = (
+                "does not fit these labels"
+                if score in BUILT_IN
+                else f"is unknown{did_you_mean(score, self._functions)}"
+            )
+            raise InputError(
+                f"record.metrics: the score {score} in {name!r} {why}. Use one of {', '.join(self._functions)}, or "
+                "define it in record.scores"
+            )
+        if not problem.has_records(records, own=scope in ("own_", "pooled_")):
+            key = "held_out" if records == "test" else "validation"
+            raise InputError(f"record.metrics: {name!r} has no {records} records. Set problem.partition.{key}: 0.2")
+        if over == "unseen" and not problem.unseen_clients:
+            raise InputError(f"record.metrics: {name!r} has no clients. Set problem.partition.unseen")
+        self._needs_outputs |= score not in WITHOUT_OUTPUTS
+        return not over or (scope in ("own_", "node_") and (not over.isdigit() or int(over) < problem.n))
+
+    def __call__(
+        self, name: str, x: torch.Tensor, common: torch.Tensor, left_out: NDArray[np.bool_], cache: Cache
+    ) -> float | None:
+        """Return a metric, or None if it is undefined.
+
+        Args:
+            x, common: the models of this rank's nodes, and the server's or the mean model.
+            left_out: mask `[n]` of the nodes that do not count.
+            cache: the predictions of these models so far.
+        """
+        scope, records, score, over = _parts(name)
+        numbers = np.arange(self._layout.n)
+        counted = numbers >= len(numbers) - self._problem.unseen_clients if over == "unseen" else ~left_out
+        if not scope:
+            values = [self._score(score, self._predictions("", records, common, cache)[0])]
+        elif scope == "pooled_":
+            values = [self._score(score, self._pooled(self._predictions("own_", records, x, cache), counted))]
+        else:
+            own = self.of_nodes(name, x, cache)
+            values = self._gathered(
+                own, self._layout.nodes, numbers == int(over) if over.isdigit() else counted
+            ).tolist()
+        ranked = np.sort([value for value in values if not math.isnan(value)])
+        if not len(ranked):
+            return None
+        if over == "worst":
+            ranked = (ranked if column_of(name).higher_is_better else ranked[::-1])[: math.ceil(len(ranked) / 10)]
+        return float(ranked.std() if over == "spread" else ranked.mean())
+
+    def of_nodes(self, name: str, x: torch.Tensor, cache: Cache) -> torch.Tensor:
+        """Return the score of each of this rank's nodes, `[rows]`, with nan where it is undefined."""
+        scope, records, score, _ = _parts(name)
+        values = [self._score(score, own) for own in self._predictions(scope, records, x, cache)]
+        return torch.tensor(values, dtype=torch.float64)
+
+    def _predictions(self, scope: str, records: str, x: torch.Tensor, cache: Cache) -> list[Predictions]:
+        if (scope, records) not in cache:
+            nodes = self._layout.nodes.tolist() if scope == "own_" else [None] * len(x)
+            pairs = zip(x, nodes, strict=True)
+            cache[scope, records] = [
+                self._problem.predictions(row, records, i, self._needs_outputs) for row, i in pairs
+            ]
+        return cache[scope, records]
+
+    def _score(self, score: str, predictions: Predictions) -> float:
+        outputs = predictions.outputs
+        # scikit-learn rejects the outputs of a model that has diverged.
+        is_defined = (predictions.labels != IGNORED).any() and (outputs is None or outputs.isfinite().all())
+        return self._functions[score](predictions) if is_defined or score in ("loss", "accuracy") else math.nan
+
+    def _pooled(self, own: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:
+        """Return the predictions of all nodes in the mask `counted`."""
+        owners = np.repeat(self._layout.nodes, [len(one.labels) for one in own])
+        fields = zip(*own, strict=True)
+        parts: Any = [None if v[0] is None else self._gathered(torch.cat(v), owners, counted) for v in fields]
+        return Predictions(*parts)
+
+    def _gathered(self, rows: torch.Tensor, owners: NDArray[np.int64], counted: NDArray[np.bool_]) -> torch.Tensor:
+        """Return the rows of all ranks whose owners are in the mask `counted`, in the order of the node numbers."""
+
+        def of_all(array: NDArray[Any]) -> NDArray[Any]:
+            parts = self._layout.transport.all_gather(as_bytes(array))
+            return np.concatenate(parts).view(array.dtype).reshape(-1, *array.shape[1:])
+
+        every, values = of_all(owners), of_all(rows.numpy())
+        order = np.argsort(every, kind="stable")
+        return torch.from_numpy(values[order[counted[every[order]]]])
+
+
+def _parts(name: str) -> tuple[str, ...]:
+    match = SCORED.fullmatch(name)
+    assert match is not None
+    return match.groups("")
+
+
+def _of_user(name: str, function: Callable[..., Any], p: Predictions) -> float:
+    assert p.outputs is not None
+    try:
+        with seeded(0):
+            return float(function(p.outputs.clone(), p.labels.clone()))
+    except Exception as error:
+        raise RunError(
+            f"record.scores.{name}: {type(error).__name__}: {error} ({own_line(error)}). Return one number, or nan if "
+            "the score is undefined"
+        ) from error

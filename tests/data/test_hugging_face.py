@@ -1,0 +1,130 @@
+"""Data as people have them: objects and files of `datasets`, partitioners of `flwr-datasets`, and clients' own data."""
+
+from pathlib import Path
+
+import datasets
+import numpy as np
+import pandas as pd
+import pytest
+from PIL import Image
+from torch import nn
+
+import fedsim
+from fedsim.components.factory import build
+from fedsim.data.source import LoadContext
+
+datasets.disable_progress_bars()
+PIXELS = np.random.default_rng(0).integers(256, size=(24, 3, 3), dtype=np.uint8)
+LABELS, USERS = np.arange(24) % 2, np.array(["ann", "bob", "cem"])[np.arange(24) // 8]
+BY_USER = {"kind": "column", "column": "user"}
+
+
+def images():
+    columns = {"image": [Image.fromarray(one) for one in PIXELS], "label": LABELS, "user": USERS}
+    return datasets.Dataset.from_dict(columns).cast_column("image", datasets.Image())
+
+
+def problem_of(*records, n=3, **options):
+    return fedsim.Network(nn.Sequential(nn.Flatten(), nn.Linear(9, 2)), *records, **options).problem(n, 0, Path())
+
+
+def pixels_of(problem):
+    """Return the set of images of each node."""
+    return [
+        {(255 * one).round().astype(np.uint8).tobytes() for one in problem.data.features[part]}
+        for part in problem.parts
+    ]
+
+
+def test_all_forms_give_every_user_the_same_images():
+    """This includes a shuffled Dataset, whose table in memory still has the old order."""
+    expected, users = [{one.tobytes() for one in PIXELS[8 * k : 8 * k + 8]} for k in range(3)], range(0, 24, 8)
+    forms = [
+        problem_of(images().shuffle(seed=1), partition=BY_USER),
+        problem_of(datasets.DatasetDict(train=images(), test=images()), partition=BY_USER),
+        problem_of(clients=[images().select(range(k, k + 8)) for k in users]),
+        problem_of(clients={USERS[k]: (PIXELS[k : k + 8], LABELS[k : k + 8]) for k in users}),
+    ]
+    assert [pixels_of(problem) for problem in forms] == [expected] * 4
+    assert forms[0].data.node_names == forms[3].data.node_names == ("ann", "bob", "cem")
+
+
+def test_folders_and_parquet_files_are_read(tmp_path):
+    """Splits become test and validation records, which are scaled like the training records."""
+    splits = {"train": images(), "validation": images().select(range(5)), "test": images().select(range(7))}
+    datasets.DatasetDict(splits).save_to_disk(str(tmp_path / "saved"))
+    images().to_parquet(str(tmp_path / "images.parquet"))
+    load = lambda file: build("data", {"kind": "huggingface", "file": file, "normalise": "channels"}).load(
+        LoadContext(tmp_path)
+    )
+    folder, parquet = load("saved"), load("images.parquet")
+    np.testing.assert_array_equal(folder.features, parquet.features)
+    np.testing.assert_array_equal(folder.validation.features, folder.features[:5])
+    assert (len(folder.held_out), parquet.columns["user"].tolist()) == (7, USERS.tolist())
+    with pytest.raises(fedsim.InputError, match="Give a folder of save_to_disk"):
+        load(".")
+
+
+def test_the_contents_of_a_folder_belong_to_the_identity_of_a_run(tmp_path):
+    """A sweep must not reuse the results of other data."""
+    from fedsim.scenario.load import load_study
+
+    problem = {"kind": "module", "data": {"kind": "huggingface", "file": str(tmp_path / "saved")}}
+    algorithm = {"kind": "decentralized_sgd", "eta": 0.1}
+    scenario = {
+        "topology": {"kind": "ring", "n": 3},
+        "problem": problem,
+        "algorithm": algorithm,
+        "schedule": {"horizon": 1},
+    }
+    keys = set()
+    for count in (24, 23):
+        images().select(range(count)).save_to_disk(str(tmp_path / "saved"))
+        keys.add(load_study(scenario).runs[0].key())
+    assert len(keys) == 2
+
+
+def test_tables_have_validation_records_and_clients():
+    """Columns of numbers are the features, as frames or as a Dataset."""
+    frame = pd.DataFrame({"a": np.arange(24.0), "b": np.arange(24.0) ** 2, "label": LABELS, "user": USERS})
+    table = datasets.Dataset.from_pandas(frame)
+    splits = {"train": table, "test": table.select(range(3)), "validation": table.select(range(3, 8))}
+    data = fedsim.Network(nn.Linear(2, 2), splits, partition=BY_USER).problem(3, 0, Path()).data
+    assert (data.held_out.features[:, 0].tolist(), data.validation.features[:, 0].tolist()) == (
+        [0, 1, 2],
+        [3, 4, 5, 6, 7],
+    )
+    clients = {user: {"train": own[:6], "test": own[6:]} for user, own in frame.set_index("user").groupby(level=0)}
+    problem = fedsim.Network(nn.Linear(2, 2), clients=clients, label="label").problem(3, 0, Path())
+    assert problem.data.features[problem.data.own_tests[1], 0].tolist() == [14, 15]
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"clients": [(PIXELS, LABELS)] * 2}, "got 2 clients for 3 nodes"),
+        (
+            {"clients": [(PIXELS, LABELS), (PIXELS, LABELS[:5]), (PIXELS, LABELS)]},
+            "client 1 has 24 inputs and 5 labels",
+        ),
+        ({"clients": [(PIXELS, LABELS)] * 3, "partition": "iid"}, "the clients have their records"),
+        ({"train": {"training": (PIXELS, LABELS)}}, "got the splits training"),
+        ({}, "either train or clients"),
+    ],
+)
+def test_clients_and_splits_that_do_not_fit_are_rejected(options, words):
+    """The message says what to give instead."""
+    with pytest.raises(fedsim.InputError, match=words):
+        problem_of(**options)
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+def test_partitioners_of_flower_give_their_own_partitions():
+    """fedsim leaves the user's object without a data set, so that every run can use it."""
+    flower = pytest.importorskip("flwr_datasets.partitioner", reason="it needs older packages; see .ci/oldest")
+    for partitioner in (flower.NaturalIdPartitioner("user"), flower.ShardPartitioner(3, "label", 2, seed=1)):
+        problem = problem_of(images(), partition={"kind": "flower", "partitioner": partitioner, "seed": 0})
+        assert pixels_of(problem) == pixels_of(problem_of(images(), partition=partitioner))
+        partitioner.dataset = images()
+        expected = [{one["image"].tobytes() for one in partitioner.load_partition(node)} for node in range(3)]
+        assert pixels_of(problem) == expected

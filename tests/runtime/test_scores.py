@@ -1,0 +1,153 @@
+"""Scores on test and validation records, unseen clients, and studies that are tuned on them."""
+
+import numpy as np
+import pytest
+import torch
+from sklearn import metrics
+from torch import nn
+
+import fedsim
+from fedsim.columns import column_of
+from fedsim.results.comparison.choices import default_metric
+
+FEDAVG = {"kind": "fedavg", "local_steps": 3, "optimiser": {"kind": "sgd", "step": 0.3}}
+SPLIT = {"kind": "dirichlet", "alpha": 1, "min_size": 8, "held_out": 0.3, "validation": 0.3}
+DATA = {"kind": "synthetic_classification", "samples": 30, "dim": 4, "classes": 3}
+
+
+def run(folder, problem, names=None, n=4, algorithm=FEDAVG, **sections):
+    sections = {"record": {"metrics": names} if names else {}, "schedule": {"horizon": 2}, **sections}
+    return fedsim.run(
+        topology={"kind": "server", "n": n}, problem=problem, algorithm=algorithm, folder=folder, **sections
+    )
+
+
+def client(seed, labels=lambda x: x[:, :3].argmax(1)):
+    draws = torch.Generator().manual_seed(seed)
+    inputs = {split: torch.randn(10 + seed, 4, generator=draws).double() for split in ("train", "test", "validation")}
+    return {split: (x, labels(x)) for split, x in inputs.items()}
+
+
+def test_scores_equal_those_of_scikit_learn_for_the_saved_models(tmp_path):
+    """Every scope uses the model and the records that its name says."""
+    clients, model = [client(i) for i in range(4)], nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 3)).double()
+    names = [
+        "own_test_f1",
+        "own_test_f1.worst",
+        "own_test_f1.2",
+        "pooled_validation_auc",
+        "validation_balanced_accuracy",
+    ]
+    names += ["server.own_validation_loss", "node_test_f1.spread", "pooled_test_top"]
+    record = {"metrics": names, "scores": {"top": lambda outputs, labels: outputs.max() + len(labels)}}
+    result = run(tmp_path, fedsim.Network(model, clients=clients, local=["1"]), record=record)
+
+    def answers(which, split, of):
+        x, y = (torch.cat([clients[i][split][k] for i in of]) for k in range(2))
+        return y, result.model(which)(x).detach()
+
+    f1 = lambda y, out: metrics.f1_score(y, out.argmax(1), average="macro")
+    own = [f1(*answers(i, "test", [i])) for i in range(4)]
+    y, outputs = map(torch.cat, zip(*(answers(i, "validation", [i]) for i in range(4)), strict=True))
+    common = answers("mean", "validation", range(4))
+    expected = [
+        np.mean(own),
+        min(own),
+        own[2],
+        metrics.roc_auc_score(y, outputs.softmax(1), multi_class="ovr"),
+        metrics.balanced_accuracy_score(common[0], common[1].argmax(1)),
+        np.mean([nn.functional.cross_entropy(*answers("mean", "validation", [i])[::-1]) for i in range(4)]),
+        np.std([f1(*answers(i, "test", range(4))) for i in range(4)]),
+        max(float(answers(i, "test", [i])[1].max()) for i in range(4)) + 46,
+    ]
+    assert result.metrics[names].iloc[-1].tolist() == pytest.approx(expected, abs=1e-12)
+    assert result.clients["own_test_f1"].tolist() == pytest.approx(own)
+    assert [column_of(name).higher_is_better for name in names] == [True] * 5 + [False] * 3
+
+
+@pytest.mark.parametrize("score", ["mae", "r2", "auc"])
+def test_scores_of_numbers(score, tmp_path):
+    """Targets have MAE and R2. If they are 0.0 and 1.0, as binary cross-entropy needs them, they also have an AUC."""
+    data = client(9, lambda x: (x[:, 0] > 0).double())
+    problem = fedsim.Network(nn.Linear(4, 1).double(), data, loss=nn.BCEWithLogitsLoss())
+    result = run(tmp_path, problem, [f"validation_{score}"])
+    function = {"mae": metrics.mean_absolute_error, "r2": metrics.r2_score, "auc": metrics.roc_auc_score}[score]
+    x, y = data["validation"]
+    assert result.metrics[f"validation_{score}"].iloc[-1] == pytest.approx(
+        function(y, result.model()(x).detach()[:, 0])
+    )
+
+
+def test_validation_leaves_the_test_records_alone(tmp_path):
+    """At the start, linear problems have the same test metrics with and without it, by old and new code."""
+    names, problem = (
+        ["own_test_accuracy", "own_test_loss", "pooled_test_accuracy", "test_accuracy"],
+        {"kind": "multinomial", "data": DATA, "weights": "uniform"},
+    )
+    start = {"start": {"kind": "normal"}}
+    with_it = run(tmp_path / "with", {**problem, "partition": SPLIT}, names, **start)
+    without = run(tmp_path / "without", {**problem, "partition": {**SPLIT, "validation": 0}}, names, **start)
+    assert with_it.metrics[names].iloc[0].equals(without.metrics[names].iloc[0])
+    assert (
+        with_it.facts["problem"]["records"] + with_it.facts["problem"]["validation"]
+        == without.facts["problem"]["records"]
+    )
+    assert with_it.metrics["pooled_test_accuracy"].tolist() == with_it.metrics["test_accuracy"].tolist()
+    np.testing.assert_array_equal(with_it.model(3), with_it.model())
+
+
+def test_unseen_clients_have_no_influence(tmp_path):
+    """Model, objective and summaries are those of a run without them, and `.unseen` is their mean."""
+    clients, model, scaffold = [client(i) for i in range(5)], nn.Linear(4, 3).double(), {**FEDAVG, "kind": "scaffold"}
+    names = ["loss", "own_test_loss", "own_test_accuracy.worst", "validation_loss"]
+    problem = fedsim.Network(model, clients=clients, partition={"unseen": 2})
+    five = run(tmp_path / "five", problem, [*names, "own_test_loss.unseen"], 5, scaffold)
+    three = run(tmp_path / "three", fedsim.Network(model, clients=clients[:3]), names, 3, scaffold)
+    np.testing.assert_allclose(five.metrics[[*names, "bytes"]], three.metrics[[*names, "bytes"]], rtol=1e-12)
+    losses = [nn.functional.cross_entropy(three.model()(one["test"][0]), one["test"][1]).item() for one in clients[3:]]
+    assert five.metrics["own_test_loss.unseen"].iloc[-1] == pytest.approx(np.mean(losses))
+    with pytest.raises(fedsim.InputError, match="unseen: centralised trains on all nodes"):
+        run(tmp_path / "pooled", problem, names, 5, {**FEDAVG, "kind": "centralised"})
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("own_validation_f1", r"no validation records\. Set problem\.partition\.validation"),
+        ("own_test_f1.unseen", r"Set problem\.partition\.unseen"),
+        ("test_mae", "mae in 'test_mae' does not fit these labels"),
+        ("test_f2", r"is unknown.* record\.scores"),
+        ("tuned.own_test_f1", r"has no model 'tuned'"),
+    ],
+)
+def test_a_score_that_the_run_cannot_compute_is_rejected(name, words, tmp_path):
+    """The message names the key that is missing."""
+    with pytest.raises(fedsim.InputError, match=words):
+        run(tmp_path, {"kind": "multinomial", "data": DATA, "partition": {**SPLIT, "validation": 0}}, [name])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("metric", "seed", "words"),
+    [
+        ("own_test_accuracy", 0, "select.metric: own_validation_accuracy"),
+        ("own_validation_f1", None, "Set problem.partition.seed"),
+        ("own_validation_top_score", 0, None),
+    ],
+)
+def test_a_study_reports_its_tuned_metric_on_the_test_records(metric, seed, words, tmp_path):
+    """It says so if the tuning has seen these records. The reported runs keep their personal models."""
+    problem = {"kind": "module", "hidden": [4], "data": DATA, "partition": {**SPLIT, "seed": seed}}
+    variants = {"FedAvg": {}, "FedPer": {"problem.local": ["2"]}}
+    sections = {"sweep": {"algorithm.optimiser.step": [0.1, 0.3]}, "select": {"metric": metric, "seeds": 1}}
+    if "top" in metric:
+        sections["record"] = {
+            "scores": {"top_score": lambda outputs, labels: outputs.gather(1, labels[:, None]).mean()}
+        }
+    study = run(tmp_path, problem, variants=variants, **sections)
+    reported, table = metric.replace("validation", "test"), fedsim.compare(study)
+    assert default_metric(study.runs) == reported
+    assert {reported, f"{reported}.worst"} <= set(table.columns)
+    notes = [note for note in table.attrs["notes"] if "records" in note]
+    assert [words in note for note in notes] == ([True] if words else [])
+    assert not torch.equal(study.runs[1].model(0)[2].weight, study.runs[1].model(1)[2].weight)
