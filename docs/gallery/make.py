@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from PIL import Image
+from PIL import Image, ImageSequence
 from playwright.sync_api import sync_playwright
 
 DOCS = Path(__file__).resolve().parents[1]
@@ -51,17 +51,20 @@ def take_screenshots(folder: Path) -> None:
             page.screenshot(path=folder / f"{name}.png", clip=clip)
 
 
-def main(folder: Path) -> None:
-    run_commands(folder)
-    take_screenshots(folder)
+def store(folder: Path) -> None:
     for picture in folder.glob("*.png"):
         # A palette makes the files three times smaller.
         image = Image.open(picture).convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, 2, dither=Image.Dither.NONE)
         image.save(DOCS / "pictures" / picture.name, optimize=True)
     for film in folder.glob("*.gif"):
-        shutil.copy(film, DOCS / "pictures")
+        frames = [frame.convert("RGB") for frame in ImageSequence.Iterator(Image.open(film))][::4]
+        first, *rest = (frame.quantize(64, Image.Quantize.MAXCOVERAGE, 2, dither=Image.Dither.NONE) for frame in frames)
+        durations = [350] * len(rest) + [2000]
+        first.save(DOCS / "pictures" / film.name, save_all=True, append_images=rest, duration=durations, loop=0)
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as scratch:
-        main(Path(sys.argv[1] if len(sys.argv) > 1 else scratch).resolve())
+        runs = Path(sys.argv[1] if len(sys.argv) > 1 else scratch).resolve()
+        for step in (run_commands, take_screenshots, store):
+            step(runs)

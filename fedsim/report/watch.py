@@ -147,7 +147,7 @@ class Watch:
         from IPython.display import Javascript, display
 
         name, data = f"fedsim-{secrets.token_hex(8)}", self.data()
-        frame = f'<iframe id="{name}" sandbox="allow-scripts" style="width: 100%; height: 980px; border: 0"'
+        frame = f'<iframe id="{name}" sandbox="allow-scripts" style="width: 100%; height: 1150px; border: 0"'
         display({"text/html": f'{frame} srcdoc="{escape(html(None, "notebook", data))}"></iframe>'}, raw=True)
         handle = display(Javascript(""), display_id=True)
 
