@@ -63,6 +63,11 @@ class Diverged(RunError):
     result: Any = None
 
 
+def folder_of(error: BaseException) -> Path | None:
+    """Return the folder of the run that an error or an interruption has ended, if fedsim has noted it."""
+    return vars(error).get("folder")
+
+
 def refusal(mistakes: Sequence[Mistake]) -> InputError:
     """Return an error that lists all mistakes, one per line."""
     error = InputError("\n".join(": ".join(filter(None, (".".join(path), text))) for path, text in mistakes))
@@ -126,4 +131,4 @@ class Stopped(BaseException):
 
     def _render_traceback_(self) -> list[str]:
         """Show in IPython how to resume the run, because the cell has no result."""
-        return [f"Stopped: {self} (folder = {str(getattr(self, 'folder', ''))!r}; continue with fedsim.resume)"]
+        return [f"Stopped: {self} (folder = {str(folder_of(self) or '')!r}; continue with fedsim.resume)"]

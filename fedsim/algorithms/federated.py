@@ -22,6 +22,7 @@ from fedsim.algorithms.optimisers import Adam, LocalOptimiser, Moments, fitted, 
 from fedsim.algorithms.participation import Participants, drawn, refuse_unusable
 from fedsim.algorithms.server_step import ServerOptimiser, moved_towards
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
+from fedsim.api.frozen import field_values
 from fedsim.api.problem import Pass
 from fedsim.api.ranges import Count, NonNegativeFloat
 from fedsim.api.requests import Mean, Packet, Rows, Shared
@@ -185,7 +186,7 @@ class Federated(WithServer):
                 f"algorithm.participants: got {self.participants}, but {weightless} clients have the weight 0, "
                 f"and these alone have no mean. Use at least {weightless + 1}"
             )
-        untouched = {f.name for f in fields(self) if f.init and getattr(self, f.name) == f.default}
+        untouched = {f.name for f in fields(self) if f.init and field_values(self)[f.name] == f.default}
         chosen = self.reference if self.preset == "reference_code" else {}
         return made.derived(**{name: value for name, value in chosen.items() if name in untouched})
 
@@ -304,7 +305,7 @@ class Averaging(Federated):
             return
         methods = [value for cls in own for name, value in vars(cls).items() if not name.startswith("__")]
         used = {name for method in methods if isinstance(method, FunctionType) for name in _names(method)}
-        given = {f.name for f in fields(self) if f.init and getattr(self, f.name) != f.default}
+        given = {f.name for f in fields(self) if f.init and field_values(self)[f.name] != f.default}
         for name, appliers in self.applied_by.items():
             if name in given and used.isdisjoint((name, "round", *appliers)):
                 raise InputError(

@@ -18,7 +18,7 @@ import torch
 from pydantic import AfterValidator, Field
 
 from fedsim.api.algorithm import Constant
-from fedsim.api.frozen import with_fields
+from fedsim.api.frozen import field_values, with_fields
 from fedsim.api.ranges import Fraction, NonNegativeFloat, NonNegativeInt, Positive
 from fedsim.api.rows import descended, parts
 from fedsim.api.step_sizes import StepSize
@@ -414,7 +414,7 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
 
 def refitted(optimiser: AnyOptimiser, before: SGD | Adam | Muon) -> AnyOptimiser:
     """Return the optimiser with the positions that `fitted` has found for an earlier one of the same kind."""
-    return with_fields(optimiser, **{f.name: getattr(before, f.name) for f in fields(before) if not f.init})
+    return with_fields(optimiser, **{f.name: field_values(before)[f.name] for f in fields(before) if not f.init})
 
 
 def with_step(optimiser: AnyOptimiser) -> AnyOptimiser:

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.api.dynamics import Dynamics
-from fedsim.api.frozen import with_fields
+from fedsim.api.frozen import field_values, with_fields
 from fedsim.api.problem import goal_of
 from fedsim.api.step_sizes import by_round, largest
 from fedsim.api.traits import Traits
@@ -642,7 +642,7 @@ class DynamicsAlgorithm(Algorithm):
             return table
         tables = [self.in_round(k).dynamics(setting) for k in range(self._rounds_planned)]
         for name in ("flow", "point", "residual", "message", "gossip_jump", "start", "output", "edge_jump"):
-            if not np.array_equal(getattr(table, name), getattr(tables[-1], name)):
+            if not np.array_equal(field_values(table)[name], field_values(tables[-1])[name]):
                 raise InputError(f"algorithm: Dynamics.{name} depends on the step size, which must be a number then")
         jumps = np.stack([t.gradient_jump for t in tables])
         maps = [t.gradient_map for t in tables if t.gradient_map is not None]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from dataclasses import fields
+from dataclasses import MISSING, fields
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -21,5 +21,6 @@ def with_fields(value: T, /, **changes: Any) -> T:
 
 
 def field_values(instance: Any) -> dict[str, Any]:
-    """Return the fields of a dataclass by name. Unlike `dataclasses.asdict`, it copies nothing."""
-    return {field.name: getattr(instance, field.name) for field in fields(instance)}
+    """Return the fields of a dataclass that have a value, by name. Unlike `dataclasses.asdict`, it copies nothing."""
+    values = ((field.name, getattr(instance, field.name, MISSING)) for field in fields(instance))
+    return {name: value for name, value in values if value is not MISSING}

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from fedsim.errors import folder_of
 from fedsim.results.folder import to_json
 
 
@@ -24,7 +25,7 @@ def summarised(as_json: bool) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        folder = getattr(error, "folder", None)
+        folder = folder_of(error)
         if as_json and folder is not None and not isinstance(error, InputError) and leads():
             with suppress(InputError):  # The run ended before it wrote any results.
                 print(to_json(load(folder).summary()))
@@ -40,7 +41,7 @@ def left_behind(error: BaseException) -> str:
     from fedsim.errors import Diverged, InputError
     from fedsim.results.folder import continuation
 
-    folder = getattr(error, "folder", None)
+    folder = folder_of(error)
     if isinstance(error, InputError) or folder is None or not Path(folder).exists():
         return ""
     if isinstance(error, Diverged):

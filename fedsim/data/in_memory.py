@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Sized
 from dataclasses import replace
 from functools import partial
 from numbers import Real
@@ -251,7 +251,7 @@ def _refuse_other_than_dataset(given: Any, which: str) -> None:
     """
     if isinstance(given, type):
         raise InputError(f"{which}: got the class {given.__name__}. Give an object: {given.__name__}(...)")
-    if hasattr(given, "__getitem__") and hasattr(given, "__len__") and not isinstance(given, Mapping | str):
+    if hasattr(given, "__getitem__") and isinstance(given, Sized) and not isinstance(given, Mapping | str):
         return
     hint = ""
     if isinstance(given, Mapping):

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from fedsim.api.frozen import field_values
 from fedsim.components.factory import make
 from fedsim.errors import InputError
 from fedsim.moe.model import gates_of, scores_of
@@ -189,16 +190,16 @@ class LoadBalancer(torch.nn.Module):
 
     def _apply(self, fn: Any, recurse: bool = True) -> LoadBalancer:
         """Move the module to another device, but keep the data type of the biases."""
-        before = {name: getattr(self, name) for name in ("bias", "velocity")}
+        before = {"bias": self.bias, "velocity": self.velocity}
         super()._apply(fn, recurse)
         for name, old in before.items():
-            new = getattr(self, name)
+            new = self.get_buffer(name)
             if new.dtype != old.dtype and not old.is_meta:
                 setattr(self, name, old.to(new.device))
         return self
 
     def extra_repr(self) -> str:
         """Return the description for `print(model)`."""
-        keys = {f.name: getattr(self.rule, f.name) for f in fields(Balancing)}
-        changed = [f"{name}={value}" for name, value in keys.items() if value != getattr(Balancing(), name)]
+        keys = {f.name: field_values(self.rule)[f.name] for f in fields(Balancing)}
+        changed = [f"{name}={value}" for name, value in keys.items() if value != field_values(Balancing())[name]]
         return ", ".join([f"{len(self.bias)} experts, top {self.top_k}, {self.score_func}", *changed])

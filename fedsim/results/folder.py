@@ -165,7 +165,7 @@ class RunFolder:
                     found = {name: file[name] for name in file.files}
                 found |= growing_arrays.load(place.parent, facts.get("grown", {}))
             except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error) as error:
-                damaged.append(f"{place} is damaged ({getattr(error, 'strerror', None) or error})")
+                damaged.append(f"{place} is damaged ({(isinstance(error, OSError) and error.strerror) or error})")
                 continue
             if damaged:
                 print(f"fedsim: {damaged[0]}: resuming from the previous checkpoint", file=sys.stderr)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, SupportsIndex
 
 import numpy as np
 import torch
@@ -122,7 +122,7 @@ def _kept_vector(folder: Path, which: Which) -> NDArray[Any]:
     Raises:
         InputError: the run did not keep it.
     """
-    if which not in ("mean", "best") and (isinstance(which, bool) or not hasattr(which, "__index__")):
+    if which not in ("mean", "best") and (isinstance(which, bool) or not isinstance(which, SupportsIndex)):
         raise InputError(f"model: got {which!r}. Use mean, best, or the number of a node")
     if not (folder / MEAN).exists():
         if (folder / RUN).exists() and RunFolder(folder).read_run().get("player") == "flower":

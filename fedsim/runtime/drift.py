@@ -60,7 +60,7 @@ def drift_note(p: Prepared, player: Runner, observer: Observer) -> list[str]:
 
 def _with_compressor(p: Prepared, sentence: str) -> str:
     """Return a sentence with the method's compressor in place of `{}`; empty if it has none."""
-    compress = getattr(p.algorithm, "compress", None)
+    compress = next((v for v in vars(p.algorithm).values() if isinstance(v, Compressor)), None)
     if not isinstance(compress, Compressor):
         return ""
     quality = compress.quality(p.setting.tensor_sizes)._asdict()

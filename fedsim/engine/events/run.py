@@ -433,7 +433,8 @@ class Events(Runner):
 
     def final(self) -> dict[str, np.ndarray]:
         """Return each node's variables at its last event, the time of this event, and its number of gradients."""
-        variables = self._table.variables if self._table is not None else getattr(self._algorithm, "variables", ())
+        described = self._algorithm if isinstance(self._algorithm, EventAlgorithm) else self._table
+        variables = () if described is None else described.variables
         named = {name: self.state.v[:, a] for a, name in enumerate(variables)}
         return {**named, **self._buffers(), "last event": self.state.last, "gradients": self.state.gradients}
 

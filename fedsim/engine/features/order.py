@@ -201,9 +201,12 @@ class Features:
         for restore in self.hooks.load:
             restore(saved)
 
+    def _methods(self, hook: str) -> Called:
+        return getattr(self.hooks, hook)
+
     def call(self, hook: str, *arguments: Any) -> None:
         """Call a hook of all features."""
-        for method in getattr(self.hooks, hook):
+        for method in self._methods(hook):
             method(*arguments)
 
     def advancing(self) -> AbstractContextManager[Any]:
@@ -245,7 +248,7 @@ class Features:
 
     def merged(self, hook: str, *arguments: Any) -> dict[str, Any]:
         """Call a hook of all features, and return everything that they return in one dictionary."""
-        return {name: value for method in getattr(self.hooks, hook) for name, value in method(*arguments).items()}
+        return {name: value for method in self._methods(hook) for name, value in method(*arguments).items()}
 
 
 def _standalone_values(*arguments: Any) -> torch.Tensor:
