@@ -13,6 +13,7 @@ from fedsim.algorithms.dproxsgt import nonzeros, step_constants
 from fedsim.algorithms.optimisers import PLAIN, UpdateRule
 from fedsim.algorithms.steps import clipped, quality_constants
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Sampling, Setting, SyncAlgorithm
+from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Positive, Share
 from fedsim.api.requests import Mix, Rows
 from fedsim.api.step_sizes import StepSize
@@ -51,6 +52,11 @@ class Compressed(SyncAlgorithm):
 
     gammas: ClassVar[Mapping[str, str]] = {"gamma": "compress"}  # the compressor that limits each gossip step size
 
+    def _messages(self) -> list[tuple[str, str, Any, Any]]:
+        """Return for each message the keys of its gossip step size and of its compressor, and their values."""
+        values = field_values(self)
+        return [(name, key, values[name], values[key] or self.compress) for name, key in self.gammas.items()]
+
     def resolve(self, setting: Setting) -> Any:
         """Compute the gossip step sizes that the compressors allow for the model's tensors.
 
@@ -61,9 +67,8 @@ class Compressed(SyncAlgorithm):
         values: dict[str, Any] = {}
         unscaled: dict[str, Any] = {}
         scaled = []
-        for name, key in self.gammas.items():
-            who = getattr(self, key) or self.compress
-            if getattr(self, name) != "auto":
+        for name, key, gamma, who in self._messages():
+            if gamma != "auto":
                 unscaled[key] = who
                 continue
             if not allowed_gamma(who, sizes) and who.contraction() != who:
@@ -81,8 +86,7 @@ class Compressed(SyncAlgorithm):
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a note for each scaled compressor, and for each gamma that is too large for its compressor."""
         said = [*super().notes(setting), *self._scaled]
-        for name, key in self.gammas.items():
-            who, gamma = getattr(self, key) or self.compress, float(getattr(self, name))
+        for name, _, gamma, who in self._messages():
             allowed = allowed_gamma(who, self._sizes)
             if gamma > 2 * allowed:
                 kept = f"keeps delta = {_kept(who.quality(self._sizes)):.3g}"
@@ -93,8 +97,8 @@ class Compressed(SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step, rho, the gammas, and the quality of the compressors (of x and y, if they differ)."""
         gammas = [
-            Constant(name, getattr(self, name), "from the scenario, or the largest value that suits the compressor")
-            for name in self.gammas
+            Constant(name, gamma, "from the scenario, or the largest value that suits the compressor")
+            for name, _, gamma, _ in self._messages()
         ]
         of_y = getattr(self, "compress_y", None)
         kept = quality_constants(self.compress.quality(self._sizes), " of x" if of_y else "")

@@ -52,7 +52,8 @@ class Formula(Problem):
         self._value, self._parts, self._metrics = value, dict(parts), dict(metrics or {})
         self.n, self.dim, self.functions = n, sum(parts.values()), dict(functions or {})
         self.local_dim = self.tensor_sizes[-1] if private else 0
-        self.records = np.full(n, records or 0, np.int64) if np.ndim(records) == 0 else np.asarray(records, np.int64)
+        counts = np.asarray(0 if records is None else records, np.int64)
+        self.records = counts if counts.ndim else np.full(n, counts)
         self.goal = "bilevel" if "inner" in self.functions else "equilibrium" if maximised or private else "minimum"
         self._signs = torch.ones(self.dim, dtype=torch.float64)
         for name in [maximised] if isinstance(maximised, str) else maximised:

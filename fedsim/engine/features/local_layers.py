@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import torch
 
-from fedsim.api.requests import Collect, Mean, Mix, Serve
+from fedsim.api.requests import Collect, Mean, Mix, OfRows, Route, Serve
 from fedsim.compression.packets import WrappedPacket
 from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.network.request_rows import dense, visible
@@ -35,8 +35,8 @@ class LocalLayers(Feature):
         Raises:
             Unsupported: the request does not support local layers.
         """
-        first: Any = requests[0]
-        v = getattr(first, "v", None)
+        first = requests[0]
+        v = first.v if isinstance(first, OfRows | Route) else None
         # Short rows, such as weights or losses, are neither models nor gradients.
         if v is not None and not isinstance(v, WrappedPacket) and dense(v).shape[1] < self._dim:
             return pass_on(requests)

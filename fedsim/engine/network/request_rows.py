@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Packet, Request, Serve
+from fedsim.api.requests import OfRows, Packet, Request, Route, Serve
 from fedsim.errors import RunError
 
 # A lookup is faster than asking an empty tensor for its NumPy type.
@@ -93,7 +93,7 @@ def lengths_of(v: torch.Tensor | Packet) -> NDArray[np.int64]:
 
 def describe(request: Request) -> str:
     """Describe the kind of a request. All blocks and ranks must make the same kind of request at the same time."""
-    v, matrix = getattr(request, "v", None), request.matrix
+    v, matrix = request.v if isinstance(request, OfRows | Route) else None, request.matrix
     parts = [f"{type(request).__name__}{f'[{matrix}]' if matrix else ''}"]
     if v is not None:
         packed = "" if isinstance(v, torch.Tensor) else " packed"
