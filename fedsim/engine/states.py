@@ -211,7 +211,8 @@ def restored(state: Any, saved: Mapping[str, NDArray], rows: slice, layout: Layo
         elif isinstance(before, torch.Tensor) or before is None:
             values[name] = torch.from_numpy(np.ascontiguousarray(value[rows] if is_rows else value)).to(place)
         else:
-            values[name] = type(before)(value.item())
+            number: Any = type(before)
+            values[name] = number(value.item())
     return dataclasses.replace(state, **values)
 
 

@@ -103,6 +103,7 @@ def play(
             done, wall = int(saved.pop("journal.rows")), float(saved.pop("journal.wall_seconds"))
             player.load(local_shard(saved, player.row_names, layout))
         player.open(folder, again, saved or {}, lambda name: _recorded(journal if again else None, name, layout))
+        wall = wall if saved else player.start_seconds
         facts |= player.facts() | observer.facts | non_private_facts(prepared, observer)
         if journal:
             journal.begin(facts, done)
@@ -397,7 +398,7 @@ def _write_logs(folder: Path, player: Runner, layout: Layout, finished: bool) ->
 def _write_activity(folder: Path, arrays: dict[str, NDArray], layout: Layout) -> None:
     """Write the activity of all nodes, which only rank 0 knows."""
     with whole(folder / ACTIVITY) as file:
-        np.savez_compressed(file, allow_pickle=False, **arrays)  # type: ignore[arg-type]
+        np.savez_compressed(file, **arrays)  # type: ignore[arg-type]
 
 
 WRITERS: dict[str, Callable[[Path, Any, Layout], None]] = {"queries": write_queries, "activity": _write_activity}

@@ -188,3 +188,9 @@ def test_clients_work_at_the_same_time_on_their_own_messages(run, client, server
 def test_waiting_that_differs_from_a_deployment_has_a_note(run, client, server, note):
     """fedsim delivers all replies together, and an app's timeout does not refer to real time."""
     assert any(note in text for text in run(client, server, cluster=CLUSTER).facts["notes"])
+
+
+@needs_flwr
+def test_queries_before_the_first_round_take_time(run):
+    """An app may consist of them."""
+    assert run("time.sleep(0.05)", "grid.send_and_receive(to_all('query'))").metrics["wall_seconds"].iloc[-1] >= 0.1
