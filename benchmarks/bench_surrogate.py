@@ -105,7 +105,7 @@ def _player(dim: int, **algorithm: Any) -> Any:
         "algorithm": {"kind": "fzoos", **algorithm},
         "schedule": {"horizon": 1000},
     }
-    player = prepared(load_study(scenario).runs[0], Live()).player()
+    player = prepared(load_study(scenario).runs[0], Live()).runner()
     player.start()
     return player
 

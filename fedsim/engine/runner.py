@@ -1,4 +1,4 @@
-"""The common interface of all players: rounds, events on simulated clocks, and events on real clocks."""
+"""The common interface of all runners: rounds, events on simulated clocks, and events on real clocks."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 An app decides by itself how many rounds there are, and who sends what to whom. fedsim only takes the place of the
 network: `grid.py` gives the app's server the interface that it expects, `client_calls.py` calls its clients, and
-`player.py` makes the rounds of a run from the messages between them.
+`runner.py` makes the rounds of a run from the messages between them.
 
 | question | file |
 |---|---|

@@ -55,7 +55,7 @@ class _Play:
         self._shared: dict[str, Any] = {}
         self.apart = True
 
-    def player(self, **engine: Any) -> Runner:
+    def runner(self, **engine: Any) -> Runner:
         from fedsim.runtime.build import prepare
         from fedsim.scenario.load import load_study
 
@@ -72,7 +72,7 @@ class _Play:
             scenario["cluster"] = {"compute": compute, "links": {"upload": 100}}
         prepared = prepare(load_study(scenario).runs[0], self._shared)
         self.prepared, self.nodes = prepared, prepared.layout.nodes
-        made = prepared.player()
+        made = prepared.runner()
         if self.rounds:
             generators = made.feature("global_generators")  # pyright: ignore[reportAttributeAccessIssue]
             if generators is not None:
@@ -92,7 +92,7 @@ class _Play:
 
     def states(self, length: int, **engine: Any) -> list[State]:
         """Simulate up to `length`. Return state, output and counts at the start and after every unit of length."""
-        made, found = self.player(**engine), []
+        made, found = self.runner(**engine), []
         for until in range(length + 1):
             with no_own_generators(), _one_law():
                 made.advance(until)
@@ -142,7 +142,7 @@ def check_algorithm(
     with generators(2):
         _same(play, whole, play.states(length), "if the global random generators are in another state")
     report.held.append("the global random generators are not used")
-    straight = play.player()
+    straight = play.runner()
     straight.advance(length)
     _same(play, whole[-1:], [_state(straight)], "if the run is not observed")
     _same(play, whole[-1:], [_state(_resumed(play, length))], "if the run is saved half way and resumed")
@@ -169,7 +169,7 @@ def _check_players(play: _Play, whole: list[State], report: Report, length: int)
     if play.apart:
         with _together(play):
             _same(play, play.states(length), play.states(length, player="plain"), how)
-    report.held.append("the plain loop and the fast player give identical results and counts")
+    report.held.append("the plain loop and the fast runner give identical results and counts")
 
 
 @contextmanager
@@ -184,17 +184,17 @@ def _together(play: _Play) -> Iterator[None]:
 
 def _check_states(play: _Play, report: Report) -> None:
     """Check that rounds do not modify the previous state, which is needed if a round exceeds a budget."""
-    player: Any = play.player()
+    runner: Any = play.runner()
     for until in (1, 2):
         # Rounds may delete fields of the state, but not modify their values.
-        before, bits = [copy(state) for state in player._states], player.save()
-        player.advance(until)
-        player._states, after = before, player._states
-        for name, value in player.save().items():
+        before, bits = [copy(state) for state in runner._states], runner.save()
+        runner.advance(until)
+        runner._states, after = before, runner._states
+        for name, value in runner.save().items():
             # The buffers and personal layers of a network are saved like fields, but belong to the engine.
             if name.startswith("state.") and name != f"state.{BUFFERS}" and value.tobytes() != bits[name].tobytes():
                 raise AssertionError(f"{name[6:]} of the state that round {until - 1} was given was modified in place")
-        player._states = after
+        runner._states = after
     report.held.append("rounds do not change the state that they receive")
 
 
@@ -266,20 +266,20 @@ def _part(argument: Argument, rows: slice) -> Argument:
 
 
 def _resumed(play: _Play, length: int) -> Runner:
-    first, second = play.player(), play.player()
+    first, second = play.runner(), play.runner()
     first.advance(length // 2)
     second.load(first.save())
     second.advance(length)
     return second
 
 
-def _state(player: Runner) -> State:
-    state = {name: np.array(value) for name, value in player.final().items()}
-    watch = vars(player).get("_watch")
+def _state(runner: Runner) -> State:
+    state = {name: np.array(value) for name, value in runner.final().items()}
+    watch = vars(runner).get("_watch")
     if isinstance(watch, _Watched):
         watch.refuse_modified()
-    counts = {f"count of {name}": np.array([value]) for name, value in player.counts.as_dict().items()}
-    return {**state, "output": player.outputs().numpy().copy(), **counts}
+    counts = {f"count of {name}": np.array([value]) for name, value in runner.counts.as_dict().items()}
+    return {**state, "output": runner.outputs().numpy().copy(), **counts}
 
 
 def _same(play: _Play, expected: list[State], got: list[State], how: str) -> None:

@@ -35,22 +35,22 @@ def on_cluster(p: Prepared) -> dict[str, Any]:
     For an asynchronous algorithm, return the unit of time, and the desired and possible exchanges per unit.
     """
     if not p.kind.in_rounds and not p.kind.gossips:
-        horizon, player = float(p.scenario.schedule["horizon"]), p.player()
-        assert isinstance(player, ServerEvents)
-        return {"unit_seconds": player.unit, "horizon": horizon, "horizon_seconds": horizon * player.unit}
+        horizon, runner = float(p.scenario.schedule["horizon"]), p.runner()
+        assert isinstance(runner, ServerEvents)
+        return {"unit_seconds": runner.unit, "horizon": horizon, "horizon_seconds": horizon * runner.unit}
     if p.gossip is not None:
         horizon, wanted = float(p.scenario.schedule["horizon"]), float(p.gossip.rates.sum())
         facts = {"unit_seconds": p.gossip.unit, "wanted": wanted, "possible": float(p.gossip.possible.sum())}
         return {**facts, "horizon_seconds": horizon * p.gossip.unit, "horizon": horizon}
     horizon = int(p.scenario.schedule["horizon"])
     rounds = min(horizon, ROUNDS if p.topology.n < LARGE else 2)
-    player = replace(p, problem=without_gradients(p.problem), algorithm=with_cheap_steps(p.algorithm)).player()
-    assert isinstance(player, Rounds | PooledRounds)
-    player.start()
+    runner = replace(p, problem=without_gradients(p.problem), algorithm=with_cheap_steps(p.algorithm)).runner()
+    assert isinstance(runner, Rounds | PooledRounds)
+    runner.start()
     # The numbers that replace the gradients may make a method diverge, which changes nothing about its messages.
     with suppress(Diverged):
-        player.advance(rounds)
-    clock = player.feature("clock")
+        runner.advance(rounds)
+    clock = runner.feature("clock")
     clock.seconds()
     steps = list(by_round(clock.record.steps()))
     if len(steps) < 2:

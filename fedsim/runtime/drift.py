@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 WORSE = 2.0  # If the nodes' own loss exceeds this multiple of the initial one, training has failed.
 
 
-def drift_note(p: Prepared, player: Runner, observer: Observer) -> list[str]:
+def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     """Return a note if the nodes' models are far apart and worse than at the start. All ranks call this.
 
     The losses are only computed if the models are far apart, so that the check is cheap for other runs.
@@ -34,11 +34,11 @@ def drift_note(p: Prepared, player: Runner, observer: Observer) -> list[str]:
     if own_metrics is not None or not p.algorithm.communicates:
         return []
     if not p.problem.has_gradient:
-        return _infeasible_note(p, player, observer)
+        return _infeasible_note(p, runner, observer)
     # A higher loss only means failure if the method minimises it.
     if goal_of(p.problem) != "minimum":
         return []
-    x = player.outputs()
+    x = runner.outputs()
     mean = observer.mean_of(x)
     apart, size = observer.mean_square(x, mean), float((mean[:, : p.problem.dim] ** 2).sum())
     if apart <= size:
@@ -68,11 +68,11 @@ def _with_compressor(p: Prepared, sentence: str) -> str:
     return sentence.format(f"{compress.kind} with {kept}")
 
 
-def _infeasible_note(p: Prepared, player: Runner, observer: Observer) -> list[str]:
+def _infeasible_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     """Return a note if a black box has no value at the final point. It is only evaluated if evaluations have failed."""
-    if not reduce_counts({"failures": player.counts.failures}, p.layout)["failures"]:
+    if not reduce_counts({"failures": runner.counts.failures}, p.layout)["failures"]:
         return []
-    if not math.isnan(observer.objective(observer.mean_of(player.outputs()))):
+    if not math.isnan(observer.objective(observer.mean_of(runner.outputs()))):
         return []
     return [
         "the final point is infeasible: the function of a client fails there. Failed evaluations do not keep a method "

@@ -79,10 +79,10 @@ def play(
         started_with: for a resumed run, the version of fedsim that started it.
         until: a cost and its amount. At the first observation that has reached it, the run saves its state and waits.
     """
-    observer, layout, player = observer_of(prepared), prepared.layout, prepared.player()
-    observer.named = player.named_outputs
+    observer, layout, runner = observer_of(prepared), prepared.layout, prepared.runner()
+    observer.named = runner.named_outputs
     moved = layout.transport.moved  # bytes that earlier runs have sent
-    player.start()
+    runner.start()
     facts = {**initial_facts(prepared, notes, started_with), "status": "running"}
     if again and prepared.scenario.objects:
         compute_on_root(lambda: _refuse_changed_objects(folder, facts), layout.transport)
@@ -92,7 +92,7 @@ def play(
     def lost(message: str) -> None:
         how = {"status": "failed", "error": message, "diverged": f": {Diverged.__name__}: " in message}
         if journal:
-            journal.note({**facts, **how, "totals": player.counts.as_dict()})
+            journal.note({**facts, **how, "totals": runner.counts.as_dict()})
         elif layout.rank == 1:  # Rank 0, which normally writes, is lost.
             note_lost_writer(folder, how)
 
@@ -101,19 +101,19 @@ def play(
         done, wall, traffic = 0, 0.0, saved.pop(TRAFFIC, None) if saved else None
         if saved:
             done, wall = int(saved.pop("journal.rows")), float(saved.pop("journal.wall_seconds"))
-            player.load(local_shard(saved, player.row_names, layout))
-        player.open(folder, again, saved or {}, lambda name: _recorded(journal if again else None, name, layout))
-        wall = wall if saved else player.start_seconds
-        facts |= player.facts() | observer.facts | non_private_facts(prepared, observer)
+            runner.load(local_shard(saved, runner.row_names, layout))
+        runner.open(folder, again, saved or {}, lambda name: _recorded(journal if again else None, name, layout))
+        wall = wall if saved else runner.start_seconds
+        facts |= runner.facts() | observer.facts | non_private_facts(prepared, observer)
         if journal:
             journal.begin(facts, done)
         if watchers:
             watchers.start()
         keeper = Keeper(prepared, observer, folder, done)
-        checkpoints = Checkpoints(prepared.scenario.checkpoint, player.now)
-        framer = Framer(prepared, observer, player, folder, done, traffic)
+        checkpoints = Checkpoints(prepared.scenario.checkpoint, runner.now)
+        framer = Framer(prepared, observer, runner, folder, done, traffic)
         parts = keeper, framer, Growth(prepared, observer.names), journal, folder, watchers
-        running = _Running(prepared, player, observer, *parts, wall, checkpoints)
+        running = _Running(prepared, runner, observer, *parts, wall, checkpoints)
         timeout, problem = float(prepared.scenario.engine["timeout"]), prepared.problem
         # The clients of an app may train for longer than a rank may be without progress, so time counts as progress.
         work_done = (lambda: problem.evaluations) if prepared.kind.has_models else time.monotonic_ns
@@ -124,16 +124,16 @@ def play(
             running.describing(),
         ):
             facts["stopped_by"] = running.to_the_end(done, stopping, until)
-        facts["totals"] = reduce_counts(player.counts.as_dict(), layout)
-        _write_logs(folder, player, layout, finished=True)
-        facts["digest"] = final_digest(prepared, player)
-        keeper.ended(player)
-        facts.update(player.facts())
+        facts["totals"] = reduce_counts(runner.counts.as_dict(), layout)
+        _write_logs(folder, runner, layout, finished=True)
+        facts["digest"] = final_digest(prepared, runner)
+        keeper.ended(runner)
+        facts.update(runner.facts())
         facts |= reduce_counts({"wire_bytes": layout.transport.moved - moved}, layout)
         # The run is not finished before all its files are on disk.
-        player.close()
-        drifted = drift_note(prepared, player, observer)
-        facts["notes"] += [*(journal.divergence_note() if journal else []), *drifted, *player.notes()]
+        runner.close()
+        drifted = drift_note(prepared, runner, observer)
+        facts["notes"] += [*(journal.divergence_note() if journal else []), *drifted, *runner.notes()]
         facts["notes"] += observer.notes
         facts["diverged"] = bool(drifted)
         facts["status"] = "finished"
@@ -149,15 +149,15 @@ def play(
     finally:
         # Each of these may fail on a full disk, and the journal must still say how the run ended.
         try:
-            facts.update(player.local_facts())
-            player.close()
+            facts.update(runner.local_facts())
+            runner.close()
             # Keep the function values, which may have been expensive. Other ranks may have exited, so do not wait.
             if facts["status"] != "finished" and layout.size == 1:
-                _write_logs(folder, player, layout, finished=False)
+                _write_logs(folder, runner, layout, finished=False)
         finally:
             if journal:
                 notes = [*facts["notes"], *(watchers.notes if watchers else [])]
-                journal.end({**facts, "notes": notes, "totals": facts.get("totals", player.counts.as_dict())})
+                journal.end({**facts, "notes": notes, "totals": facts.get("totals", runner.counts.as_dict())})
             if watchers:
                 watchers.end()
     broadcast_scalar(0.0, layout)  # Wait until rank 0 has written all files, since scripts may read them on every rank.
@@ -173,7 +173,7 @@ class _Running:
     """An active run. All ranks take the same decisions. `wall` is the time in seconds, without observations."""
 
     prepared: Prepared
-    player: Runner
+    runner: Runner
     observer: Observer
     keeper: Keeper
     framer: Framer
@@ -204,7 +204,7 @@ class _Running:
 
     def to_the_end(self, done: int, stopping: GracefulShutdown, until: tuple[str, float] | None) -> str:
         """Continue the run after its first `done` observations, and return the reason why it ended."""
-        player, layout, scenario = self.player, self.prepared.layout, self.prepared.scenario
+        runner, layout, scenario = self.runner, self.prepared.layout, self.prepared.scenario
         conditions = scenario.stop or {}
         horizon = self.horizon
         stopping.is_due = self.checkpoints.is_due
@@ -212,13 +212,13 @@ class _Running:
         for target in _targets(every, horizon, done):
             self._play_to(target, stopping, float(conditions.get("seconds", math.inf)))
             # A longer run has no observation at this horizon if it is between two of them, so save the state before.
-            saves_end = target == horizon <= player.now and self.checkpoints.saves_end
+            saves_end = target == horizon <= runner.now and self.checkpoints.saves_end
             saves_first = saves_end and abs(horizon / every - round(horizon / every)) > 1e-9
             if saves_first:
                 self._checkpoint()
-            row, reason = self._observe(min(target, player.now))
+            row, reason = self._observe(min(target, runner.now))
             if self.progress and layout.rank == 0:
-                self.progress(scenario.folder, target, math.inf if player.ends_alone else horizon, row)
+                self.progress(scenario.folder, target, math.inf if runner.ends_alone else horizon, row)
             if reason:
                 return reason
             pauses = until is not None and target < horizon and has_reached(row, layout.n, until)
@@ -226,9 +226,9 @@ class _Running:
                 self._checkpoint()
             if pauses:
                 raise _Paused
-        if player.now < horizon * (1 - 1e-9):
+        if runner.now < horizon * (1 - 1e-9):
             raise RunError(
-                f"the run has ended at {player.now:g} of {horizon:g} without a reason. This is a fault of fedsim."
+                f"the run has ended at {runner.now:g} of {horizon:g} without a reason. This is a fault of fedsim."
                 " Please report it with the scenario"
             )
         return "horizon"
@@ -239,31 +239,31 @@ class _Running:
         Raises:
             Stopped: the run was stopped by a signal, and has saved a checkpoint.
         """
-        player, scenario = self.player, self.prepared.scenario
+        runner, scenario = self.runner, self.prepared.scenario
         while True:
             leg = min(target, self.checkpoints.next)
             pause = self._advance(leg, stopping, seconds)
             if pause == CHECKPOINT and scenario.checkpoint is None:
                 self._try_checkpoint()
-            elif pause or (leg < target and player.now >= leg):
+            elif pause or (leg < target and runner.now >= leg):
                 self._checkpoint()
             if pause == SIGNAL:
                 call = resuming("folder", {scenario.variant: scenario.objects})
                 on = f". To resume, call {call}" if scenario.objects else ""
                 raise Stopped(f"interrupted by a signal; a checkpoint was saved{on}")
-            if player.now >= target or not (pause or player.now >= leg):
+            if runner.now >= target or not (pause or runner.now >= leg):
                 return
 
     def _advance(self, leg: float, stopping: GracefulShutdown, seconds: float) -> str | None:
         """Simulate up to `leg`. If the ranks paused before, return the reason (see `GracefulShutdown`)."""
-        player, layout = self.player, self.prepared.layout
+        runner, layout = self.runner, self.prepared.layout
         clock, compiled = time.perf_counter(), COMPILATION.seconds
         stopping.seconds_left = seconds - self.wall
-        pause = stopping.advance(player, leg, layout, whole=self.prepared.kind.in_rounds)
+        pause = stopping.advance(runner, leg, layout, whole=self.prepared.kind.in_rounds)
         # All processes wait for the slowest one, so the longest compilation time is subtracted.
         compiled = largest_scalar(COMPILATION.seconds - compiled, layout)
         self.wall = broadcast_scalar(self.wall + max(time.perf_counter() - clock - compiled, 0.0), layout)
-        player.write_trace(self.folder)
+        runner.write_trace(self.folder)
         return pause
 
     def _observe(self, now: float) -> tuple[dict[str, Any], str | None]:
@@ -272,18 +272,18 @@ class _Running:
         Raises:
             Diverged: a number in it is not finite.
         """
-        p, player, observer = self.prepared, self.player, self.observer
+        p, runner, observer = self.prepared, self.runner, self.observer
         conditions, skipped = p.scenario.stop or {}, () if now >= self.horizon else observer.times.skipped_at(now)
         row: dict[str, Any] = {p.kind.clock: round(now) if p.kind.in_rounds else float(now)}
-        models = player.outputs()
+        models = runner.outputs()
         row |= observer(models, skipped)
         self.framer.observed(models, now)
         self.growth.observed(models, row)
         del models
-        row |= {**player.state_metrics(), **reduce_counts(player.counts.as_dict(), p.layout), "wall_seconds": self.wall}
-        reason = _fulfilled(conditions, row, observer.lower_is_better) or player.reason or _spent(conditions, player)
+        row |= {**runner.state_metrics(), **reduce_counts(runner.counts.as_dict(), p.layout), "wall_seconds": self.wall}
+        reason = _fulfilled(conditions, row, observer.lower_is_better) or runner.reason or _spent(conditions, runner)
         if reason and skipped:
-            row |= observer(player.outputs())
+            row |= observer(runner.outputs())
         if self.journal:
             self.journal.observe(row)
             observer.times.advise(self.wall)
@@ -292,14 +292,14 @@ class _Running:
         return row, reason
 
     def _checkpoint(self) -> None:
-        with self.checkpoints.saving(self.player.now):
-            self._save(self.player.save())
+        with self.checkpoints.saving(self.runner.now):
+            self._save(self.runner.save())
 
     def _try_checkpoint(self) -> None:
         """Save a default checkpoint. The run continues if this fails, because the scenario did not request it."""
         layout = self.prepared.layout
-        with self.checkpoints.saving(self.player.now):
-            saved = self.player.save()
+        with self.checkpoints.saving(self.runner.now):
+            saved = self.runner.save()
             size = reduce_counts({"bytes": sum(array.nbytes for array in saved.values())}, layout)["bytes"]
             # Rank 0 gathers the rows of all ranks, which may lie on many hosts.
             if layout.size > 1 and size > broadcast_scalar(memory() / 4, layout):
@@ -311,7 +311,7 @@ class _Running:
                 self._warn(str(error))
 
     def _save(self, saved: dict[str, NDArray[Any]]) -> None:
-        whole = gather_state(saved, self.player.row_names, self.prepared.layout)
+        whole = gather_state(saved, self.runner.row_names, self.prepared.layout)
         traffic = self.framer.saved()
         if self.journal and whole is not None:
             self.journal.checkpoint(whole | traffic, self.wall)
@@ -389,9 +389,9 @@ def _targets(every: float, horizon: float, done: int) -> Iterator[float]:
         yield min(k * every, horizon)
 
 
-def _write_logs(folder: Path, player: Runner, layout: Layout, finished: bool) -> None:
+def _write_logs(folder: Path, runner: Runner, layout: Layout, finished: bool) -> None:
     """Write the tables that features have collected during the run."""
-    for name, table in player.logs(finished).items():
+    for name, table in runner.logs(finished).items():
         WRITERS[name](folder, table, layout)
 
 
@@ -419,13 +419,13 @@ def _fulfilled(conditions: dict[str, float], row: dict[str, Any], lower: Sequenc
     return None
 
 
-def _spent(conditions: dict[str, float], player: Runner) -> str | None:
+def _spent(conditions: dict[str, float], runner: Runner) -> str | None:
     """Return the bound that the next round or event would exceed."""
-    if player.spent is None:
+    if runner.spent is None:
         return None
     # A feature may have a limit that is not a condition of `stop`.
-    limit = f"{conditions[player.spent]:g}" if player.spent in conditions else "its limit"
-    return f"{player.spent}: the next step would exceed {limit}"
+    limit = f"{conditions[runner.spent]:g}" if runner.spent in conditions else "its limit"
+    return f"{runner.spent}: the next step would exceed {limit}"
 
 
 def _refuse_divergence(row: dict[str, Any], constrained: bool) -> None:

@@ -69,7 +69,7 @@ class Prepared:
     platform: Platform | None = None
     gossip: GossipTime | None = None
 
-    def player(self) -> Runner:
+    def runner(self) -> Runner:
         """Return a new runner at the starting point of the scenario."""
         with self.scenario.origin.with_source_location("start"), within_memory():
             x0 = start_rows(self.scenario, self.problem, self.layout)

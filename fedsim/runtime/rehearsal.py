@@ -38,7 +38,7 @@ def rehearse(p: Prepared) -> None:
     p = replace(p, problem=_without_queries(p.problem))
     with suppress(Diverged, _Queried):
         if p.kind.in_rounds:
-            runner = p.player()
+            runner = p.runner()
             runner.start()
             runner.advance(1)
         elif not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks:

@@ -110,14 +110,14 @@ def non_private_facts(p: Prepared, observer: Observer) -> dict[str, Any]:
     return {"non_private": {"columns": [*observer.names, *secret], "stop": stop, "note": note}}
 
 
-def final_digest(p: Prepared, player: Runner) -> str | None:
+def final_digest(p: Prepared, runner: Runner) -> str | None:
     """Return the run's digest on rank 0. The other ranks only send hashes of their rows."""
-    layout, names = p.layout, player.row_names
-    fields = player.fields()
+    layout, names = p.layout, runner.row_names
+    fields = runner.fields()
     rows = {name: row_hashes(value, layout.rows) for name, value in fields.items() if name in names}
     final = {name: value.others if isinstance(value, Kept) else value for name, value in fields.items()}
     hashes = {name: gather_rows(h, layout) for name, h in rows.items()}
-    counts = reduce_counts(player.counts.as_dict(), layout)
+    counts = reduce_counts(runner.counts.as_dict(), layout)
     if layout.rank > 0:
         return None
     place = layout.topology.position

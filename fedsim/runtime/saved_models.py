@@ -63,11 +63,11 @@ class Keeper:
             assert mean is not None
             write_rows(self._folder / BEST, self._common(mean[0].numpy()))
 
-    def ended(self, player: Runner) -> None:
+    def ended(self, runner: Runner) -> None:
         """Write the final models, unless only an app knows them."""
         if not self._prepared.kind.has_models:
             return
-        p, models = self._prepared, player.outputs()
+        p, models = self._prepared, runner.outputs()
         mean, are_equal = self._observer.common(models)[0].numpy(), self._are_equal(models)
         tensors, fixed = p.problem.tensors()
         # Under a launcher, every process runs the user's script, which may use the model at its end.
@@ -83,7 +83,7 @@ class Keeper:
             if rows is not None:
                 write_rows(self._folder / NODES, rows, p.topology.position)
         del models
-        self._keep_clients(player)
+        self._keep_clients(runner)
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)
 
@@ -103,14 +103,14 @@ class Keeper:
         """Return the mean model without the private variables of the nodes, whose mean has no meaning."""
         return mean[: len(mean) - private_dim(self._prepared.problem)]
 
-    def _keep_clients(self, player: Runner) -> None:
+    def _keep_clients(self, runner: Runner) -> None:
         """Write the final metrics of each client's model on its own held-out records."""
         p = self._prepared
         if p.setting.privacy is not None and not any(name.startswith("own_test") for name in self._observer.names):
             return  # The user keeps these metrics out of the results, because the guarantee does not cover them.
         if not self._observer.client_metrics and not p.problem.has_records("validation", own=True):
             return
-        values = self._observer.of_clients(player.outputs())
+        values = self._observer.of_clients(runner.outputs())
         if not values:
             return
         columns = np.stack([column.double().numpy() for column in values.values()], axis=1)

@@ -46,31 +46,31 @@ class GracefulShutdown:
             raise KeyboardInterrupt
         self.asked = True
 
-    def advance(self, player: Runner, until: float, layout: Layout, whole: bool) -> str | None:
+    def advance(self, runner: Runner, until: float, layout: Layout, whole: bool) -> str | None:
         """Simulate up to `until`. Return `SIGNAL` or `CHECKPOINT` if this was the reason to pause before, else None.
 
         Args:
-            player: simulates the run.
+            runner: simulates the run.
             until: the round or time at which to stop.
             layout: connects the ranks.
             whole: whether pieces must be whole rounds.
         """
         # As in `wall_seconds`, compilation does not count.
-        begun, live = time.perf_counter() - COMPILATION.seconds, player.seconds_per_unit is not None
-        self._piece = self._piece or (1.0 if whole else (until - player.now) / 64)
-        while player.now < until:
-            if player.seconds_per_unit is not None:
-                self._piece, self._since = LIVE / player.seconds_per_unit, 0.0
-            before, room = player.now, self._piece - self._since
-            player.advance(min(until, before + (max(1.0, math.floor(room)) if whole else room)))
-            self._since += player.now - before
-            if self._since >= self._piece * (1 - 1e-9) or (live and player.now >= until):
+        begun, live = time.perf_counter() - COMPILATION.seconds, runner.seconds_per_unit is not None
+        self._piece = self._piece or (1.0 if whole else (until - runner.now) / 64)
+        while runner.now < until:
+            if runner.seconds_per_unit is not None:
+                self._piece, self._since = LIVE / runner.seconds_per_unit, 0.0
+            before, room = runner.now, self._piece - self._since
+            runner.advance(min(until, before + (max(1.0, math.floor(room)) if whole else room)))
+            self._since += runner.now - before
+            if self._since >= self._piece * (1 - 1e-9) or (live and runner.now >= until):
                 asked, over, due = self._start_piece(
                     layout, whole, time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
                 )
                 if asked or over or due:
                     return SIGNAL if asked else CHECKPOINT if due and not over else None
-            if player.now <= before:  # A budget is used up, so the run cannot continue.
+            if runner.now <= before:  # A budget is used up, so the run cannot continue.
                 break
         return None
 

@@ -48,16 +48,16 @@ def events(folder: str | Path, until: float | None = None) -> pd.DataFrame:
     # Every process of a job gets the events of all nodes.
     engine = {**scenario.engine, "transport": "local"}
     p = prepare(replace(scenario, sections={**scenario.sections, "engine": engine}))
-    player = p.player()
-    assert isinstance(player, Events)
+    runner = p.runner()
+    assert isinstance(runner, Events)
     end = float(run.metrics["time"].iloc[-1]) if until is None else until
-    return _table(player, end, p.layout.nodes)
+    return _table(runner, end, p.layout.nodes)
 
 
-def _table(player: Events, end: float, nodes: np.ndarray) -> pd.DataFrame:
+def _table(runner: Events, end: float, nodes: np.ndarray) -> pd.DataFrame:
     import pandas as pd
 
-    batch = player.clocks().until(end)
+    batch = runner.clocks().until(end)
     gossip = batch.b != NO_PEER
     return pd.DataFrame(
         {

@@ -91,12 +91,12 @@ def _of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float
 
 
 def _of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
-    player = replace(prepared, problem=without_gradients(prepared.problem)).player()
-    assert isinstance(player, ServerEvents)
-    spans, player.watch = _watched()
-    last = UNITS * player.unit if end is None else end
-    player.start()
-    player.advance(last / player.unit)
+    runner = replace(prepared, problem=without_gradients(prepared.problem)).runner()
+    assert isinstance(runner, ServerEvents)
+    spans, runner.watch = _watched()
+    last = UNITS * runner.unit if end is None else end
+    runner.start()
+    runner.advance(last / runner.unit)
     return spans, last
 
 

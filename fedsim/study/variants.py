@@ -40,7 +40,7 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
         with errors.collecting():
             prepared = prepare(scenario, shared)
             observer_of(prepared)
-            prepared.player()
+            prepared.runner()
             found.append(make(prepared))
     errors.raise_if_any()
     return found
@@ -66,7 +66,7 @@ def refuse_hopeless(study: Study, shared: dict[str, Any]) -> None:
             try:
                 prepared = prepare(scenario, shared)
                 _refuse_unrecorded(study, observer_of(prepared).names)
-                prepared.player()
+                prepared.runner()
                 break
             except InputError as error:
                 refusals.append(error)

@@ -160,9 +160,9 @@ class Play:
         self._terms = np.zeros(1 + p.topology.n, np.int64)
         x0 = torch.zeros(layout.rows, self._problem.dim, dtype=torch.float64)
         algorithm: Any = p.algorithm
-        player = Rounds(algorithm, self._problem, layout, {}, x0, seed, features=[self._guard])
-        player.start()
-        player.advance(rounds)
+        runner = Rounds(algorithm, self._problem, layout, {}, x0, seed, features=[self._guard])
+        runner.start()
+        runner.advance(rounds)
         assert self._guard.ledger is not None
         self.ledger = self._guard.ledger
         self.noises.rounds = float(np.square(self._sums).sum()), UNUSED * int(self._terms @ self._terms)

@@ -119,7 +119,7 @@ def _played(
 
     guard.taps.append(listen)
     algorithm: Any = p.algorithm
-    player = Rounds(algorithm, own, layout, {}, start_rows(p.scenario, own, layout), seed, features=[guard])
-    player.start()
-    player.advance(rounds)
+    runner = Rounds(algorithm, own, layout, {}, start_rows(p.scenario, own, layout), seed, features=[guard])
+    runner.start()
+    runner.advance(rounds)
     return heard, guard.answers

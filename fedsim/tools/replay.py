@@ -33,17 +33,17 @@ def replay(folder: Path) -> dict[str, Any]:
     if live is None or recorded.digest is None:
         raise InputError(f"{folder}: this is not a finished run in real time (schedule: {{kind: live}})")
     prepared = prepare(saved_scenario(recorded))
-    player = prepared.player()
-    assert isinstance(player, LiveEvents)
-    player.start()
+    runner = prepared.runner()
+    assert isinstance(runner, LiveEvents)
+    runner.start()
     summary = recorded.summary()
-    player.replay(load_trace(recorded.folder, int(live["parts"])), summary["last"]["time"])
-    digest = final_digest(prepared, player)
-    counts = reduce_counts(player.counts.as_dict(), prepared.layout)
+    runner.replay(load_trace(recorded.folder, int(live["parts"])), summary["last"]["time"])
+    digest = final_digest(prepared, runner)
+    counts = reduce_counts(runner.counts.as_dict(), prepared.layout)
     totals = {**counts, "wall_seconds": summary["totals"].get("wall_seconds", 0.0)}
     observer = observer_of(prepared)
-    observer.named = player.named_outputs
-    seen = {**observer(player.outputs()), **player.state_metrics(), **counts}
+    observer.named = runner.named_outputs
+    seen = {**observer(runner.outputs()), **runner.state_metrics(), **counts}
     return {
         "folder": str(folder),
         "status": "replayed",

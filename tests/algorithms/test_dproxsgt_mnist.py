@@ -25,7 +25,7 @@ def test_lenet5_leaves_the_plateau_within_two_hundred_steps(tmp_path):
     one = {k: v for k, v in content.items() if k not in ("variants", "seeds", "short")}
     one |= {"schedule": {"horizon": 200}, "record": {**content["record"], "every": 100}}
     prepared = prepare(load_study(one).runs[0])
-    player = prepared.player()
+    player = prepared.runner()
     player.start()
     x = player.outputs()
     assert torch.equal(x, x[:1].expand(5, -1))

@@ -253,7 +253,7 @@ def test_numbers_stand_for_a_network_only_where_it_is_a_mixing_matrix():
 
 def test_admm_is_as_slow_as_proved():
     """ADMM's solves are implicit gradients: a run on the flattest functions is as slow as its certificate."""
-    player = prepare(load_study(by_numbers("admm", Numbers(1, 1, 0.5))).runs[0]).player()
+    player = prepare(load_study(by_numbers("admm", Numbers(1, 1, 0.5))).runs[0]).runner()
     player.start()
     player.advance(30)
     early = player.outputs().mean().clone()
@@ -337,7 +337,7 @@ def test_no_run_beats_a_certificate(method, graphs):
         random = {"kind": "quadratic", "dim": 3, "condition": 8}
         scenario = {"seed": seed, "topology": graph, "problem": random, "algorithm": method}
         prepared = prepare(load_study({**scenario, "schedule": {"horizon": 600}}).runs[0])
-        proved, player, models = read(prepared), prepared.player(), []
+        proved, player, models = read(prepared), prepared.runner(), []
         player.start()
         for until in (20, 60, 600):
             player.advance(until)

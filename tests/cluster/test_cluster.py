@@ -180,7 +180,7 @@ def test_a_resumed_run_has_the_clocks_of_an_uninterrupted_one():
         "cluster": {**CLUSTER, "compute": {"gradient_seconds": 0.1, "straggler": {"lognormal": 0.5}}},
     }
     prepared: Any = prepare(load_study(content).runs[0])
-    straight, first, second = (prepared.player() for _ in range(3))
+    straight, first, second = (prepared.runner() for _ in range(3))
     for player in (straight, first, second):
         player.start()
     straight.advance(6)
@@ -252,7 +252,7 @@ def test_check_tells_a_round_before_anything_runs():
     assert found["horizon_seconds"] == pytest.approx(6 * 0.5116)
     path = {"kind": "path", "n": 3}  # whose clocks drift apart in the first rounds
     slow = {**CLUSTER, "links": {"upload": [80, 80, 8]}}
-    played = prepare(load_study({**BASE, "topology": path, "cluster": slow}).runs[0]).player()
+    played = prepare(load_study({**BASE, "topology": path, "cluster": slow}).runs[0]).runner()
     played.start()
     played.advance(6)
     foretold = check({**BASE, "topology": path, "cluster": slow})[0]["cluster"]["horizon_seconds"]

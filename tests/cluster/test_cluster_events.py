@@ -26,7 +26,7 @@ BASE = {
 
 
 def player(**changes):
-    made = prepare(load_study({**BASE, **changes}).runs[0]).player()
+    made = prepare(load_study({**BASE, **changes}).runs[0]).runner()
     made.start()
     return made
 
@@ -78,7 +78,7 @@ def test_ranks_and_resumed_runs_have_the_bits_of_one_process(compiled):
 
     def played(transport=None, saved=None):
         layout = Layout(prepared.topology, transport=transport)
-        made = replace(prepared, layout=layout, gossip=replace(prepared.gossip, layout=layout)).player()
+        made = replace(prepared, layout=layout, gossip=replace(prepared.gossip, layout=layout)).runner()
         made.start()
         made._compiled = made._compiled if compiled else None
         if saved:

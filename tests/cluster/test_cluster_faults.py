@@ -41,7 +41,7 @@ def prepared(cluster, **changes):
 
 
 def played(until, cluster, **changes) -> Any:
-    made = prepared(cluster, **changes).player()
+    made = prepared(cluster, **changes).runner()
     made.start()
     made.advance(until)
     return made
@@ -121,7 +121,7 @@ def test_ranks_and_resumed_runs_have_the_same_weather(cluster, changes):
     def run(transport=None, saved=None) -> Any:
         layout = Layout(whole.topology, transport=transport)
         gossip = whole.gossip and replace(whole.gossip, layout=layout)
-        made = replace(whole, layout=layout, gossip=gossip).player()
+        made = replace(whole, layout=layout, gossip=gossip).runner()
         made.start()
         if saved:
             made.load(local_shard(saved, made.row_names, layout))
@@ -174,7 +174,7 @@ def test_a_deadline_does_not_concern_observations():
             {**deadline, "compute": SLOW}, **{**SERVER, "algorithm": {**SERVER["algorithm"], "kind": "local_only"}}
         )
         algorithm = OneShot(optimiser=p.algorithm.optimiser, local_steps=3).resolve(p.setting)
-        made: Any = replace(p, algorithm=algorithm).player()
+        made: Any = replace(p, algorithm=algorithm).runner()
         made.start()
         made.advance(2)
         means.append(made.outputs())

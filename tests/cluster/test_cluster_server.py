@@ -44,7 +44,7 @@ def prepared(step=0.01, **changes):
 
 def test_fast_clients_count_more():
     """FedBuff ends near the optimum weighted by how often clients come, 1/T_i, and not near the common one."""
-    made, found = prepared().player(), []
+    made, found = prepared().runner(), []
     made.start()
     while made.counts.gradients < 20_000:
         made.advance(made.now + 0.5)
@@ -68,7 +68,7 @@ def test_ranks_and_resumed_runs_have_the_bits_of_one_process(kind):
     )
 
     def played(transport=None, saved=None):
-        made = replace(whole, layout=Layout(whole.topology, transport=transport)).player()
+        made = replace(whole, layout=Layout(whole.topology, transport=transport)).runner()
         made.start()
         if saved:
             made.load(local_shard(saved, made.row_names, made._layout))
@@ -103,7 +103,7 @@ def test_step_sizes_that_change_are_refused():
 
 def test_a_model_costs_when_it_is_sent():
     """Clients that still train when a run ends have been sent their models: a message and an exchange each."""
-    made = prepared().player()
+    made = prepared().runner()
     made.start()
     made.advance(0.1)
     assert (made.counts.gradients, made.counts.bytes_up, made.counts.exchanges) == (0, 0, 1)
@@ -112,7 +112,7 @@ def test_a_model_costs_when_it_is_sent():
 
 def test_a_server_stops_within_its_budget():
     """The message that would pass a bound of bytes is not sent, here the model after the first answers."""
-    made = prepared(stop={"bytes": 1000}).player()
+    made = prepared(stop={"bytes": 1000}).runner()
     made.start()
     made.advance(100.0)
     assert (made.spent, made.counts.bytes, made.counts.bytes_up) == ("bytes", 1000, 7 * 40)
@@ -137,7 +137,7 @@ def test_one_full_buffer_is_a_round_of_fedavg():
     """As published, clients train on their own mean loss, and weigh in the server's sum."""
     ends = []
     for run, until in ((weighted(kind="fedavg"), 1), (weighted(kind="fedbuff", buffer=4), 10)):
-        player = run.player()
+        player = run.runner()
         player.start()
         player.advance(until)
         ends.append(player.outputs()[0].numpy())
@@ -154,7 +154,7 @@ def test_no_client_moves_the_server_past_its_model():
 def test_a_checkpoint_may_find_nobody_at_work():
     """While all clients are unavailable, the server's state can be saved. The resumed run has the same digest."""
     away = prepared(cluster={**CLUSTER, "churn": {"up": 0.1, "down": 1000}}, stop=None)
-    straight, first, second = away.player(), away.player(), away.player()
+    straight, first, second = away.runner(), away.runner(), away.runner()
     for player in (straight, first, second):
         player.start()
     straight.advance(2000.0)

@@ -128,7 +128,7 @@ SCENARIO = {
 def test_a_run_with_a_delay_can_be_resumed_and_timed_on_another_cluster(tmp_path):
     """A checkpoint, the record of a finished run and its timeline know about the messages that are on their way."""
     prepared = prepare(load_study(SCENARIO).runs[0])
-    straight, first, second = (prepared.player() for _ in range(3))
+    straight, first, second = (prepared.runner() for _ in range(3))
     for player in (straight, first, second):
         player.start()
     straight.advance(5)
@@ -163,7 +163,7 @@ def test_a_forecast_counts_messages_behind_only_while_nodes_wait():
     algorithm = {**SCENARIO["algorithm"], "compress": None}
     slow = {**SCENARIO, "algorithm": algorithm, "schedule": {"horizon": 35}}
     slow["cluster"] = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 0.1}}
-    player = prepare(load_study(slow).runs[0]).player()
+    player = prepare(load_study(slow).runs[0]).runner()
     player.start()
     player.advance(35)
     [facts] = fedsim.check(slow)

@@ -27,7 +27,7 @@ def test_every_recorded_column_is_known_for_what_it_is(tmp_path):
 
 def test_a_checkpoint_with_fewer_counts_is_loaded():
     """A run continues from a checkpoint of an older version that had fewer counts. New counts start at 0."""
-    player = prepare(load_study(SCENARIO).runs[0]).player()
+    player = prepare(load_study(SCENARIO).runs[0]).runner()
     player.start()
     player.advance(2.0)
     saved, before = player.save(), player.counts.as_dict()

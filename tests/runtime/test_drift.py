@@ -23,7 +23,7 @@ def test_ranks_with_a_single_node_communicate_as_the_others():
 
     def check(transport):
         prepared = replace(whole, layout=Layout(whole.topology, transport=transport))
-        player, observer = prepared.player(), observer_of(prepared)
+        player, observer = prepared.runner(), observer_of(prepared)
         player.start()
         player.advance(10)
         x = player.outputs()
@@ -47,7 +47,7 @@ def test_a_rank_with_one_client_computes_the_same_mean():
 
     def means(transport):
         prepared = replace(whole, layout=Layout(whole.topology, transport=transport))
-        player, observer = prepared.player(), observer_of(prepared)
+        player, observer = prepared.runner(), observer_of(prepared)
         player.start()
         found = []
         for until in range(3):

@@ -394,7 +394,7 @@ def test_each_section_is_built_once(tmp_path, monkeypatch):
         "sweep": {"algorithm.eta": [0.1, 0.2, 0.3]},
     }
     for run in load_study(scenario).runs:
-        prepare(run).player()
+        prepare(run).runner()
     counts = {name: built.count(name) for name in dict.fromkeys(built)}
     assert counts.pop("DPSGD") == 3
     assert len(counts) >= 8

@@ -584,7 +584,7 @@ def test_starts_that_differ_are_averaged_by_the_server(tmp_path):
         start = {"kind": "given", "value": str(tmp_path / "x.npy")}
         p = prepared(CLIPPED, privacy={"epsilon": 1.0}, start=start)
         assert p.setting.common_start == (value is not rows)
-        first = p.player()
+        first = p.runner()
         first.start()
         assert first.outputs().numpy() == pytest.approx(np.tile(expected, (5, 1)))
 

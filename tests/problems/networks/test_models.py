@@ -237,7 +237,7 @@ def test_convolutions_are_played_alone_and_the_transformer_together():
 def final_models(scenario, problem):
     """Return the models `[n, dim]` at the end of a scenario, by node number."""
     prepared = prepare(load_study({**scenario, "problem": problem}).runs[0])
-    player = prepared.player()
+    player = prepared.runner()
     player.start()
     player.advance(scenario["schedule"]["horizon"])
     x = np.empty((problem.n, problem.dim))
@@ -325,7 +325,7 @@ def test_a_network_starts_from_its_own_first_weights_on_every_node(live):
     }
     prepared = prepare(load_study(scenario).runs[0])
     assert prepared.setting.common_start
-    player = prepared.player()
+    player = prepared.runner()
     player.start()
     own = problem.start(np.arange(N))
     assert own is not None

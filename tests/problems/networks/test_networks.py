@@ -113,7 +113,7 @@ def test_a_resumed_network_is_an_uninterrupted_one():
     """Running statistics are part of a checkpoint, and so is what dropout draws next."""
     scenario = {"topology": {"kind": "ring", "n": N}, "algorithm": TRACKING, "schedule": {"horizon": 6}}
     prepared = prepare(load_study({**scenario, "problem": fedsim.Network(network(), TRAIN)}).runs[0])
-    whole, part, resumed = (prepared.player() for _ in range(3))
+    whole, part, resumed = (prepared.runner() for _ in range(3))
     for player, until in ((whole, 6), (part, 3), (resumed, 0)):
         player.start()
         player.advance(until)
