@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
 
 MANY = 1000  # largest number of nodes with one bar each: thinner bars would not be visible
+NAMED = 20  # largest number of nodes whose names fit below their bars
 
 
 def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out: Path) -> list[Path]:
@@ -78,6 +79,8 @@ def draw_partition(facts: dict[str, Any], out: Path, width: Width | None = None)
             bottom += counts
         axis.set(xlabel="node", ylabel="records", xlim=(-0.7, len(table) - 0.3))
         axis.xaxis.set_major_locator(MaxNLocator(integer=True))
+        if len(names := facts.get("names") or ()) == len(table) <= NAMED:
+            axis.set_xticks(range(len(table)), [as_label(str(name)) for name in names], rotation=40, ha="right")
         if shown:
             figure.legend(axis.containers, shown, loc="outside upper center", ncols=across, handlelength=1.0)
         return save(figure, out, FORMATS)
@@ -108,4 +111,5 @@ def _graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: N
 def _colour(index: int, count: int):
     import matplotlib
 
-    return COLOURS[index] if count <= len(COLOURS) else matplotlib.colormaps["viridis"](index / (count - 1))
+    # Neighbouring classes touch each other in the bars, so they need clearly different colours.
+    return COLOURS[index] if count <= len(COLOURS) else matplotlib.colormaps["tab10"](index % 10)

@@ -101,7 +101,7 @@ def _draw(
             for column, clock in enumerate(clocks):
                 traffic = [frames.bytes[frames.at(clock)] for frames, _ in graphs.values()]
                 # If all edges carry about the same, none needs the largest width.
-                most = max(max(float(own.max()), 3.5 * float(own.mean())) for own in traffic)
+                most = max(max(float(own.max()), 2.2 * float(own.mean())) for own in traffic)
                 for row in shows:
                     row[column](clock, most)
 
@@ -134,7 +134,7 @@ def _panel(
         k = frames.at(clock)
         errors = np.nan_to_num(frames.log_error[k].astype(float), nan=np.inf)
         dots.set_array(10 ** np.clip(errors, np.log10(scale.vmin), np.log10(scale.vmax)))
-        lines.set_linewidth(list(0.08 + 0.4 * size * frames.bytes[k] / max(most, 1)))
+        lines.set_linewidth(list(0.08 + 0.45 * size * frames.bytes[k] / max(most, 1)))
         sent = EngFormatter("B", places=1)(float(frames.bytes[k].sum(dtype=float)))
         axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[k]:g}, {sent} sent")
 
