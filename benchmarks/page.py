@@ -27,7 +27,7 @@ LARGE = {
     "topology": {"kind": "random_geometric", "n": 1000, "radius": 0.065, "seed": 1},
     "problem": {"kind": "quadratic", "dim": 30},
     "algorithm": {"kind": "extra"},
-    "schedule": {"horizon": 2000},
+    "schedule": {"horizon": 300},
     "record": {"every": 5},
 }
 STEPS = """() => {

@@ -26,12 +26,12 @@ Cell = str | tuple[str, str]  # a text, or a median with its quartiles
 def table(heads: Sequence[str], rows: Iterable[Sequence[Cell]], texts: int = 1) -> Table:
     """Return a table whose first `texts` columns may be wrapped. The others hold numbers, which never are."""
     made = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="none", border_style="dim")
-    rows = [[_text(cell) for cell in row] for row in rows]
+    cells = [[_text(cell) for cell in row] for row in rows]
     for k, head in enumerate(heads):
-        least = max((len(line) for row in rows for line in row[k].plain.splitlines()), default=1)
+        least = max((len(line) for row in cells for line in row[k].plain.splitlines()), default=1)
         side, width = ("left", None) if k < texts else ("right", max(least, *map(len, head.split() or [""])))
         made.add_column(_text(head), justify=side, min_width=width, overflow="fold")
-    for row in rows:
+    for row in cells:
         made.add_row(*row)
     return made
 
