@@ -30,9 +30,14 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
     twin = deepcopy(model, memo)
     parts = {id(part): memo[id(part)] for part in (*model.modules(), *model.parameters()) if id(part) in memo}
     for before, after in zip(model.parameters(), twin.parameters(), strict=True):
+        if not after.is_leaf:
+            # TorchScript copies parameters by an operation that has a gradient.
+            after.detach_().requires_grad_()
         after.grad = None
         for hook in (before._backward_hooks or {}).values():
             after.register_hook(_rebound(hook, parts))
+        for hook in (before._post_accumulate_grad_hooks or {}).values():
+            after.register_post_accumulate_grad_hook(_rebound(hook, parts))
     for module in twin.modules():
         for hooks in (module._forward_pre_hooks, module._forward_hooks):
             hooks.update({key: _rebound(hook, parts) for key, hook in hooks.items()})

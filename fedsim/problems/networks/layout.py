@@ -164,8 +164,8 @@ class ModelLayout:
         model, tensors = self.model, dict(self.model.named_parameters())
         outer = [m for m in self._modules if isinstance(m, torch.nn.Embedding | torch.nn.EmbeddingBag)]
         names = used or [name for name, _ in model.named_parameters(remove_duplicate=False)]
-        last = [name for name in names if model.get_parameter(name).ndim == 2][-1:]
-        outer += [model.get_submodule(name.rpartition(".")[0]) for name in last]
+        last = [name for name in names if self.tensor(name).ndim == 2][-1:]
+        outer += [_layer_at(model, name.rpartition(".")[0]) for name in last]
         excluded = {id(p) for module in outer for p in _parameters_of(module) if p.ndim == 2}
         # peft wraps a layer together with its adapters.
         for module in self._modules:
@@ -212,21 +212,31 @@ def untrained(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     return dict(model.named_buffers()) | {name: p for name, p in model.named_parameters() if not p.requires_grad}
 
 
+def _layer_at(model: torch.nn.Module, path: str) -> Any:
+    """Return a module by its name. TorchScript does not support `get_submodule`."""
+    layer: Any = model
+    for name in filter(None, path.split(".")):
+        layer = layer._modules[name]
+    return layer
+
+
 def slot_of(model: torch.nn.Module, name: str) -> tuple[dict[str, Any], str]:
     """Return the dictionary in which a layer stores a parameter or buffer, and its key. Assignments change it."""
     path, _, key = name.rpartition(".")
-    layer = model.get_submodule(path)
+    layer = _layer_at(model, path)
     return layer._parameters if key in layer._parameters else layer._buffers, key
 
 
 def is_saved(model: torch.nn.Module, name: str) -> bool:
     """Return whether a tensor is part of the `state_dict`. Other buffers are usually caches."""
     path, _, key = name.rpartition(".")
-    return key not in model.get_submodule(path)._non_persistent_buffers_set
+    return key not in _layer_at(model, path)._non_persistent_buffers_set
 
 
 def _has_own_modes(modules: Sequence[torch.nn.Module]) -> bool:
     """Return whether `train()` or `eval()` of a module does more than set its mode, such as merging adapters."""
+    if any(isinstance(module, torch.jit.ScriptModule) for module in modules):
+        return True
     return any(type(m).train is not torch.nn.Module.train or type(m).eval is not torch.nn.Module.eval for m in modules)
 
 
@@ -246,7 +256,10 @@ def evaluating(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
         if is_own and any(modes):
             modules[0].train()
         for module, mode in zip(modules, modes, strict=True):
-            vars(module)["training"] = mode
+            if is_own:
+                module.training = mode
+            else:
+                vars(module)["training"] = mode
 
 
 def _parameters_of(module: torch.nn.Module) -> list[torch.nn.Parameter]:

@@ -18,7 +18,8 @@ PerRecord = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 Target = Literal["classes", "numbers", "characters"]
 
 OF_MODEL = "model"  # the name of the loss that a model computes itself
-FAILURES = (RuntimeError, IndexError, ValueError, TypeError, AttributeError, KeyError)  # of a model or a loss
+# The errors of a model or a loss that cannot use its arguments.
+FAILURES = (RuntimeError, IndexError, ValueError, TypeError, AttributeError, KeyError, torch.jit.Error)
 
 
 def cross_entropy(output: torch.Tensor, label: torch.Tensor) -> torch.Tensor:

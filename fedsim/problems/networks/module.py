@@ -496,7 +496,8 @@ class ModuleProblem(HeldOut):
     def _trained_accuracy(self, x: torch.Tensor) -> float:
         if not self._shares_passes:
             return float(self._on(x, [np.concatenate(self.parts)])[0, 1])
-        _, right, answers = zip(*self._passes(*(part[0] for part in self._apart(x)), range(self.n)), strict=True)
+        point, buffers = self._apart(x)
+        _, right, answers = zip(*self._passes(point[0], buffers[0], range(self.n)), strict=True)
         return sum(right) / max(sum(answers), 1)
 
     @property

@@ -361,7 +361,7 @@ class RowGradients:
             plain.division = "outputs" if facts.has_tensor else None
         # Hooks may be any functions of the gradient of the whole batch.
         hooks = [m._backward_hooks or m._backward_pre_hooks for m in layout.model.modules()]
-        has_hooks = any(hooks) or any(parameter._backward_hooks for parameter in layout.trained)
+        has_hooks = any(hooks) or any(p._backward_hooks or p._post_accumulate_grad_hooks for p in layout.trained)
         expected = self._two_steps()
         self.repeats = facts.repeats
         self._is_divisible = facts.in_training and not (effects.changes or effects.writes or has_hooks)

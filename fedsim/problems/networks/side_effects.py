@@ -13,6 +13,7 @@ from torch.utils._pytree import tree_leaves
 from fedsim.components.generators import states
 from fedsim.problems.networks.batch_support import Operations
 from fedsim.problems.networks.layout import evaluating, is_saved, slot_of, untrained
+from fedsim.problems.networks.losses import FAILURES
 from fedsim.problems.networks.plain import Plain
 
 READS_VALUES = frozenset({"_local_scalar_dense", "nonzero", "equal", "_unique2", "bincount", "masked_select"})
@@ -172,7 +173,7 @@ def side_effects(plain: Plain, batch: Batch, places: Sequence[torch.Tensor], fur
             for records in further.split(2) if has_norm else further[:FURTHER_STEPS].split(1):
                 try:
                     step(records)
-                except (RuntimeError, ValueError, IndexError):
+                except (*FAILURES, AssertionError):
                     break  # The model or its loss needs larger batches.
         changed, branches, epsilon = watch.changed(), bool(watch.names & READS_VALUES), watch.epsilon
         watch.restore()

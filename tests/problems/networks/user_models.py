@@ -119,6 +119,15 @@ def language():
     return Net(lambda m, x: m.embed(x).transpose(1, 2), embed=nn.Embedding(7, 7))
 
 
+def scripted(module):
+    with warnings.catch_warnings(action="ignore"):
+        return torch.jit.script(module)
+
+
+def halved(parameter):
+    parameter.grad.mul_(0.5)
+
+
 def centred(m, x):
     if m.training:
         m.mean = 0.5 * m.mean + 0.5 * x.mean(0)
@@ -282,6 +291,7 @@ MODELS = {
     "embedding scaled by frequency": Case(embedded(scale_grad_by_freq=True), tokens),
     "reentrant checkpoint": Case(checkpointed(True), tokens),
     "checkpoint": Case(checkpointed(False), tokens),
+    "torchscript": Case(lambda: scripted(mlp(nn.BatchNorm1d(6)))),
     "pruning": Case(changed(lambda m: prune.l1_unstructured(m[0], "weight", 0.5))),
     "old weight norm": Case(changed(lambda m: nn.utils.weight_norm(m[0]))),
     "weight norm": Case(changed(lambda m: parametrizations.weight_norm(m[0]))),
@@ -289,6 +299,7 @@ MODELS = {
     "orthogonal": Case(changed(lambda m: parametrizations.orthogonal(m[0]))),
     "forward hook": Case(changed(lambda m: m[1].register_forward_hook(lambda _, __, out: out.clamp(max=0.5)))),
     "gradient hook": Case(changed(lambda m: m[0].weight.register_hook(lambda g: g.clamp(-0.02, 0.02)))),
+    "hook after accumulation": Case(changed(lambda m: m[0].weight.register_post_accumulate_grad_hook(halved))),
     "assigned buffer": Case(lambda: Net(centred, {"mean": torch.zeros(4)}, head=HEAD())),
     "rarely written buffer": Case(
         lambda: Net(every_third_step, {"mean": torch.zeros(4), "steps": torch.zeros(())}, head=HEAD())
