@@ -192,7 +192,7 @@ class _Tape:
     def __init__(self, width: int, problem: Problem, size: float | None = None, node: int = 0) -> None:
         self.width, self.n, self.has_composite = width, problem.n, problem.has_composite
         self.nodes, self.cohort, self.share = np.array([node]), None, 1.0
-        self.draws = _NoDraws(self)
+        self.draws, self.dim = _NoDraws(self), width
         self.may_overwrite = self.has_custom_problem = False
         if np.ptp(problem.shares) < 1e-12:
             self.weights = None

@@ -143,7 +143,10 @@ class Scores:
             )
         if not problem.has_records(records, own=scope in ("own_", "pooled_")):
             key = "held_out" if records == "test" else "validation"
-            raise InputError(f"record.metrics: {name!r} has no {records} records. Set problem.partition.{key}: 0.2")
+            common = "data.held_out or problem." if records == "test" and scope not in ("own_", "pooled_") else ""
+            raise InputError(
+                f"record.metrics: {name!r} has no {records} records. Set problem.{common}partition.{key}: 0.2"
+            )
         if over == "unseen" and not problem.unseen_clients:
             raise InputError(f"record.metrics: {name!r} has no clients. Set problem.partition.unseen")
         self._needs_outputs |= score not in WITHOUT_OUTPUTS

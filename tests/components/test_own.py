@@ -349,7 +349,7 @@ def test_metrics_of_held_out_records_say_what_they_need():
         "schedule": {"horizon": 2},
         "record": {"metrics": ["test_accuracy"]},
     }
-    with pytest.raises(InputError, match=r"need data\.held_out or partition\.held_out, and accuracy needs classes"):
+    with pytest.raises(InputError, match=r"Set problem\.data\.held_out or problem\.partition\.held_out"):
         fedsim.check(scenario)
 
 
