@@ -24,7 +24,7 @@ from typing import Any
 
 import numba
 import numpy as np
-from numba.core import caching
+from numba.core import caching, config
 
 from fedsim.files import locked, user
 
@@ -55,7 +55,7 @@ def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
         return njit(cache=cache, **options)(target)
 
     def compiled(function: Callable[..., Any]) -> Any:
-        if not cache or numba.config.DISABLE_JIT or not _cache_is_known():  # pyright: ignore[reportAttributeAccessIssue]
+        if not cache or config.DISABLE_JIT or not _cache_is_known():  # pyright: ignore[reportAttributeAccessIssue]
             return numba.njit(target, **options)(function)
         dispatcher: Any = numba.njit(**options)(function)
         dispatcher._cache = _Cache(function)

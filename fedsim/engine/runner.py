@@ -104,7 +104,7 @@ class Runner(Protocol):
 
         Checkpoints do not contain them, so only their increase has a meaning after `load`.
         """
-        raise NotImplementedError
+        raise TypeError(f"{type(self).__name__} sends nothing over edges")
 
     def write_trace(self, folder: Path) -> None:
         """Save the events that real clocks have caused so far."""
