@@ -542,6 +542,8 @@ class FedNova(OnGradients):
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error for optimisers without a known number of equivalent plain steps."""
+        if self.optimiser.step is None:
+            raise InputError("algorithm.optimiser.step: this key is missing. Set the step size of the local steps")
         if self.optimiser.nesterov or self.optimiser.weight_decay:
             raise InputError("algorithm.optimiser: fednova supports only sgd with momentum. Remove the other options")
         return super().resolve(setting)

@@ -14,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.frozen import field_values
+from fedsim.api.rows import repeated
 from fedsim.cluster.churn import presence, returns
 from fedsim.cluster.stragglers import factors
 from fedsim.columns import Counts
@@ -268,7 +269,8 @@ class ServerEvents(Runner):
                 self._made[int(client)] = models[place : place + 1], int(taken[place])
 
     def outputs(self) -> torch.Tensor:
-        return self._server.x.expand(self._layout.rows, -1)
+        # Unlike `expand`, this marks the row as common also in a process with a single client.
+        return repeated(self._server.x, self._layout.rows)
 
     def state_metrics(self) -> dict[str, float]:
         """Return the time that has passed on the cluster."""

@@ -41,10 +41,13 @@ def rehearse(p: Prepared) -> None:
             runner = p.runner()
             runner.start()
             runner.advance(1)
-        elif not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks:
-            # Starting the events would compile their loop, so only one gradient is tried.
-            x = start_rows(p.scenario, p.problem, p.layout)[[0, 0]]
-            p.problem.gradient(x, p.layout.nodes[[0, 0]])
+            return
+        # Starting the events would compile their loop, so only one gradient and one loss are tried.
+        x, nodes = start_rows(p.scenario, p.problem, p.layout)[[0, 0]], p.layout.nodes[[0, 0]]
+        if not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks:
+            p.problem.gradient(x, nodes)
+        elif p.scenario.record.get("metrics") is None:
+            p.problem.loss(x, nodes)
 
 
 def _without_queries(problem: Problem) -> Problem:

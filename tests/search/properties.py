@@ -5,6 +5,7 @@ import copy
 import json
 import re
 import tempfile
+import warnings
 from collections import Counter
 from pathlib import Path
 
@@ -141,13 +142,16 @@ def can_be_used(scenario, result, folder, with_figures):
     if with_figures:
         command("plot", result.folder, "--out", "figure.svg", cwd=folder)
         command("report", result.folder, cwd=folder)
-    if with_figures and "cluster" in scenario and result.metrics["cluster_seconds"].iloc[-1] > 0:
+    # Centralised training has a single node, and no timeline.
+    has_timeline = "cluster" in scenario and scenario["algorithm"]["kind"] != "centralised"
+    if with_figures and has_timeline and result.metrics["cluster_seconds"].iloc[-1] > 0:
         command("timeline", result.folder, "--out", "timeline.svg", cwd=folder)
 
 
 def check_all(draft, figures_every=20):
     """Check all properties of one process. Return the scenario, its digest and its table if it has finished."""
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "some compressed messages are longer")  # It is right for tiny models.
         scenario = accepted(draft, folder)
         if scenario is None:
             SEEN["rejected"] += 1

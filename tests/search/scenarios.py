@@ -220,6 +220,10 @@ def drafts(draw, kind, is_accepted):
         for data, graph in product(tables, graphs) if problem else ():
             if plain := accepted_plain(is_accepted, algorithm, problem, data, graph):
                 return Draft({**plain, "seed": seed}, draw(changes_of(plain)))
+    # Some methods need personal layers, which are otherwise only a change.
+    personal = LAYERS | {"arguments": {"norm": True}, "local": ["norm"]}
+    if plain := accepted_plain(is_accepted, algorithm, personal, DATA[0], GRAPHS[1]):
+        return Draft({**plain, "seed": seed}, draw(changes_of(plain)))
     raise AssertionError(f"{kind} accepts none of the problems. Add to SMALL what it needs")
 
 

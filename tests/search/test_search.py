@@ -66,6 +66,10 @@ FINISH = {
     "budget among simultaneous gradients": scenario(
         f"{QUADRATIC}algorithm: {{kind: dadao}}\ncluster: {{}}\nstop: {{gradients: 17}}"
     ),
+    "prototypes in mixed precision": scenario(
+        f"{SERVER}algorithm: {{kind: fedproto, local_steps: 1, optimiser: {{kind: sgd, step: 0.05}}}}\n"
+        "problem: {kind: module, hidden: [3], mixed_precision: bfloat16, data: {kind: iris}}"
+    ),
     "attack on a black box": scenario(f"{SGD}problem: {{kind: synthetic_quadratic, dim: 3}}\nadversary: {{nodes: 1}}"),
     "attack on compressed gossip": scenario(
         f"{QUADRATIC}algorithm: {{kind: choco_sgd, eta: 0.01, compress: {{kind: sign}}}}\n"
@@ -90,6 +94,10 @@ REJECTED = {
     ),
     "problem.local: ": scenario(
         "algorithm: {kind: dlm, eta: 0.03}\nproblem: {kind: module, hidden: [3], local: ['*2*'], data: {kind: iris}}"
+    ),
+    "optimiser.step: this key is missing": scenario("algorithm: {kind: fednova, optimiser: {kind: sgd}}"),
+    "has no loss": scenario(
+        "algorithm: {kind: randomised_gossip}\nproblem: {kind: router_scores, tokens: 48, moe_num_experts: 12}"
     ),
     "Use gradient_seconds": scenario(
         "problem: {kind: consensus}\nalgorithm: {kind: randomised_gossip}\ncluster: {compute: {sample_seconds: 0.01}}"

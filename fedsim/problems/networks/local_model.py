@@ -129,5 +129,7 @@ def statistic(
             inputs, labels = rows.batch(part)
             model = LocalModel(rows, buffers, inputs, labels)
             value = torch.as_tensor(function(model, inputs, labels, *(v.detach().clone() for v in given)))
+            # With mixed precision, sums over records and over nodes still have the precision of the parameters.
+            value = value.to(x.dtype) if value.dtype == torch.bfloat16 else value
             total, forwards = total + value if number else value.clone(), forwards + model.forwards
     return total, forwards
