@@ -79,6 +79,9 @@ FINISH = {
         f"{SERVER}{QUADRATIC}{FEDBUFF}cluster: {{}}\nadversary: {{nodes: [1], kind: ipm}}"
     ),
     "private with absent clients": scenario(f"{SERVER}{LOGISTIC}{PRIVATE}cluster: {{offline: 0.5}}"),
+    "private, with a budget that ends at a checkpoint": scenario(
+        f"{SERVER}{LOGISTIC}{PRIVATE}record: {{every: 2}}\nstop: {{messages: 24}}"
+    ),
     "adom+ with lost exchanges": scenario(f"{QUADRATIC}algorithm: {{kind: adom_plus}}\ncluster: {{loss: 0.3}}"),
     "adam without participants": scenario(
         f"{SERVER}{QUADRATIC}algorithm: {{kind: diloco, local_steps: 2, optimiser: {{kind: adamw, step: 0.01}},"

@@ -298,6 +298,9 @@ class Rounds(Runner):
         blocks = zip(self._states, self._blocks, strict=True)
         self._states = [states.restored(state, saved, rows, self._layout, self._x0.device) for state, rows in blocks]
         self._features.load(saved)
+        # The saved round may have used up a budget. A further one would be undone, but its epsilon and queries not.
+        bound = self._features.reached_bound()
+        self.spent = bound and bound.name
 
     def _draws(self, oracle: BlockOracle, step: int) -> RoundDraws:
         return RoundDraws(self._streams, oracle.nodes, step, self._x0.device)
