@@ -67,6 +67,7 @@ def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list
     if not (run.folder / ACTIVITY).exists():
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
+            " or centralised"
         )
     topology, platform = platform_of_scenario(scenario)
     assert platform is not None
