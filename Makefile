@@ -50,6 +50,7 @@ docs: $(VENV)/.docs
 
 bench: $(VENV)/.test
 	$(BIN)/python -m benchmarks.whole_studies
+	$(BIN)/python -m benchmarks.large_models
 	$(BIN)/python -m benchmarks
 
 clean:
