@@ -46,7 +46,9 @@ class NodeClocks:
     model.
 
     A node that is unavailable when a round starts misses the round, and continues with a later one. A deadline applies
-    to the first sum of a round. Late nodes stop at the deadline, and start again with the next model.
+    to the first sum of a round, and counts from the server's last sum. Late nodes stop at the deadline, even in a
+    download, and start again with the next model. The start of a method and rounds without a sum have no deadline.
+    The next one then counts from the end of their computations.
 
     The messages of a sum may be sent while the nodes compute (`Sum.behind`). They then advance separate clocks for the
     links. A node waits for the result after the given number of gradients, or before its next other message.
@@ -80,6 +82,8 @@ class NodeClocks:
         # The last computation, and when each node started it.
         self._work: tuple[Step, Reals] | None = None
         self._rounds = 0
+        # With a deadline, the end of the computations of this round, as long as there has been no sum.
+        self._computed = 0.0
         # Whether the deadline of this round has not passed yet.
         self._waits = False
         self._outages = Outages("offline", n, platform.offline, seed) if platform.offline else None
@@ -87,8 +91,9 @@ class NodeClocks:
 
     @property
     def latest(self) -> float:
-        """Time at which the last node, or the server, is ready."""
-        return max(float(self.now.max()), self.server)
+        """Time at which the last node, or the server, is ready, or at which the next deadline stops that node."""
+        next_deadline = max(self.server, self._computed) + self.platform.deadline
+        return min(max(float(self.now.max()), self.server), next_deadline)
 
     def play(self, step: Step, watch: Watch | None = None) -> None:
         """Move the clocks by one step."""
@@ -106,7 +111,7 @@ class NodeClocks:
             before, p = self.now[step.who], self.platform
             ends = self._arrivals(before, step.who, step.size, p.upload, p.server_download)
             last = self.server + p.deadline if self._waits else math.inf
-            self._waits, late = False, ends > last
+            self._waits, self._computed, late = False, 0.0, ends > last
             self.late[step.who], self.missed = late, self.missed + int(late.sum())
             if late.any():
                 self._break_off(step.who[late], last)
@@ -144,6 +149,7 @@ class NodeClocks:
 
     def _begin_round(self) -> None:
         """Update which nodes are available. Returning nodes continue now."""
+        self.server, self._computed = max(self.server, self._computed), 0.0
         before, now = self.here, self.latest
         self.here = np.ones(len(self.now), bool)
         if self._presence is not None:
@@ -207,6 +213,8 @@ class NodeClocks:
         self._work = step, self.now[nodes]
         self.now[nodes] += seconds + wait
         self._gradients[nodes] += gradients
+        if p.deadline < math.inf and (self._waits or not self._rounds):
+            self._computed = float(self.now[nodes].max(initial=self._computed))
 
     def _receive(self, nodes: Ints, sizes: Ints, watch: Watch | None) -> None:
         """Send messages of the server to some nodes."""

@@ -1,8 +1,8 @@
 """A server's deadline: clients whose first message of a round comes too late are left out of the round.
 
 The clock of the described cluster knows which clients are late (`fedsim/cluster/clock.py`). Late clients stop computing
-at the
-deadline, so that gradients which they did not finish are not counted. They start the next round with the new model.
+at the deadline, so that gradients which they did not finish are not counted. They start the next round with the new
+model.
 """
 
 from __future__ import annotations

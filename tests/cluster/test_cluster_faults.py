@@ -29,9 +29,10 @@ BASE = {
     "schedule": {"horizon": 60},
     "record": {"every": 60, "metrics": ["consensus"]},
 }
+SGD = {"kind": "sgd", "step": 0.05}
 SERVER = {
     "topology": {"kind": "server", "n": 8},
-    "algorithm": {"kind": "scaffold", "local_steps": 3, "optimiser": {"kind": "sgd", "step": 0.05}},
+    "algorithm": {"kind": "scaffold", "local_steps": 3, "optimiser": SGD},
 }
 GOSSIP = {"algorithm": {"kind": "a2cid2", "step": 0.05, "eta": 0.3, "alpha_t": 0.8}}
 
@@ -159,6 +160,32 @@ def test_a_server_goes_on_without_late_clients(tmp_path):
     robust = {**SERVER["algorithm"], "kind": "fedavg", "robust": {"kind": "trimmed", "bad": 3}}
     few = played(5, {"deadline": 1.0, "compute": SLOW}, **{**SERVER, "algorithm": robust})  # 6 in time, 7 needed
     assert (few.outputs() == nobody.outputs()).all()
+
+
+def seconds_of_rounds(rounds, cluster, **changes):
+    """Return the time after the start and after each round of a method with a server."""
+    runs = (played(k, cluster, **SERVER | changes) for k in range(rounds + 1))
+    return [run.state_metrics()["cluster_seconds"] for run in runs]
+
+
+def test_the_first_deadline_counts_from_the_end_of_the_start():
+    """The start of FZooS takes 0.5 s, longer than the deadline. Every round then adds one deadline."""
+    fzoos = {"kind": "fzoos", "initial": 4, "features": 20, "length_scale": 0.5, "local_steps": 5, "optimiser": SGD}
+    seconds = seconds_of_rounds(2, {"deadline": 0.15}, algorithm=fzoos, problem={"kind": "synthetic_quadratic"})
+    assert seconds == pytest.approx([0.5, 0.65, 0.8])
+
+
+def test_a_deadline_ends_a_slow_download():
+    """Clients compute for 0.3 s, and their downloads would take 3.2 s. The time ends at the next deadline instead."""
+    slow = {"deadline": 0.5, "links": {"upload": 100, "download": 1e-4}}
+    seconds = seconds_of_rounds(4, slow, algorithm=SERVER["algorithm"] | {"kind": "fedavg"})
+    assert seconds == pytest.approx([0, 0.8, 0.8, 1.6, 1.6], abs=1e-3)
+
+
+def test_rounds_without_a_sum_have_no_deadline():
+    """Clients that only train their own models take as long as without it."""
+    local = SERVER["algorithm"] | {"kind": "local_only"}
+    assert seconds_of_rounds(2, {"deadline": 0.1}, algorithm=local) == pytest.approx([0, 0.3, 0.6])
 
 
 def test_a_deadline_does_not_concern_observations():
