@@ -76,6 +76,11 @@ def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignme
     return Assignment(value, bound, prices, chosen, chosen.sum(axis=0))
 
 
+def exact_prices(scores: NDArray, top_k: int) -> Floats:
+    """Return the optimal biases `[E]` for many tokens. A path then takes much less time than a subgradient step."""
+    return exact_assignment(scores, top_k, rounds=25).prices
+
+
 def _warm(gamma: Floats, top_k: int, rounds: int) -> Floats:
     """Return biases near the dual optimum: the best point of a subgradient method with steps `spread / sqrt(n)`."""
     bias, best, least = np.zeros(gamma.shape[1]), np.zeros(gamma.shape[1]), np.inf

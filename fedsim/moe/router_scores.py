@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import Minibatch, Nodes, Problem
 from fedsim.api.ranges import Count, Finite, Positive
+from fedsim.data.draws import generator, generators
 from fedsim.errors import InputError, Unsupported
 from fedsim.moe.selection import Selected, refuse_impossible, select
 from fedsim.moe.streams import MOVING, ScoreFunc, Workload, offsets, recorded, to_scores
@@ -183,8 +184,6 @@ class RouterScores(Problem):
         For recorded scores, and for one batch that all steps use, these are tokens of the simulation itself. If steps
         have new batches, they are other tokens. If the distribution changes, they are spread over a period.
         """
-        from fedsim.data.draws import generator
-
         parts = -(-tokens // self.tokens)
         if self.steps > 1:
             places = np.unique(np.linspace(0, self.steps - 1, parts).round().astype(int))
@@ -193,12 +192,9 @@ class RouterScores(Problem):
             return self.batch(0, generator(self._seed, "router scores")).scores
         if self.moving:
             parts = max(parts, min(self.p.period, 32)) if self.p.fresh else min(parts, self.p.period)
-        drawn = []
-        for k in range(parts):
-            fresh = generator(self._seed, "router sample", k) if self.p.fresh else None
-            logits = self._drawn(k * self.p.period // parts, fresh)[:, : -(-tokens // parts)]
-            drawn.append(to_scores(logits, self.p.score_func))
-        return np.concatenate(drawn, axis=1)
+        streams = generators(self._seed, "router sample", range(parts)) if self.p.fresh else [None] * parts
+        logits = [self._drawn(k * self.p.period // parts, fresh) for k, fresh in enumerate(streams)]
+        return to_scores(np.concatenate([part[:, : -(-tokens // parts)] for part in logits], axis=1), self.p.score_func)
 
     @cached_property
     def held_out(self) -> NDArray:
@@ -219,13 +215,13 @@ class RouterScores(Problem):
 
         The list is empty if there are too few tokens to estimate densities, or if all scores are equal.
         """
-        from fedsim.moe.oracle import exact_assignment
+        from fedsim.moe.oracle import exact_prices
         from fedsim.moe.theory import curvature
 
         layers = self.held_out if self._recorded is not None else self.held_out[:1]
         if self.top_k == self.experts or layers.shape[1] < 40 * self.experts:
             return []
-        prices = [exact_assignment(part, self.top_k).prices for part in layers]
+        prices = [exact_prices(part, self.top_k) for part in layers]
         found = [(p, curvature(part, p, self.top_k)) for p, part in zip(prices, layers, strict=True)]
         return [] if any(bend.largest == 0 for _, bend in found) else found
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from pathlib import Path
 from typing import Literal
 from zipfile import BadZipFile
@@ -19,6 +20,7 @@ ScoreFunc = Literal["sigmoid", "softmax", "sqrtsoftplus"]
 KEYS = ("step", "layer", "token")  # columns of a Parquet table that are not experts
 
 
+@lru_cache(maxsize=1)  # Samples have thousands of batches of the same step.
 def offsets(workload: Workload, size: float, experts: int, hosts: int, step: int, period: int) -> NDArray[np.float64]:
     """Return the offsets that a workload adds to the experts' logits at a step, `[E]`.
 

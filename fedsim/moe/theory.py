@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.moe.oracle import exact_assignment
+from fedsim.moe.oracle import exact_prices
 from fedsim.moe.selection import select
 
 Floats = NDArray[np.float64]
@@ -123,7 +123,7 @@ def best_fixed(scores: NDArray, top_k: int) -> Floats:
     number.
     """
     first = scores[:32768]
-    bias = exact_assignment(first, top_k).prices
+    bias = exact_prices(first, top_k)
     inverse = np.linalg.pinv(curvature(first, bias, top_k).laplacian, rcond=1e-6)
     best, least = bias, math.inf
     for _ in range(8):
