@@ -9,6 +9,7 @@ import itertools
 import os
 import random
 import sys
+import tempfile
 import traceback
 import warnings
 from contextlib import suppress
@@ -23,7 +24,7 @@ prepare()
 from search.explore import compare_processes, explore  # noqa: E402
 from search.properties import SEEN  # noqa: E402
 
-JOB = 30  # scenarios that share one job of several processes
+JOB = 50  # scenarios that share one job of several processes
 
 
 def main():
@@ -34,6 +35,8 @@ def main():
     options = parser.parse_args()
     warnings.simplefilter("error")
     gc.set_threshold(50_000, 20, 100)
+    if "TMPDIR" not in os.environ and os.access("/dev/shm", os.W_OK):
+        tempfile.tempdir = "/dev/shm"  # Every scenario writes dozens of small files.
     print(f"The first scenario is {options.first}.", flush=True)
     waiting, sizes = [], itertools.cycle((2, 3))
 
@@ -51,18 +54,25 @@ def main():
         waiting.clear()
 
     with suppress(KeyboardInterrupt, Stopped):
-        for done, number in enumerate(itertools.islice(itertools.count(options.first), options.count), start=1):
+        for number in itertools.islice(itertools.count(options.first), options.count):
             outcome = attempt(f"scenario {number}", explore, number, options.count == 1)
-            if outcome and options.mpi and SEEN["finished"] % options.mpi == 0:
+            SEEN["run"] += 1
+            # If a scenario has not finished, the next one takes its place in the job.
+            if outcome and options.mpi and (SEEN["in several processes"] + len(waiting)) * options.mpi < SEEN["run"]:
                 waiting.append(outcome)
             if len(waiting) == JOB:
                 start_job()
-            if done % 100 == 0:
-                print(f"{done} scenarios: {dict(SEEN)}", flush=True)
+            if SEEN["run"] % 100 == 0:
+                print(summary(), flush=True)
         if waiting:
             start_job()
-    print(dict(SEEN))
+    print(f"At the end, {summary()}")
     return bool(SEEN["faults"])
+
+
+def summary():
+    outcomes = "finished", "rejected", "diverged", "in several processes", "faults"
+    return f"{SEEN['run']} scenarios were run: {', '.join(f'{SEEN[name]} {name}' for name in outcomes)}."
 
 
 sys.exit(main())

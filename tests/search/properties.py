@@ -7,6 +7,7 @@ import re
 import tempfile
 import warnings
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -16,9 +17,12 @@ from search.scenarios import HORIZON, Draft, changed
 
 import fedsim
 from fedsim.columns import COUNTS
+from fedsim.scenario.load import load_study
+from fedsim.study.check import describe
+from fedsim.study.variants import map_variants
 
 SEEN = Counter()  # outcomes of all examples so far
-_REFUSALS = {}
+_BUILT = {}  # graphs and problems of plain scenarios
 
 
 class HalfWay(BaseException):
@@ -27,19 +31,29 @@ class HalfWay(BaseException):
 
 def refusal(scenario):
     """Return the message with which `check` rejects a scenario, or None. Other errors are faults."""
-    key = json.dumps(scenario, sort_keys=True)
-    if key not in _REFUSALS:
-        try:
-            with named(scenario):
-                fedsim.check(copy.deepcopy(scenario))
-            _REFUSALS[key] = None
-        except fedsim.FedsimError as error:
-            _REFUSALS[key] = str(error)
-    return _REFUSALS[key]
+    try:
+        with named(scenario):
+            fedsim.check(copy.deepcopy(scenario))
+    except fedsim.FedsimError as error:
+        return str(error)
+    return None
 
 
-def is_accepted(scenario):
-    return refusal(scenario) is None
+def is_accepted(plain):
+    """Return whether the parts of a plain scenario fit together. The draft that follows is checked in full."""
+    return _is_accepted(json.dumps(plain))
+
+
+@cache
+def _is_accepted(text):
+    # Most of the time of `check` goes into building the problem, and few different ones occur here.
+    plain = json.loads(text)
+    try:
+        with named(plain):
+            map_variants(load_study(plain), lambda prepared: describe(prepared, 1e-6), _BUILT)
+    except fedsim.FedsimError:
+        return False
+    return True
 
 
 @contextlib.contextmanager
@@ -75,7 +89,10 @@ def accepted(draft, folder):
 
 def table(result):
     """Return the metrics of a run that do not depend on the machine."""
-    return result.metrics.drop(columns="wall_seconds").astype(float).to_dict("list")
+    metrics = result.metrics
+    columns = dict(zip(metrics, metrics.to_numpy(float, na_value=np.nan).T.tolist(), strict=True))
+    del columns["wall_seconds"]
+    return columns
 
 
 def assert_same(expected, result, what, rows=slice(None)):

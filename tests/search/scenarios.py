@@ -50,8 +50,8 @@ VALUES = {
     "offline": [0.3, 0.7, {"p": 0.3, "r": 0.4}],
     "at": [[0.4], [2]],
 }
-# Keys that name files or promises of the user, that only measure real time, or that take seconds.
-NOT_DRAWN = {"L", "file", "devices", "trace", "secure_noise", "regret", "chi1", "chi2", "multipliers", "data"}
+# Keys that name files or promises of the user, or that only measure real time.
+NOT_DRAWN = {"L", "file", "devices", "trace", "secure_noise", "chi1", "chi2", "multipliers", "data"}
 # Values without which a plain scenario would diverge or take long. They are used if its kind has the key.
 SMALL = {
     "algorithm": {"eta": 0.03, "step": 0.03, "local_steps": 2, "buffer": 2, "restart_period": 3, "initial": 3}
