@@ -12,6 +12,8 @@ from fedsim.errors import InputError
 from fedsim.problems.analytic.compiled import GRADIENT, LOSS, CompiledProblem
 from fedsim.problems.analytic.record_sums import dot
 
+CACHED = 1 << 16  # number of values that fit into the cache
+
 
 @njit(GRADIENT, cache=True)
 def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
@@ -144,6 +146,28 @@ class Consensus(Quadratic):
         super().__init__(numbers[0], numbers[1], np.ones((len(values), 2)), numbers)
 
 
+@njit(cache=True)
+def _swap(values, last, draws):  # pragma: no cover - compiled
+    """Continue a Fisher-Yates shuffle of `values[: last + 1]` until the draws run out, and return the new `last`."""
+    mask, count = 2 ** int(np.log2(last) + 1) - 1, 0
+    for draw in draws:
+        mask >>= mask >> 1 >= last - count
+        draws[count] = draw & mask
+        count += draws[count] <= last - count
+    # Without branches between them, the processor waits for the memory of many swaps at once.
+    for k in range(count):
+        values[last - k], values[draws[k]] = values[draws[k]], values[last - k]
+    return last - count
+
+
+def shuffle(values: NDArray[np.float64], rng: np.random.Generator) -> None:
+    """Do the same as `rng.shuffle(values)`, but several times as fast if the values do not fit into the cache."""
+    last = len(values) - 1
+    while last > CACHED:
+        last = _swap(values, last, rng.integers(2**32, size=CACHED, dtype=np.uint32))
+    rng.shuffle(values[: last + 1])
+
+
 def random_quadratic(
     n: int, dim: int, condition: float, heterogeneity: float, diagonal: bool, rng: np.random.Generator
 ) -> Quadratic:
@@ -162,7 +186,9 @@ def random_quadratic(
     extremes = np.repeat([[values[0], values[-1]]], n, axis=0)
     if diagonal:
         curvature[:] = values
-        return Quadratic(rng.permuted(curvature, axis=1, out=curvature), centre, extremes, numbers)
+        for row in curvature:
+            shuffle(row, rng)
+        return Quadratic(curvature, centre, extremes, numbers)
     basis = np.linalg.qr(rng.standard_normal((n, dim, dim)))[0]
     curvature = np.einsum("nik,k,njk->nij", basis, values, basis)
     return Quadratic((curvature + curvature.transpose(0, 2, 1)) / 2, centre, extremes)

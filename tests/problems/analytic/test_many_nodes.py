@@ -19,7 +19,7 @@ from fedsim.data.table import Data
 from fedsim.problems.analytic import compiled, extreme_constants, least_squares
 from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.problems.analytic.logistic import Logistic
-from fedsim.problems.analytic.quadratic import Quadratic, random_quadratic
+from fedsim.problems.analytic.quadratic import Quadratic, random_quadratic, shuffle
 from fedsim.results import models
 from fedsim.topology import spectral
 from fedsim.topology.build import build
@@ -155,3 +155,14 @@ def test_bounds_of_resistances_count_all_common_neighbours(monkeypatch: pytest.M
     for together in (1 << 20, 7):
         monkeypatch.setattr(spectral, "TOGETHER", together)
         assert np.array_equal(spectral.resistance_bounds(graph, rates), expected)
+
+
+@pytest.mark.parametrize("length", [5, 2**16 + 2, 2**18, 2**18 + 1, 300_001])
+def test_fast_shuffle(length: int) -> None:
+    """The shuffle of large curvatures gives the order of NumPy, and leaves the generator in the same state."""
+    ours, numpys, values = np.random.default_rng(1), np.random.default_rng(1), np.arange(2.0 * length).reshape(2, -1)
+    expected = numpys.permuted(values, axis=1)
+    for row in values:
+        shuffle(row, ours)
+    assert np.array_equal(values, expected)
+    assert ours.bit_generator.state == numpys.bit_generator.state
