@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 
@@ -83,18 +84,20 @@ TEST_METRICS = ["test_loss", "test_accuracy"]
 def networks() -> None:
     """Rounds of FedAvg with a convolutional network, each with an evaluation."""
     job, clock = Femnist(), time.process_time
-    with_tests = job.in_fedsim(clock, metrics=TEST_METRICS)
-    report("a round of FedAvg with test metrics, against torch", with_tests, job.in_torch(clock))
-    report("the same with the default metrics, against test metrics only", job.in_fedsim(clock), with_tests)
+    with patch.dict(os.environ, FEDSIM_CORES="1"):
+        with_tests = job.in_fedsim(clock, metrics=TEST_METRICS)
+        report("a round of FedAvg with test metrics, against torch", with_tests, job.in_torch(clock))
+        report("the same with the default metrics, against test metrics only", job.in_fedsim(clock), with_tests)
 
 
 def two_cores() -> None:
-    """The same in wall time, if torch may use two threads."""
+    """The same in wall time, if both may use two threads."""
     job = Femnist()
-    ours = job.in_fedsim(time.perf_counter, metrics=TEST_METRICS)
+    with patch.dict(os.environ, FEDSIM_CORES="2", OMP_NUM_THREADS="2"):
+        ours = job.in_fedsim(time.perf_counter, metrics=TEST_METRICS)
     torch.set_num_threads(2)
     report("a round of FedAvg in wall time, against torch with two threads", ours, job.in_torch(time.perf_counter))
-    prepare()
+    torch.set_num_threads(1)
 
 
 def large_dimension() -> None:

@@ -520,6 +520,10 @@ class Problem(ABC):
         """
         return {}
 
+    def rows_at_once(self) -> int:
+        """Return the number of rows that a block should have at least. A single row may be computed twice."""
+        return 1 if self.rows_alone else 2
+
     def use(self, device: str) -> None:
         """Compute losses and gradients on this device from now on.
 

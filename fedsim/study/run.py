@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import shlex
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -12,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Problem, ProblemSpec
+from fedsim.components.threads import using_threads
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.parallel.machine import prepare as prepare_machine
@@ -30,10 +34,13 @@ from fedsim.study.rank_agreement import refuse_disagreement
 from fedsim.study.retime import retimed
 from fedsim.study.single_run import run_one
 from fedsim.study.sweep import continue_sweep, run_sweep
+from fedsim.study.worker_pool import free_cores
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
     from fedsim.topology.topology import Topology
+
+MOST_THREADS = 8  # further threads would mostly wait for the interpreter
 
 
 def run(
@@ -117,12 +124,23 @@ def _run(
         return run_sweep(study, folder, progress)
     text = study.runs[0].to_yaml() if len(study.runs) == 1 else None
     root = Path(compute_on_root(lambda: {"root": str(usable_folder(folder, study.name, text))}, transport)["root"])
-    with attach_folder_to_errors(root, own=not folder):
+    with attach_folder_to_errors(root, own=not folder), using_threads(_idle_cores()):
         if len(study.runs) > 1:
             return run_study(study, root, progress, earlier=earlier)
         single = next(iter(study.runs))
         result = retimed(single, earlier[single.folder], root) if single.folder in earlier else None
         return result or run_one(single, root, progress=progress)
+
+
+def _idle_cores() -> int:
+    """Return the number of threads for runs outside of a sweep. It is 1 if the cores may be in use."""
+    is_worker = (
+        multiprocessing.parent_process() is not None or threading.current_thread() is not threading.main_thread()
+    )
+    if is_worker or connected().size > 1 or "FEDSIM_THREADS" in os.environ:
+        return 1
+    limit = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
+    return max(1, min(free_cores(), MOST_THREADS, int(limit) if limit.isdigit() else MOST_THREADS))
 
 
 def _base_of(scenario: Path) -> Path | None:
@@ -248,7 +266,7 @@ def _resume(
     if swept:
         return continue_sweep(swept, root, progress)
     refuse_disagreement([scenario for scenario, _ in waiting], transport)
-    with attach_folder_to_errors(root, own=False):
+    with attach_folder_to_errors(root, own=False), using_threads(_idle_cores()):
         if isinstance(found, Result):
             return run_one(*waiting[0], progress=progress, again=True)
         return end_study(root, simulate(waiting, report_to(progress), progress))

@@ -135,9 +135,7 @@ class Clients:
         if before is None:
             row_bytes = self._x0[:1].numel() * self._x0.element_size()
             block_bytes = max(block_bytes, len(cohort.nodes) * row_bytes // BLOCKS_AT_START)
-        # A single row may be computed twice to get the same bits as in a block of several rows.
-        least = 1 if everybody.problem.rows_alone else 2
-        blocks = blocks_of(len(cohort.nodes), self._x0, self._block, block_bytes, least)
+        blocks = blocks_of(len(cohort.nodes), self._x0, self._block, block_bytes, everybody.problem.rows_at_once())
         members = cohort.members if len(cohort.members) < layout.n else None
         oracles = [everybody.among(cohort.nodes[rows], members) for rows in blocks]
         for prepare in network.hooks.begin_blocks:

@@ -83,9 +83,8 @@ class Rounds(Runner):
         if algorithm.declared_batch is not None:
             check(algorithm.declared_batch, problem)
         by_cohort = algorithm.plays_in_cohorts
-        self._blocks = (
-            [slice(0, layout.rows)] if by_cohort else states.blocks_of(layout.rows, x0, block, problem.block_bytes)
-        )
+        sizes = block, problem.block_bytes, max(2, problem.rows_at_once())
+        self._blocks = [slice(0, layout.rows)] if by_cohort else states.blocks_of(layout.rows, x0, *sizes)
         parts = layout, self._blocks, matrices, self.counts
         self._network = LocalNetwork(*parts) if links is None else DeviceNetwork(*parts, x0.device, links)
         self._network.routes_anywhere = algorithm.routes_anywhere

@@ -46,7 +46,7 @@ class ModelLayout:
         stays = _staying(model, [name for name, _ in (*trained, *moving)], local)
         trained.sort(key=lambda item: item[0] in stays)
         moving.sort(key=lambda item: item[0] in stays)
-        self.model = model
+        self.model, self.local = model, local
         self.names, self.trained = [name for name, _ in trained], [p for _, p in trained]
         self.shapes, self.sizes = [p.shape for p in self.trained], [p.numel() for p in self.trained]
         by_layer = groupby(trained, key=lambda item: item[0].rpartition(".")[0])

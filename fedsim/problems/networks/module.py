@@ -255,6 +255,9 @@ class ModuleProblem(HeldOut):
         """Amount of training data of each node, `[n]`: its number of records, or of labels in units of a record."""
         return self._amounts
 
+    def rows_at_once(self) -> int:
+        return self._rows.threads() if self.rows_alone else 2
+
     def take_pass(self) -> Pass:
         last, self._rows.last_pass = self._rows.last_pass, Pass()
         return last
@@ -512,9 +515,9 @@ class ModuleProblem(HeldOut):
         key = hashlib.sha256(torch.cat([x, buffers.to(x)]).numpy(force=True).data).digest()
         known = self._last_passes[1] if self._last_passes[0] == key else {}
         self._last_passes, row = (key, known), (x.to(self._device), buffers.to(self._device))
-        for node in (node for node in nodes if node not in known):
-            tally = _Tally(self.classes, self._objective)
-            loss = self._rows.one_loss(row[0], self._places[node], self._full[node], row[1], tally)
+        tallies = {node: _Tally(self.classes, self._objective) for node in nodes if node not in known}
+        records = [(self._places[node], self._full[node], tally) for node, tally in tallies.items()]
+        for (node, tally), loss in zip(tallies.items(), self._rows.losses_for_metrics(*row, records), strict=True):
             known[node] = loss.cpu(), tally.right, tally.answers
         return [known[node] for node in nodes]
 

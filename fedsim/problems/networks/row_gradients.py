@@ -11,13 +11,19 @@ The plain path (`plain.py`) defines the result. There are three shortcuts, and e
 Before a run, each shortcut takes two steps on the records of two nodes, and is only used if it agrees with the plain
 path. The comparison is deterministic and uses the same records in every process, so all of them decide alike. On the
 CPU, rows are only computed together if the bits of a row cannot depend on the other rows (see `batch_support.py`).
+
+Other rows are computed one after another, or by several threads if the run may use them (`components/threads.py`). Each
+thread has a copy of the module and performs the same operations as a single thread, so the bits stay the same.
 """
 
 from __future__ import annotations
 
+import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -25,7 +31,9 @@ import torch
 from torch.func import grad, vmap
 
 from fedsim.api.problem import NO_LONE_RECORDS, Pass, Training
-from fedsim.components.generators import follow, seeded
+from fedsim.components.generators import follow, seeded, states
+from fedsim.components.modules import copied
+from fedsim.components.threads import THREADS, SideEffect, pool_of, without_side_effects
 from fedsim.data.lazy_inputs import Items
 from fedsim.errors import InputError
 from fedsim.problems.networks.augment import Augment
@@ -41,9 +49,13 @@ from fedsim.problems.networks.side_effects import SideEffects
 CHUNK_BYTES = 1 << 28  # estimated memory that one call may use on the CPU
 SHARE = 8  # on an accelerator, one call may use the free memory divided by this number
 UNDIVIDED = 64  # an evaluation that parts would change is only divided if it is this many times larger than a part
+THREAD_BYTES = 1 << 21  # estimated memory of a batch from which threads save more time than they wait for each other
 STEP = 0.01  # length of a step in a comparison, relative to the length of the model
 
 Terms = Callable[[torch.Tensor, torch.Tensor, Augment | None], Iterable[torch.Tensor]]
+
+# The global generators belong to one thread at a time. Only a forward pass uses them.
+_GENERATORS = threading.Lock()
 
 
 class RowGradients:
@@ -86,8 +98,11 @@ class RowGradients:
         self.why_plain: str | None = "it is not compared yet"
         self.batch_support = BatchSupport(self.why_plain, 1 << 20)
         self.last_pass, self._samples, self._is_divisible = Pass(), samples, False
+        self._copies: list[RowGradients] = []  # one for each thread
+        self._is_chosen = False  # whether the choice of shortcuts is complete
         self._choose_shortcuts()
         self._channels_last = not self.why_plain and self._allows_channels_last()
+        self._is_chosen = True
         layout.load(layout.initial, layout.initial_buffers)
 
     def gradient(
@@ -103,7 +118,10 @@ class RowGradients:
                 `[rows, buffers]` for evaluation mode.
         """
         if self.batch_support.alone:
-            return self.one_by_one(x, places, weights, training if self.side_effects.any else None)
+            training = training if self.side_effects.any else None
+            if not isinstance(training, torch.Tensor) and (copies := self._copies_for(*places.shape)):
+                return self._in_threads(copies, x, places, weights, training)
+            return self.one_by_one(x, places, weights, training)
         self.last_pass = Pass(None, {self.layout.part(number): range(len(x)) for number in self._skipped})
         chunks = list(self._chunks(*weights.shape))
         if len(chunks) == 1:
@@ -163,6 +181,102 @@ class RowGradients:
             training.buffers = after
         self.last_pass = Pass(change, missing)
         return gradients
+
+    def threads(self) -> int:
+        """Return how many threads may compute rows at the same time. Their copies of the model need memory."""
+        count = min(THREADS.get(), CHUNK_BYTES // self.layout.initial.nbytes)
+        return count if count > 1 and self._is_chosen and self._allows_threads else 1
+
+    def _copies_for(self, tasks: int, records: int) -> list[RowGradients]:
+        """Return a copy of the network for each thread that computes these batches, or none if threads do not help."""
+        is_suitable = tasks > 1 and records <= self.size and records * self.batch_support.record_bytes >= THREAD_BYTES
+        count = min(tasks, self.threads()) if is_suitable else 1
+        if count == 1:
+            return []
+        self._copies += [self._copy() for _ in range(len(self._copies), count)]
+        return self._copies[:count]
+
+    def _copy(self) -> RowGradients:
+        twin, model = copy(self), copied(self.layout.model, share_frozen=True)[0]
+        twin.layout, twin._read = ModelLayout(model, self.side_effects.changes, self.layout.local), copy(self._read)
+        twin._read.model = model
+        twin.plain = Plain(twin._read, self.plain.loss)
+        return twin
+
+    @cached_property
+    def _allows_threads(self) -> bool:
+        """Whether a copy of the network in another thread has no side effects, and gives the same bits."""
+        effects, layout, loss = self.side_effects, self.layout, self.plain.loss.function
+        is_irregular = effects.writes or effects.branches or effects.merged or effects.skipped or not self.repeats
+        is_in_memory = isinstance(self._a, torch.Tensor) and self._a.device.type == "cpu"
+        if is_irregular or self.why_plain or self._read.compiled or not is_in_memory:
+            return False
+        x, places = layout.initial, self._samples.batches[0]
+
+        def trial(rows: RowGradients) -> list[torch.Tensor]:
+            gradient, weights = torch.empty_like(x), x.new_full(places.shape, 1 / len(places))
+            buffers = rows._step(x, places, weights, 0, layout.initial_buffers, gradient)
+            with rows.layout.evaluating():
+                return [gradient, buffers, rows._read_for_metrics(self._a[places])]
+
+        with seeded(), suppress(SideEffect, *FAILURES):
+            # All threads share the loss, so it must not refer to the model.
+            is_separate = type(loss).__module__.startswith("torch.nn") or copied(layout.model, loss)[1] is loss
+            twin = self._copy()
+            is_same = is_separate and all(map(torch.equal, without_side_effects(lambda: trial(twin)), trial(self)))
+            before = states()
+            with twin.layout.evaluating():
+                twin._read_for_metrics(self._a[places])
+            return is_same and states() == before
+        return False
+
+    def _in_threads(
+        self,
+        copies: list[RowGradients],
+        x: torch.Tensor,
+        places: torch.Tensor,
+        weights: torch.Tensor,
+        training: Training | None,
+    ) -> torch.Tensor:
+        """Return the result of `one_by_one`, computed by one thread for each copy of the network."""
+        gradients, before = torch.empty_like(x), x[:, :0] if training is None else training.buffers
+        after = torch.empty_like(before)
+
+        def compute(number: int) -> None:
+            for row in range(number, len(x), len(copies)):
+                seed = 0 if training is None else int(training.seeds[row])
+                after[row] = copies[number]._step(x[row], places[row], weights[row], seed, before[row], gradients[row])
+
+        with seeded(), pool_of(len(copies)) as pool:
+            list(pool.map(compute, range(len(copies))))
+        if training is not None:
+            training.buffers = after
+        self.last_pass = Pass()
+        return gradients
+
+    def _step(
+        self,
+        x: torch.Tensor,
+        places: torch.Tensor,
+        weights: torch.Tensor,
+        seed: int,
+        buffers: torch.Tensor,
+        out: torch.Tensor,
+    ) -> torch.Tensor:
+        """Write the gradient of one row to `out` while other threads compute other rows, and return its new buffers."""
+
+        def terms(places: torch.Tensor, weights: torch.Tensor, augment: Augment | None) -> Iterable[torch.Tensor]:
+            with _GENERATORS if self.side_effects.draws else ExitStack():
+                if self.side_effects.draws:
+                    follow(seed)
+                computed = list(self._terms_of_records(places, weights, augment))
+            yield from computed
+
+        self.layout.load(x, buffers)
+        self._write(*_used(places, weights), out, self._augment, terms)
+        self.plain.after_step()
+        self.layout.require_constant()
+        return self.layout.read_buffers()
 
     def _write(
         self,
@@ -245,10 +359,10 @@ class RowGradients:
         places: torch.Tensor,
         weights: torch.Tensor,
         buffers: torch.Tensor | None,
-        see: Callable[[Any, torch.Tensor], None] | None = None,
+        see: Callable[[Any, torch.Tensor], None] = lambda scores, labels: None,
+        outputs: Iterator[torch.Tensor] | None = None,
     ) -> torch.Tensor:
-        """Return the loss of one row in evaluation mode. For a metric, show outputs and labels to `see`."""
-        read, see = self._read if see is None else self._read_for_metrics, see or (lambda scores, labels: None)
+        """Return the loss of one row in evaluation mode. For a metric, take the `outputs` and show them to `see`."""
         places, weights = _used(places, weights)
         total = x.new_zeros(())
         with self.evaluating(x, buffers):
@@ -257,10 +371,18 @@ class RowGradients:
                     total += weight * self.plain.measure(self._a, self._b, chosen, self.evaluation_size, see)
                 return total
             for chosen, part in zip(places.split(self.size), weights.split(self.size), strict=True):
-                output, label = read(self._a[chosen]), self._b[chosen]
+                output, label = self._read(self._a[chosen]) if outputs is None else next(outputs), self._b[chosen]
                 total += (part * self._per_record(output, label)).sum()
                 see(output, label)
         return total
+
+    def losses_for_metrics(
+        self, x: torch.Tensor, buffers: torch.Tensor, nodes: Sequence[tuple[torch.Tensor, torch.Tensor, Any]]
+    ) -> list[torch.Tensor]:
+        """Return the losses of one model on several nodes, each given as (places, weights, see) of `one_loss`."""
+        parts = [part for places, weights, _ in nodes for part in _used(places, weights)[0].split(self.size)]
+        outputs = self._outputs(x, buffers, self._a, parts)
+        return [self.one_loss(x, places, weights, buffers, see, outputs) for places, weights, see in nodes]
 
     def measure(
         self,
@@ -271,18 +393,40 @@ class RowGradients:
     ) -> float:
         """Return the loss of a model on `records` (inputs, labels, places), and show outputs and labels to `see`."""
         a, b, places = records
+        parts = places.split(self.size)
+        outputs = self._outputs(x, buffers, a, parts)
         with torch.no_grad(), self.evaluating(x, buffers):
             if self.why_plain:
                 return float(self.plain.measure(a, b, places, self.evaluation_size, see))
             total = count = 0.0
-            for part in places.split(self.size):
-                output, label = self._read_for_metrics(a[part]), b[part]
+            for output, label in zip(outputs, (b[part] for part in parts), strict=True):
                 amounts = self.plain.loss.amounts(label)
                 total += float((self._per_record(output, label).double() * amounts).sum())
                 count += float(amounts.sum())
                 see(output, label)
         return total / count if count else 0.0
 
+    def _outputs(
+        self, x: torch.Tensor, buffers: torch.Tensor, a: torch.Tensor | Items, parts: Sequence[torch.Tensor]
+    ) -> Iterator[torch.Tensor]:
+        """Return the outputs of a model for each part of the records `a`. Iterate over them within `evaluating`."""
+        copies = self._copies_for(len(parts), max(map(len, parts), default=0)) if isinstance(a, torch.Tensor) else []
+        if not copies:
+            return (self._read_for_metrics(a[part]) for part in parts)
+        for rows in copies:
+            rows.layout.load(x, buffers)
+
+        def output(rows: RowGradients, part: torch.Tensor) -> torch.Tensor:
+            with rows.layout.evaluating():
+                return rows._read_for_metrics(a[part])
+
+        def group(begin: int) -> list[torch.Tensor]:
+            with pool_of(len(copies)) as pool:
+                return list(pool.map(output, copies, parts[begin : begin + len(copies)]))
+
+        return (one for begin in range(0, len(parts), len(copies)) for one in group(begin))
+
+    @torch.no_grad()
     def _read_for_metrics(self, a: torch.Tensor) -> torch.Tensor:
         return self._read(a.to(memory_format=torch.channels_last) if self._channels_last else a)
 
