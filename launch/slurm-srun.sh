@@ -10,19 +10,7 @@ set -euo pipefail
 export OMP_NUM_THREADS=1
 if [[ "${1:-}" != resume ]]; then # `resume FOLDER` instead of a scenario continues a run
   set -- run "$@"
-  # After a preemption or a failed host, Slurm starts this script again. The run then continues in its folder.
-  if ((${SLURM_RESTART_COUNT:-0})); then
-    folder='' options=() before=''
-    for word in "$@"; do
-      case "$before $word" in
-        "--folder "* | *" --folder="*) folder=${word#--folder=} ;;
-        "--hook "* | *" --hook" | *" --hook="* | *" --json" | *" --no-progress" | *" --no-plot") options+=("$word") ;;
-      esac
-      before=$word
-    done
-    : "${folder:?this job was requeued, but has no --folder. Submit it again with: resume runs/NAME}"
-    [[ ! -e $folder/run.json && ! -e $folder/study.json ]] || set -- resume "$folder" "${options[@]}"
-  fi
+  ((${SLURM_RESTART_COUNT:-0} == 0)) || set -- "$@" --requeued # after a preemption or a failed host
 fi
 set -x
 # Set SLURM_MPI to pmix or pmi2. `srun --mpi=list` must have it, and the MPI that `fedsim doctor` names must support it.

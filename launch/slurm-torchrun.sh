@@ -12,19 +12,7 @@ processes=${SLURM_GPUS_ON_NODE:-${SLURM_CPUS_PER_TASK:?give sbatch --cpus-per-ta
 hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
 if [[ "${1:-}" != resume ]]; then # `resume FOLDER` instead of a scenario continues a run
   set -- run "$@"
-  # After a preemption or a failed host, Slurm starts this script again. The run then continues in its folder.
-  if ((${SLURM_RESTART_COUNT:-0})); then
-    folder='' options=() before=''
-    for word in "$@"; do
-      case "$before $word" in
-        "--folder "* | *" --folder="*) folder=${word#--folder=} ;;
-        "--hook "* | *" --hook" | *" --hook="* | *" --json" | *" --no-progress" | *" --no-plot") options+=("$word") ;;
-      esac
-      before=$word
-    done
-    : "${folder:?this job was requeued, but has no --folder. Submit it again with: resume runs/NAME}"
-    [[ ! -e $folder/run.json && ! -e $folder/study.json ]] || set -- resume "$folder" "${options[@]}"
-  fi
+  ((${SLURM_RESTART_COUNT:-0} == 0)) || set -- "$@" --requeued # after a preemption or a failed host
 fi
 # After SIGTERM, processes have 60 seconds to save a checkpoint (default: 30). Older versions of torch ignore this.
 export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=60

@@ -12,7 +12,7 @@ import typer
 from fedsim.cli.arguments import Hooks, Json, NoPlot, NoProgress, Overrides, ScenarioFile, ScenarioOrFolder, Short
 from fedsim.cli.job import leads, summarised
 from fedsim.cli.printing import print_result
-from fedsim.results.folder import to_json
+from fedsim.results.folder import RUN, to_json
 
 
 def run(
@@ -20,6 +20,9 @@ def run(
     overrides: Overrides = None,
     short: Short = False,
     folder: Annotated[Path | None, typer.Option(help="Folder for the results (default runs/NAME).")] = None,
+    requeued: Annotated[
+        bool, typer.Option("--requeued", help="A scheduler repeats this command: resume --folder if it has a run.")
+    ] = False,
     hook: Hooks = None,
     as_json: Json = False,
     no_progress: NoProgress = False,
@@ -32,12 +35,29 @@ def run(
     with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
         import fedsim.study.run  # On a new installation, this import compiles code.
 
-        result = fedsim.study.run.run(
-            scenario, overrides=overrides or (), short=short, folder=folder, progress=progress
-        )
+        if requeued and (started := _started(folder)):
+            result = fedsim.study.run.resume(started, progress=progress)
+        else:
+            result = fedsim.study.run.run(
+                scenario, overrides=overrides or (), short=short, folder=folder, progress=progress
+            )
     if not leads():
         return
     print_result(result, as_json, pictures=not no_plot)
+
+
+def _started(folder: Path | None) -> Path | None:
+    """Return the folder of a requeued job, or None if its first attempt has left no run there."""
+    from fedsim.errors import InputError
+    from fedsim.parallel.collectives import compute_on_root, connected
+    from fedsim.results.result import STUDY
+
+    def look() -> dict[str, bool]:
+        if folder is None:
+            raise InputError("this job was requeued, but has no --folder. Submit it again with: resume runs/NAME")
+        return {"has_run": (folder / RUN).exists() or (folder / STUDY).exists()}
+
+    return folder if compute_on_root(look, connected())["has_run"] else None
 
 
 def flower(

@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from launching import BIN, MPIRUN, STARTED, needs_mpi, with_horizon
+from launching import BIN, MPIRUN, STARTED, cli, needs_mpi, with_horizon
 
 import fedsim
 from fedsim.errors import RunError
@@ -141,7 +141,7 @@ def test_torchrun_under_slurm_starts_a_process_per_gpu_or_core(tmp_path, gpus, p
 
 @pytest.mark.parametrize("script", ["slurm-srun.sh", "slurm-torchrun.sh"])
 def test_a_requeued_job_continues_in_its_folder(tmp_path, script):
-    """After a restart, the job resumes with its hooks. It starts anew only if the first attempt has left nothing."""
+    """After a restart, the job resumes. It starts anew only if the first attempt has left nothing."""
     for name, body in (("scontrol", "echo first"), ("srun", 'echo "$@"')):
         (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
         (tmp_path / name).chmod(0o755)
@@ -150,13 +150,17 @@ def test_a_requeued_job_continues_in_its_folder(tmp_path, script):
 
     def submit(*arguments):
         line = [LAUNCH / script, "s.yaml", *arguments]
-        return subprocess.run(line, env=environment, cwd=tmp_path, capture_output=True, text=True)
+        words = subprocess.run(line, env=environment, cwd=tmp_path, capture_output=True, text=True).stdout.split()
+        return cli(*words[words.index("run") :], "--no-plot", cwd=tmp_path)
 
-    assert submit("--folder", "out").stdout.endswith(" run s.yaml --folder out\n")
-    (tmp_path / "out").mkdir()
-    (tmp_path / "out" / "run.json").touch()
-    assert submit("seed=1", "--folder", "out", "--hook", "a.py:b").stdout.endswith(" resume out --hook a.py:b\n")
-    assert submit("--folder=out", "--short").stdout.endswith(" resume out\n")
+    (tmp_path / "s.yaml").write_text(
+        "{topology: {kind: ring, n: 4}, problem: {kind: quadratic}, algorithm: {kind: extra, eta: 0.001},"
+        " schedule: {horizon: 4}, checkpoint: {every: 2}}"
+    )
+    assert submit("--folder", "out").returncode == 0
+    with_horizon(tmp_path / "out", 4, 6)
+    assert submit("seed=0", "--folder=out").returncode == 0
+    assert fedsim.load(tmp_path / "out").metrics["round"].tolist() == list(range(7))
     assert "requeued, but has no --folder" in submit().stderr
 
 
