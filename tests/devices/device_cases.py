@@ -14,6 +14,7 @@ import fedsim
 # of single records.
 WITHOUT_NETWORKS = {"dadao", "continuized", "msda", "adom_plus", "admm", "moe_training", "router_replay"}
 WITHOUT_NETWORKS |= {"diff2_gd", "diff2_bvr_l_sgd", "dp_gd", "dp_sgd", "dp_srm"}
+# DANE needs L. The others need the problems ridge_tuning and allocation, and only networks compute on a device.
 WITHOUT_NETWORKS |= {"dane", "fednest", "dual_diffusion"}
 DATA = {"kind": "synthetic_classification", "samples": 12, "dim": 6, "classes": 3}
 UNEQUAL = {"kind": "dirichlet", "alpha": 1, "min_size": 4}
@@ -117,6 +118,10 @@ CASES = {
     "fedavg-weights": case({**FEDAVG, "participants": 3}, problem=mlp(weights=[1, 2, 3, 4, 5])),
     "fedavg-krum": case({**FEDAVG, "robust": {"kind": "krum", "bad": 1}}, adversary={"nodes": [1], "kind": "alie"}),
     "fedavg-median": case({**FEDAVG, "robust": {"kind": "median"}}, adversary={"nodes": [1]}),
+    "fedavg-nearest": case(
+        {**FEDAVG, "robust": {"kind": "nearest_neighbours", "bad": 1, "then": {"kind": "median"}}},
+        adversary={"nodes": [1]},
+    ),
     "fedavg-deadline": case(FEDAVG, cluster={**CLUSTER, "deadline": 0.3}),
     "fedavg-offline": case(FEDAVG, cluster={**CLUSTER, "offline": 0.3}),
     "fedavg-stop": case(FEDAVG, stop={"gradients": 25}),
