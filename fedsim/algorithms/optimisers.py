@@ -58,6 +58,8 @@ class _Rule(ABC):
             missing: for tensors of a network, the rows in which they got no gradient. By default, these are the tensors
                 that got none in the trial steps of the model. They are still updated in rows in which g is not 0.
         """
+        if not (missing or self._skipped):
+            return self._step(x, g, moments, k, step, reuse)
         kept: list[tuple[Any, torch.Tensor]] = []
         rows = max(len(x), len(g))
         for (begin, end), chosen in (dict.fromkeys(self._skipped, range(rows)) if missing is None else missing).items():

@@ -562,7 +562,7 @@ class SyncAlgorithm(Algorithm):
     def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
         """Return the output model of every node, `[rows, dim]`. It is only observed and not counted as cost."""
         # A model that is declared `Shared` has one row for all nodes.
-        return s.x.expand(len(f.nodes), -1) if len(s.x) == 1 else s.x
+        return s.x.expand(len(f.nodes), -1) if s.x.shape[0] == 1 else s.x
 
     async def final_model(self, s: Any, f: Oracle) -> torch.Tensor:
         """Return the final models. Override it if they need a request. It is only observed and not counted as cost."""

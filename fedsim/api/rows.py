@@ -90,12 +90,12 @@ def _square(values, point, row, k):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def _square_sums(values, point):  # pragma: no cover - compiled
-    """Return `sums((values - point) ** 2)` in double precision, over the columns that `point` has. Empty: it is 0."""
-    out, dim = np.empty(values.shape[0], np.float64), len(point) or values.shape[1]
+def _square_sums(values, points):  # pragma: no cover - compiled
+    """Return `sums((values - points) ** 2)` in double precision. Points without columns are the origin."""
+    out, dim = np.empty(values.shape[0], np.float64), points.shape[1] or values.shape[1]
     for row in range(values.shape[0]):
         a, b, c, d = 0.0, 0.0, 0.0, 0.0
-        k = 0
+        k, point = 0, points[row % len(points)]
         while k + 4 <= dim:
             a += _square(values, point, row, k)
             b += _square(values, point, row, k + 1)
@@ -109,12 +109,12 @@ def _square_sums(values, point):  # pragma: no cover - compiled
     return out
 
 
-ORIGIN = np.empty(0)
+ORIGIN = np.empty((1, 0))
 
 
-def squared_distances(values: NDArray, point: NDArray) -> NDArray[np.float64]:
-    """Return `||v_i - point||^2` of each row. Columns beyond the length of the point are left out."""
-    return _square_sums(np.ascontiguousarray(values), np.ascontiguousarray(point, dtype=np.float64))
+def squared_distances(values: NDArray, points: NDArray) -> NDArray[np.float64]:
+    """Return `||v_i - p_i||^2` of each row. The `points [count, dim]` repeat, and columns beyond dim are left out."""
+    return _square_sums(np.ascontiguousarray(values), np.ascontiguousarray(points, dtype=np.float64))
 
 
 def squares(values: torch.Tensor) -> torch.Tensor:

@@ -84,13 +84,12 @@ class BlockOracle(Block):
         self.counts.gradients += len(self.nodes)
         self.counts.samples += self._all_records if batch is None else batch.records
         self.note(slice(None), batch)
-        all_rows = np.arange(len(self.nodes))
         if not self.hooks.computing:
-            return self._gradient_of(x, all_rows, batch)
+            return self._gradient_of(x, slice(None), batch)
         with ExitStack() as contexts:
             for computing in self.hooks.computing:
                 contexts.enter_context(computing(len(self.nodes)))
-            return self._gradient_of(x, all_rows, batch)
+            return self._gradient_of(x, slice(None), batch)
 
     def _custom_gradient(
         self,
@@ -160,14 +159,14 @@ class BlockOracle(Block):
         for count in np.unique(passes[passes > 0]).tolist():
             self.note(chosen[passes == count], batch, count)
 
-    def _gradient_of(self, x: torch.Tensor, chosen: NDArray[np.int64], batch: Minibatch | None) -> torch.Tensor:
+    def _gradient_of(self, x: torch.Tensor, chosen: NDArray[np.int64] | slice, batch: Minibatch | None) -> torch.Tensor:
         """Return the gradients of some rows of the block at given points and records."""
         nodes = self.nodes[chosen]
         if not len(nodes):
             self._skip_draw(batch)
             return torch.zeros_like(x)
         if self.problem.trains:
-            return self._trained(x, chosen, batch)
+            return self._trained(x, np.arange(len(self.nodes))[chosen], batch)
         if len(nodes) > 1 or self.problem.rows_alone:
             return self.problem.gradient(x, nodes, batch)
         twice = None if batch is None else batch.of(np.zeros(2, np.int64))
@@ -330,7 +329,7 @@ class BlockOracle(Block):
 
     def _one_row_each(self, x: torch.Tensor, what: str) -> torch.Tensor:
         wanted = len(self.nodes), self.problem.dim
-        if tuple(x.shape) == wanted:
+        if x.shape == wanted:
             return x
         if tuple(x.shape) == (1, self.problem.dim):
             return x.expand(wanted).contiguous()

@@ -46,6 +46,11 @@ class Runner(Protocol):
     def now(self) -> float:
         """Number of completed rounds, or virtual time."""
 
+    @property
+    def may_run_ahead(self) -> bool:
+        """Whether a run that fails at an earlier observation would keep nothing of later steps but their counts."""
+        return False
+
     @abstractmethod
     def start(self) -> None:
         """Set the initial state, and compile the kernels."""

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from fedsim.engine.cohort import Cohort
     from fedsim.parallel.layout import Layout
 
+FEW = 1 << 12  # numbers of a tensor up to which NumPy checks them faster than torch
+
 
 @cache
 def state_fields(state: type) -> dict[str, bool]:
@@ -143,28 +145,35 @@ def refuse_divergence(states: Sequence[Any], nodes: Sequence[Ints], number: int)
         Diverged: a row, or a shared value, is no longer finite.
     """
     for state, own in zip(states, nodes, strict=True):
-        for name, value, is_rows in parts_of(state):
-            if isinstance(value, np.ndarray | Request):
+        for name, is_rows in state_fields(type(state)).items():
+            value = getattr(state, name)
+            if isinstance(value, torch.Tensor):
+                if is_rows and value.shape[:1] != own.shape:
+                    raise RunError(
+                        f"{type(state).__name__}.{name} has shape {tuple(value.shape)} after round {number}."
+                        f" Return one row for each of the {len(own)} nodes of this block"
+                    )
+                if value.is_floating_point() and not _finite(value):
+                    bad = ~value.reshape(len(value), -1).isfinite().all(dim=1)
+                    whose = f" of node {int(own[int(bad.nonzero()[0, 0])])}" if is_rows else ""
+                    raise Diverged(f"{name}{whose} is no longer finite after round {number}: the run diverges")
+            elif value is not None and isinstance(value, np.ndarray | Request):
                 such = "use torch.from_numpy" if isinstance(value, np.ndarray) else "await the request"
                 raise RunError(
                     f"{type(state).__name__}.{name} is {type(value).__name__} after round {number}. To return a tensor,"
                     f" {such}"
                 )
-            if is_rows and isinstance(value, torch.Tensor) and (value.dim() == 0 or value.shape[0] != len(own)):
-                raise RunError(
-                    f"{type(state).__name__}.{name} has shape {tuple(value.shape)} after round {number}."
-                    f" Return one row for each of the {len(own)} nodes of this block"
-                )
-            if not isinstance(value, torch.Tensor) or not value.is_floating_point() or _finite(value):
-                continue
-            bad = ~value.reshape(len(value), -1).isfinite().all(dim=1)
-            whose = f" of node {int(own[int(bad.nonzero()[0, 0])])}" if is_rows else ""
-            raise Diverged(f"{name}{whose} is no longer finite after round {number}: the run diverges")
 
 
 def _finite(value: torch.Tensor) -> bool:
-    """Return whether all numbers are finite. Their sum shows it quickly, unless it overflows."""
-    return math.isfinite(value.sum().item()) or bool(value.isfinite().all())
+    """Return whether all numbers are finite. A sum shows it quickly, unless it overflows."""
+    # For the few numbers of a small run, the calls of torch would take as long as a gradient.
+    if value.dtype is torch.float64 and value.is_cpu and value.numel() < FEW and not value.requires_grad:
+        numbers = value.numpy()
+        total = np.vdot(numbers, numbers)
+    else:
+        total = value.sum().item()
+    return math.isfinite(total) or bool(value.isfinite().all())
 
 
 def whole(values: Sequence[Any]) -> NDArray | Kept:

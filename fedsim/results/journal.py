@@ -81,17 +81,21 @@ class Journal:
             self._recorder = Recorder(self._files.path, keep=rows)
             self._files.write_run(facts)
 
-    def observe(self, row: dict[str, Any]) -> None:
-        """Write one row of metrics, unless it repeats the last one because a budget allowed no further step."""
+    def observe(self, row: dict[str, Any], is_last: bool = True) -> None:
+        """Write one row of metrics, unless it repeats the last one because a budget allowed no further step.
+
+        Readers see the rows of a group as soon as one of them `is_last`.
+        """
         assert self._recorder is not None
-        if self._recorder.ends_with(row):
-            return
         try:
             if self._recorder.lacks(row):
                 # Checkpoints are only valid together with the table that they belong to.
                 self._files.remove_checkpoints()
                 self._recorder.add_columns(row)
-            self._recorder.append(row)
+            if not self._recorder.ends_with(row):
+                self._recorder.append(row)
+            if is_last:
+                self._recorder.flush()
         except OSError as error:
             raise unwritable(self._files.path, error) from error
 

@@ -23,7 +23,7 @@ LARGEST = 2**63
 
 
 class Recorder:
-    """Appends one row per observation to `metrics.arrows`; every row is on disk when `append` returns.
+    """Appends one row per observation to `metrics.arrows`; all rows are on disk when `flush` returns.
 
     The columns are those of the first row (numbers only; int stays int64, float stays float64). `add_columns` adds
     others.
@@ -69,7 +69,11 @@ class Recorder:
         if not self._rows:
             return False
         last = self._rows[-1]
-        return all(last.get(name) == value for name, value in row.items() if name != "wall_seconds")
+        # The first column is the clock, in which nearly all rows differ.
+        clock = next(iter(row))
+        return last.get(clock) == row[clock] and all(
+            last.get(name) == row[name] for name in row.keys() - {"wall_seconds"}
+        )
 
     def lacks(self, row: dict[str, Any]) -> bool:
         """Return whether a row has metrics of an app that earlier rows did not have.
@@ -94,8 +98,12 @@ class Recorder:
             self._open([row])
         else:
             self._stream.write(self._message(row))
-            self._stream.flush()
         self._rows.append(row)
+
+    def flush(self) -> None:
+        """Make the rows so far visible to readers."""
+        if self._stream is not None:
+            self._stream.flush()
 
     def close(self) -> None:
         """Turn the stream into `metrics.parquet` (temporary name, then renamed) and remove the stream."""
@@ -132,8 +140,10 @@ class Recorder:
     def _message(self, row: dict[str, Any]) -> pa.Buffer | bytes:
         """Return a row in the format of an Arrow stream."""
         if self._packed and tuple(row) == self._names and tuple(map(type, row.values())) == self._types:
-            with contextlib.suppress(struct.error):  # Arrow reports a count that is too large.
+            try:
                 return self._packed(*row.values())
+            except struct.error:
+                pass  # Arrow reports a count that is too large.
         return _batch([row], self._schema).serialize()
 
 
@@ -153,20 +163,22 @@ def _batch(rows: list[dict[str, Any]], schema: pa.Schema) -> pa.RecordBatch:
     """Return rows as columns of the schema's types. A key that a row lacks is null there."""
     import pyarrow as pa
 
-    columns = [_column([row.get(field.name) for row in rows], field.type) for field in schema]
+    columns = [
+        _column([row.get(name) for row in rows], kind) for name, kind in zip(schema.names, schema.types, strict=True)
+    ]
     return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 
-def _column(values: list[Any], type: pa.DataType) -> pa.Array:
+def _column(values: list[Any], kind: pa.DataType) -> pa.Array:
     import pyarrow as pa
 
     # `pa.array` imports pandas, which takes longer than many a run. Numbers of the column's own type do not need it.
-    classes = {value.__class__ for value in values}
-    if all(issubclass(cls, float) for cls in classes) and type == pa.float64():
-        return pa.Array.from_buffers(type, len(values), [None, pa.py_buffer(array("d", values))])
-    if classes == {int} and -LARGEST <= min(values) <= max(values) < LARGEST and type == pa.int64():
-        return pa.Array.from_buffers(type, len(values), [None, pa.py_buffer(array("q", values))])
-    return pa.array(values, type=type)
+    classes = set(map(type, values))
+    if all(issubclass(cls, float) for cls in classes) and kind == pa.float64():
+        return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(array("d", values))])
+    if classes == {int} and -LARGEST <= min(values) <= max(values) < LARGEST and kind == pa.int64():
+        return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(array("q", values))])
+    return pa.array(values, type=kind)
 
 
 def seal_of(rows: Iterable[dict[str, Any]]) -> str:

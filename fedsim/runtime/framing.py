@@ -6,7 +6,7 @@ import math
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -40,6 +40,16 @@ def most_frames(p: Prepared) -> int:
     return most if most > 2 else 0
 
 
+class Frame(NamedTuple):
+    """The errors of the nodes and the traffic of the edges at an observation, with the stride at that time."""
+
+    row: int
+    stride: int
+    clock: float
+    log_error: NDArray[np.float16]
+    traffic: NDArray[np.float32]
+
+
 class Framer:
     """Keeps every `stride`-th observation and the last one. All ranks call it, and rank 0 writes.
 
@@ -58,31 +68,37 @@ class Framer:
         self._most = 0 if done and traffic is None else most_frames(p)
         self._count, self._clock, self._stride, self._written = done, math.nan, 1, time.monotonic()
         self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
-        self._offset = np.zeros(1)
+        self._offset, self._kept_stride = np.zeros(1), 0
         if self._most and traffic is not None:
             self._offset = traffic - self._traffic()
             if p.layout.rank == 0 and (saved := read_frames(folder)):
                 frames = zip(saved.clock, saved.log_error, saved.bytes, strict=True)
                 self._frames = {int(row): frame for row, frame in zip(saved.rows, frames, strict=True) if row < done}
 
-    def observed(self, x: torch.Tensor, clock: float) -> None:
-        """Take a frame of the models that the observer has just seen, if one is due."""
+    def take(self, x: torch.Tensor, clock: float) -> Frame | None:
+        """Return a frame of the models of an observation on rank 0, if one is due."""
         # If a budget allows no further step, the last observation is repeated, but not recorded again.
         if clock == self._clock:
-            return
+            return None
         row, self._count, self._clock = self._count, self._count + 1, clock
         while self._most and row // self._stride >= self._most - 1:
             self._stride *= 2
-        if self._most and row % self._stride == 0:
-            self._add(x, self._observer.mean)
-            if time.monotonic() - self._written > PAUSE:
-                self.write()
+        return self._frame_of(x) if self._most and row % self._stride == 0 else None
+
+    def keep(self, frame: Frame | None) -> None:
+        """Add the frame of an observation that has been recorded."""
+        if frame is None:
+            return
+        if frame.stride != self._kept_stride:
+            self._frames = {row: kept for row, kept in self._frames.items() if row % frame.stride == 0}
+        self._frames[frame.row], self._kept_stride = (frame.clock, frame.log_error, frame.traffic), frame.stride
+        if time.monotonic() - self._written > PAUSE:
+            self.write()
 
     def ended(self) -> None:
-        """Take the frame of the last observation, if it is missing."""
+        """Add the frame of the last observation, if it is missing."""
         if self._most and (self._count - 1) % self._stride:
-            x = self._runner.outputs()
-            self._add(x, self._observer.mean_of(x))
+            self.keep(self._frame_of(self._runner.outputs()))
 
     def saved(self) -> dict[str, NDArray[Any]]:
         """Write the frames, and return what a checkpoint needs to continue them."""
@@ -90,18 +106,18 @@ class Framer:
         return {TRAFFIC: self._traffic()} if self._most else {}
 
     def _traffic(self) -> NDArray[np.float64]:
+        if self._p.layout.size == 1:
+            return self._offset + self._runner.traffic()
         parts = self._p.layout.transport.all_gather(as_bytes(self._runner.traffic()))
         return sum((part.view(np.float64) for part in parts), self._offset)
 
-    def _add(self, x: torch.Tensor, mean: torch.Tensor | None) -> None:
-        assert mean is not None
-        errors, traffic = gather_rows(self._observer.errors(x, mean), self._p.layout), self._traffic()
+    def _frame_of(self, x: torch.Tensor) -> Frame | None:
+        errors, traffic = gather_rows(self._observer.errors(x), self._p.layout), self._traffic()
         if errors is None:
-            return
+            return None
         with np.errstate(all="ignore"):
-            frame = np.log10(errors[self._p.topology.position]).astype(np.float16), traffic.astype(np.float32)
-        self._frames = {row: kept for row, kept in self._frames.items() if row % self._stride == 0}
-        self._frames[self._count - 1] = self._clock, *frame
+            arrays = np.log10(errors[self._p.topology.position]).astype(np.float16), traffic.astype(np.float32)
+        return Frame(self._count - 1, self._stride, self._clock, *arrays)
 
     def write(self) -> None:
         """Replace the file. This needs no other rank. A full disk is left to the files that matter."""

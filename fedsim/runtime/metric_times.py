@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
 
 from fedsim.errors import InputError, few
+from fedsim.parallel.machine import COMPILATION
 
+Value = TypeVar("Value")
 NOTICEABLE = 10.0  # seconds of metrics from which on a user may want to save them
 
 
@@ -40,6 +44,13 @@ class MetricTimes:
             for name, interval in self._intervals.items()
             if math.floor(now / interval + 1e-9) == math.floor((now - self._every) / interval + 1e-9)
         ]
+
+    def timed(self, name: str, compute: Callable[..., Value], *arguments: Any) -> Value:
+        """Return `compute(*arguments)`, and add its time, without compilation, to that of the metric."""
+        begun = time.perf_counter() - COMPILATION.seconds
+        value = compute(*arguments)
+        self.seconds[name] += time.perf_counter() - COMPILATION.seconds - begun
+        return value
 
     def advise(self, computing: float) -> None:
         """Say once how to save time, if the metrics have taken longer than these seconds of optimisation."""

@@ -17,7 +17,6 @@ nodes leave these out, and every node is compared with its own row of the soluti
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -34,8 +33,8 @@ from fedsim.components.generators import seeded
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.sums import total, total_of_array, total_of_equal
 from fedsim.errors import InputError, did_you_mean, few
-from fedsim.parallel.machine import COMPILATION
 from fedsim.parallel.transport import as_bytes
+from fedsim.problems.analytic.compiled import CompiledProblem
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.minimiser import minimiser
 from fedsim.runtime.metric_times import MetricTimes
@@ -119,6 +118,7 @@ class Observer:
         if attack is not None or problem.unseen_clients:
             self._left_out |= attack is not None and attack.bad(layout.n)
             self._leave_out(self._left_out)
+        self._has_own_metrics = own is not None
         extra = problem.metrics() if own is None else own
         self._extra: Mapping[str, Callable[[torch.Tensor], float | None]] = extra
         self._local = {} if own is not None else dict(problem.local_metrics())
@@ -140,7 +140,6 @@ class Observer:
                 "or remove the step"
             )
         self._step = step if step is not None else _default_step(problem)
-        self.mean: torch.Tensor | None = None  # of all models `[1, dim + buffers]`, when they were last observed
         self._least: float | None = None  # objective at the optimum
         self._refuse_unknown()
         self.times = MetricTimes(self.names, {}, 1.0)
@@ -190,15 +189,46 @@ class Observer:
 
         If all nodes have the server's model, x is one expanded row, which is evaluated only once.
         """
-        self.mean = self.common(x)
-        models = {"": _Models(x, self.mean, {})}
-        values: dict[str, float | None] = {}
-        with self._repeatable():
-            for name in self.names:
-                begun = time.perf_counter() - COMPILATION.seconds
-                values[name] = None if name in skipped else self._of_model(name, models)
-                self.times.seconds[name] += time.perf_counter() - COMPILATION.seconds - begun
+        values: dict[str, float | None] = dict.fromkeys(self.names)
+        if names := [name for name in self.names if name not in skipped]:
+            values |= self._values(names, x, self.common(x))
         return values
+
+    def _values(self, names: Sequence[str], x: torch.Tensor, common: torch.Tensor) -> dict[str, float | None]:
+        models = {"": _Models(x, common, {})}
+        with self._repeatable():
+            return {name: self.times.timed(name, self._of_model, name, models) for name in names}
+
+    @property
+    def needs_only_models(self) -> bool:
+        """Whether the metrics are known to depend on nothing but the nodes' models, so that they can wait."""
+        is_plain = self._is_builtin and not (self._models or self._private or self._has_own_metrics)
+        has_custom_scores = self._scores is not None and bool(self._scores.custom)
+        return (
+            is_plain
+            and not has_custom_scores
+            and isinstance(vars(self._problem).get("smooth", self._problem), CompiledProblem)
+        )
+
+    def of_group(self, xs: Sequence[torch.Tensor], names: Sequence[str]) -> list[dict[str, float | None]]:
+        """Return these metrics for the models of several observations, if `needs_only_models`.
+
+        The default metrics take one call each. Sums over nodes treat the observations as further columns, so the
+        values are those of single observations, bit for bit.
+        """
+        first = xs[0]
+        stack = repeated(torch.stack([x[:1] for x in xs], 1), len(first)) if alike(first) else torch.stack([*xs], 1)
+        means = self.mean_of(stack.flatten(1)).reshape(len(xs), -1)
+        together = {
+            "distance": (self._mean_squares, stack, self.optimum),
+            "consensus": (self._mean_squares, stack, means),
+            "loss": (self._objectives, means),
+        }
+        columns = {name: self.times.timed(name, *together[name]).tolist() for name in names if name in together}
+        rows = [{name: column[k] for name, column in columns.items()} for k in range(len(xs))]
+        if others := [name for name in names if name not in columns]:
+            rows = [row | self._values(others, x, mean[None]) for row, x, mean in zip(rows, xs, means, strict=True)]
+        return rows
 
     def common(self, x: torch.Tensor) -> torch.Tensor:
         """Return the server's model if the algorithm names one, and otherwise the mean of x, `[1, dim + buffers]`."""
@@ -295,10 +325,18 @@ class Observer:
 
     def objective(self, mean: torch.Tensor) -> float:
         """Return `(1/n) sum f_i + r` at one point `[1, dim]`."""
-        smooth = self._mean_number(self._problem.loss(mean, self._layout.nodes).numpy(force=True))
-        smooth = smooth / self._mean_scale if self._problem.unseen_clients else smooth
-        has_term = self._problem.has_composite or not self._is_builtin
-        return float(smooth + self._problem.composite(mean).numpy(force=True)[0] if has_term else smooth)
+        return float(self._objectives(mean)[0])
+
+    def _objectives(self, points: torch.Tensor) -> NDArray:
+        """Return the objective at each of the `points [count, dim]`."""
+        problem, nodes, count = self._problem, self._layout.nodes, len(points)
+        at = points if count == 1 else torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
+        losses = problem.loss(at, nodes if count == 1 else nodes.repeat(count))
+        smooth = self._mean_row(losses.numpy(force=True).reshape(-1, count))
+        smooth = smooth / self._mean_scale if problem.unseen_clients else smooth
+        if self._is_builtin and not problem.has_composite:
+            return smooth
+        return smooth + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
 
     def own_loss(self, x: torch.Tensor) -> float:
         """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data."""
@@ -349,26 +387,28 @@ class Observer:
         honest = values if self._bad is None else np.where(self._bad.numpy(), values.dtype.type(0), values)
         return total_of_array(honest, self._layout) / self._count
 
-    def _mean_number(self, values: NDArray) -> np.floating:
-        """Return the mean over honest nodes of one number for each row, `[rows]`."""
-        return self._mean_row(values[:, None])[0]
-
     def mean_square(self, x: torch.Tensor, point: torch.Tensor) -> float:
         """Return `(1/n) sum_i ||x_i - point||^2`, buffers of models aside."""
         dim = self._problem.dim
         if self._private:
             return float(self.mean_of(squares(x[:, :dim] - point[..., :dim])[:, None]))
-        rows, centre = x.numpy(force=True), point.numpy(force=True).reshape(-1)[:dim]
-        if alike(x):
-            return float(squared_distances(rows[:1], centre)[0])
-        return float(self._mean_number(squared_distances(rows, centre)))
+        return float(self._mean_squares(x[:, None], point)[0])
 
-    def errors(self, x: torch.Tensor, mean: torch.Tensor) -> NDArray[np.float64]:
+    def _mean_squares(self, stack: torch.Tensor, points: torch.Tensor) -> NDArray[np.float64]:
+        """Return `mean_square` for each observation in `stack [rows, count, .]`, with its own point or a common one."""
+        rows, width = stack.numpy(force=True), stack.shape[2]
+        centres = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]
+        if alike(stack):
+            return squared_distances(rows[0], centres)
+        return self._mean_row(squared_distances(rows.reshape(-1, width), centres).reshape(len(rows), -1))
+
+    def errors(self, x: torch.Tensor) -> NDArray[np.float64]:
         """Return the terms of `distance` for each row, or without an optimum those of `consensus`."""
-        point, dim = self._with_private(mean, x) if self.optimum is None else self.optimum, self._problem.dim
+        point = self._with_private(self.mean_of(x), x) if self.optimum is None else self.optimum
+        points = point.numpy(force=True).reshape(-1, point.shape[-1])[:, : self._problem.dim]
         if self._private:
-            return squares(x[:, :dim] - point[..., :dim]).numpy(force=True)
-        return squared_distances(x.numpy(force=True), point.numpy(force=True).reshape(-1)[:dim])
+            return squares(x[:, : self._problem.dim] - torch.from_numpy(points)).numpy(force=True)
+        return squared_distances(x.numpy(force=True), points)
 
     def _is_of_a_node(self, name: str) -> bool:
         family, _, node = name.partition(".")

@@ -36,6 +36,7 @@ from fedsim.results.ownership import resuming
 from fedsim.results.query_log import write_queries
 from fedsim.results.result import Result
 from fedsim.results.scores import Scores
+from fedsim.runtime.backlog import Backlog, Observation
 from fedsim.runtime.checkpoints import Checkpoints
 from fedsim.runtime.divergence import Growth
 from fedsim.runtime.drift import drift_note, naming_the_compressor
@@ -113,7 +114,8 @@ def play(
         checkpoints = Checkpoints(prepared.scenario.checkpoint, runner.now)
         framer = Framer(prepared, observer, runner, folder, done, traffic)
         parts = keeper, framer, Growth(prepared, observer.names), journal, folder, watchers
-        running = _Running(prepared, runner, observer, *parts, wall, checkpoints)
+        backlog = _backlog(prepared, observer, watchers, until)
+        running = _Running(prepared, runner, observer, *parts, wall, checkpoints, backlog)
         timeout, problem = float(prepared.scenario.engine["timeout"]), prepared.problem
         # The clients of an app may train for longer than a rank may be without progress, so time counts as progress.
         work_done = (lambda: problem.evaluations) if prepared.kind.has_models else time.monotonic_ns
@@ -183,6 +185,7 @@ class _Running:
     progress: Progress | None
     wall: float
     checkpoints: Checkpoints
+    backlog: Backlog
 
     @cached_property
     def horizon(self) -> float:
@@ -192,9 +195,13 @@ class _Running:
 
     @contextmanager
     def describing(self) -> Iterator[None]:
-        """Write the frames however the run ends, and explain a divergence in its error."""
+        """Record all observations and frames however the run ends, and explain a divergence in its error."""
         try:
-            yield
+            try:
+                yield
+            finally:
+                # If one of these observations has diverged, its error replaces that of a later round.
+                self._record(self.backlog.take())
             self.framer.ended()
         except Diverged as error:
             error.args = (f"{str(error).removesuffix('.')}. {self.growth.explanation()}",)
@@ -216,9 +223,7 @@ class _Running:
             saves_first = saves_end and abs(horizon / every - round(horizon / every)) > 1e-9
             if saves_first:
                 self._checkpoint()
-            row, reason = self._observe(min(target, runner.now))
-            if self.progress and layout.rank == 0:
-                self.progress(scenario.folder, target, math.inf if runner.ends_alone else horizon, row)
+            row, reason = self._observe(target)
             if reason:
                 return reason
             pauses = until is not None and target < horizon and has_reached(row, layout.n, until)
@@ -243,6 +248,8 @@ class _Running:
         while True:
             leg = min(target, self.checkpoints.next)
             pause = self._advance(leg, stopping, seconds)
+            if pause:
+                self._record(self.backlog.take())
             if pause == CHECKPOINT and scenario.checkpoint is None:
                 self._try_checkpoint()
             elif pause or (leg < target and runner.now >= leg):
@@ -266,32 +273,61 @@ class _Running:
         runner.write_trace(self.folder)
         return pause
 
-    def _observe(self, now: float) -> tuple[dict[str, Any], str | None]:
-        """Record one row of metrics and counts. Return it, and the reason if the run must end before its horizon.
+    def _observe(self, target: float) -> tuple[dict[str, Any], str | None]:
+        """Return the next row of metrics and counts, and the reason if the run must end before its horizon.
 
-        Raises:
-            Diverged: a number in it is not finite.
+        The row is recorded now, or together with later ones. In that case, it still lacks the metrics of the backlog.
         """
-        p, runner, observer = self.prepared, self.runner, self.observer
-        conditions, skipped = p.scenario.stop or {}, () if now >= self.horizon else observer.times.skipped_at(now)
-        row: dict[str, Any] = {p.kind.clock: round(now) if p.kind.in_rounds else float(now)}
-        models = runner.outputs()
-        row |= observer(models, skipped)
-        self.framer.observed(models, now)
-        self.growth.observed(models, row)
-        del models
-        row |= {**runner.state_metrics(), **reduce_counts(runner.counts.as_dict(), p.layout), "wall_seconds": self.wall}
-        reason = _fulfilled(conditions, row, observer.lower_is_better) or runner.reason or _spent(conditions, runner)
+        p, runner, observer, backlog = self.prepared, self.runner, self.observer, self.backlog
+        now, conditions = min(target, runner.now), p.scenario.stop or {}
+        skipped = () if now >= self.horizon else observer.times.skipped_at(now)
+        postponed = backlog.names if runner.may_run_ahead else ()
+        models, clock = runner.outputs(), round(now) if p.kind.in_rounds else float(now)
+        row = {p.kind.clock: clock, **observer(models, (*skipped, *postponed))}
+        observation = Observation(target, row, models, self.framer.take(models, now))
+        row |= runner.state_metrics()
+        row |= reduce_counts(vars(runner.counts), p.layout)
+        row["wall_seconds"] = self.wall
+        reason = runner.reason or _spent(conditions, runner)
+        if conditions:
+            reason = _fulfilled(conditions, row, observer.lower_is_better) or reason
         if reason and skipped:
-            row |= observer(runner.outputs())
-        if self.journal:
-            self.journal.observe(row)
-            observer.times.advise(self.wall)
-        _refuse_divergence(row, p.problem.has_composite)
-        self.keeper.observed(row)
+            row |= observer(models)
+        if not postponed:
+            self._record([*backlog.take(), observation])
+            return row, reason
+        backlog.add(observation, skipped)
+        if backlog.is_due or reason or now >= self.horizon:
+            self._record(backlog.take())
         return row, reason
 
+    def _record(self, observations: Sequence[Observation]) -> None:
+        """Write complete observations, and pass them on to the hooks.
+
+        Raises:
+            Diverged: a number in a row is not finite. The run then ends with this row and its counts.
+        """
+        p, journal, horizon = self.prepared, self.journal, math.inf if self.runner.ends_alone else self.horizon
+        for observation in observations:
+            target, row, models, frame = observation
+            self.framer.keep(frame)
+            self.growth.observed(models, row)
+            if journal:
+                journal.observe(row, is_last=observation is observations[-1])
+            try:
+                _refuse_divergence(row, p.problem.has_composite)
+            except Diverged:
+                if row[p.kind.clock] < self.runner.now and self.backlog.names:
+                    self.runner.counts.restore(row)
+                raise
+            self.keeper.observed(models, row)
+            if self.progress:
+                self.progress(p.scenario.folder, target, horizon, row)
+        if journal:
+            self.observer.times.advise(self.wall)
+
     def _checkpoint(self) -> None:
+        self._record(self.backlog.take())
         with self.checkpoints.saving(self.runner.now):
             self._save(self.runner.save())
 
@@ -319,6 +355,18 @@ class _Running:
     def _warn(self, why: str) -> None:
         if self.prepared.layout.rank == 0:
             print(f"fedsim: no checkpoint was saved, and the run continues: {why}", file=sys.stderr)
+
+
+def _backlog(p: Prepared, observer: Observer, watchers: Watchers | None, until: tuple[str, float] | None) -> Backlog:
+    """Return the backlog of a run, with the metrics that no decision needs at once.
+
+    A user's hook may look at the objects of the run, so it is called in its round. In a job, a rank that fails could
+    not compute the waiting metrics together with the others.
+    """
+    may_wait = p.layout.size == 1 and (watchers is None or watchers.only_displays)
+    needed = {*(p.scenario.stop or {}), *(until or ())[:1]}
+    names = [name for name in observer.names if name not in needed] if may_wait and observer.needs_only_models else []
+    return Backlog(observer, names, p.layout.n * p.problem.dim)
 
 
 def observer_of(p: Prepared) -> Observer:
@@ -430,7 +478,7 @@ def _spent(conditions: dict[str, float], runner: Runner) -> str | None:
 
 def _refuse_divergence(row: dict[str, Any], constrained: bool) -> None:
     """Raise Diverged if a value is not finite. The loss may be infinite if the mean model violates a constraint."""
-    if all(abs(value) < ENORMOUS for value in row.values() if value is not None):
+    if sum(map(abs, filter(None, row.values()))) < ENORMOUS:
         return
     numbers = {name: v for name, v in row.items() if isinstance(v, float) and column_of(name).kind != "budget"}
     if constrained and numbers.get("loss") == math.inf:

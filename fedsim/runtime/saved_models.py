@@ -50,17 +50,13 @@ class Keeper:
         known = read_metrics(folder)[self._metric].to_pylist()[:observed] if again else []
         self._best = max((self._sign * value for value in known if value is not None), default=-math.inf)
 
-    def observed(self, row: dict[str, Any]) -> None:
-        """Save the mean model of the last observation if its metric is the best so far."""
-        mean = self._observer.mean
-        # A large model should not take memory until the next observation.
-        self._observer.mean = None
+    def observed(self, x: torch.Tensor, row: dict[str, Any]) -> None:
+        """Save the mean of the models x if the metric in their row is the best so far."""
         value = None if self._metric is None else row.get(self._metric)
         if value is None or self._sign * value <= self._best:
             return
-        self._best = self._sign * value
+        self._best, mean = self._sign * value, self._observer.common(x)
         if self._prepared.layout.rank == 0:
-            assert mean is not None
             write_rows(self._folder / BEST, self._common(mean[0].numpy()))
 
     def ended(self, runner: Runner) -> None:

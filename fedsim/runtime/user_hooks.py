@@ -86,6 +86,11 @@ class Watchers:
         # Every run gets a separate object, which can store data of this run.
         self._named[name] = hook() if isinstance(hook, type) else hook
 
+    @property
+    def only_displays(self) -> bool:
+        """Whether there is no hook but the progress bar of the command line."""
+        return not self._named and getattr(self._progress, "__module__", "") == "fedsim.cli.progress"
+
     def start(self) -> None:
         """Pass on the configuration: the resolved scenario as a dictionary."""
         if any(hasattr(hook, "start") for hook in self._all().values()):

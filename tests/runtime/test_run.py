@@ -241,6 +241,7 @@ def test_metrics_can_be_read_while_they_are_written(tmp_path):
     recorder = Recorder(tmp_path)
     for k in range(3):
         recorder.append({"round": k, "loss": k / 2})
+        recorder.flush()
         assert read_metrics(tmp_path).num_rows == k + 1
     stream = tmp_path / "metrics.arrows"
     stream.write_bytes(stream.read_bytes()[:-40])

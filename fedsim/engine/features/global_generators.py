@@ -14,6 +14,8 @@ import numpy as np
 from fedsim.components.generators import follow, seeded
 from fedsim.engine.feature import Feature, Run
 
+AHEAD = 64  # number of seeds that are computed in one call
+
 
 class GlobalGenerators(Feature):
     """Seeds the global generators at the start and in every round, and restores them afterwards.
@@ -29,12 +31,16 @@ class GlobalGenerators(Feature):
 
     def join(self, run: Run) -> None:
         self._run = run
+        self._first, self._seeds = 0, list[int]()  # the seeds of some steps from the first one on
 
     def advancing(self) -> AbstractContextManager[None]:
         return seeded() if self.is_active else nullcontext()
 
     def playing(self, step: int) -> AbstractContextManager[None]:
         if self.is_active:
-            first, steps = np.array([self._run.layout.lo]), np.array([step])
-            follow(int(self._run.oracles[0].streams.seeds("global generators", first, steps)[0]))
+            if not 0 <= step - self._first < len(self._seeds):
+                nodes, steps = np.full(AHEAD, self._run.layout.lo), step + np.arange(AHEAD)
+                self._first = step
+                self._seeds = self._run.oracles[0].streams.seeds("global generators", nodes, steps).tolist()
+            follow(self._seeds[step - self._first])
         return nullcontext()

@@ -220,6 +220,8 @@ class Features:
     def _contexts(self, hooks: Called, *arguments: Any) -> AbstractContextManager[Any]:
         if not hooks:
             return nullcontext()
+        if len(hooks) == 1:
+            return hooks[0](*arguments)
         contexts = ExitStack()
         for hook in hooks:
             contexts.enter_context(hook(*arguments))

@@ -21,7 +21,7 @@ PATTERNS = 16
 class Traffic(Feature):
     """The bytes that this rank's nodes have sent over each edge. Messages to other nodes than neighbours are left out.
 
-    Most rounds repeat the senders and receivers of earlier ones, as the same arrays. They only cost an addition.
+    Most rounds repeat the senders and receivers of earlier ones, as the same arrays. They are only counted.
     """
 
     name: ClassVar[str] = "traffic"
@@ -33,8 +33,10 @@ class Traffic(Feature):
         self._order = np.argsort(keys, kind="stable")
         self._sorted = keys[self._order]
         self._round: list[tuple[Ends, Ints]] = []
-        # Senders and receivers with their bytes so far, by the address of the pair.
-        self._accepted: dict[int, tuple[Ends, Ints]] = {}
+        # Exchanges since the last total, and how often each has occurred, by the addresses of its arrays.
+        self._accepted: dict[tuple[int, int], tuple[Ends, Ints, int]] = {}
+        # The edges of recent senders and receivers, by the address of the pair. The number m stands for no edge.
+        self._edges: dict[int, tuple[Ends, Ints]] = {}
 
     def exchanged(self, ends: Ends, sizes: Ints) -> None:
         self._round.append((ends, sizes))
@@ -44,20 +46,25 @@ class Traffic(Feature):
 
     def end_round(self) -> None:
         for ends, sizes in self._round:
-            before = self._accepted.get(id(ends))
-            self._accepted[id(ends)] = ends, sizes if before is None else before[1] + sizes
+            before = self._accepted.get(key := (id(ends), id(sizes)))
+            self._accepted[key] = ends, sizes, 1 if before is None else before[2] + 1
         self._round.clear()
         if len(self._accepted) > PATTERNS:
             self.total()
 
     def total(self) -> NDArray[np.float64]:
         """Return the bytes of all accepted rounds, `[m]` in the order of the topology's edges."""
-        for ends, sizes in self._accepted.values():
-            keys = self._keys(*ends)
-            places = np.minimum(np.searchsorted(self._sorted, keys), len(self._sorted) - 1)
-            self._total += np.bincount(self._order[places], sizes * (self._sorted[places] == keys), len(self._total))
+        known, self._edges = self._edges, {}
+        for (at, _), (ends, sizes, count) in self._accepted.items():
+            _, edges = self._edges[at] = known[at] = known.get(at) or (ends, self._edges_of(ends))
+            self._total += np.bincount(edges, np.full(len(edges), count * sizes, float), len(self._total) + 1)[:-1]
         self._accepted.clear()
         return self._total
+
+    def _edges_of(self, ends: Ends) -> Ints:
+        keys = self._keys(*ends)
+        places = np.minimum(np.searchsorted(self._sorted, keys), len(self._sorted) - 1)
+        return np.where(self._sorted[places] == keys, self._order[places], len(self._total))
 
     def _keys(self, first: Ints, second: Ints) -> Ints:
         return np.minimum(first, second).astype(np.int64) * self._n + np.maximum(first, second)

@@ -23,12 +23,11 @@ class UncountedWork(Feature):
 
     def join(self, run: Run) -> None:
         self._run = run
-        self._calls = np.zeros(len(COSTLY), np.int64)
-        self._has_charged = False
-        self._notes: list[str] = []
+        # Whether each costly method was called past the oracle, and lastly whether the algorithm has counted work.
+        self._seen = self._seen_by_all = np.zeros(len(COSTLY) + 1, np.int64)
 
     def charged(self) -> None:
-        self._has_charged = True
+        self._seen[-1] = 1
 
     @contextmanager
     def advancing(self) -> Iterator[None]:
@@ -58,18 +57,19 @@ class UncountedWork(Feature):
             frame = sys._getframe(1)
             while frame.f_back is not None and not frame.f_globals.get("__name__", "").startswith("fedsim.engine."):
                 frame = frame.f_back
-            self._calls[number] += frame.f_globals.get("__name__") == "fedsim.engine.rounds.coroutines"
+            if frame.f_globals.get("__name__") == "fedsim.engine.rounds.coroutines":
+                self._seen[number] = 1
             return method(*arguments, **named)
 
         return call
 
     def columns(self) -> Mapping[str, float]:
         """Record nothing, but combine the observations of all ranks, which `notes` must not do."""
-        *calls, charges = self._run.total(np.append(self._calls, self._has_charged))
-        names = [f"problem.{name}" for name, count in zip(COSTLY, calls, strict=True) if count and not charges]
-        text = f"the algorithm calls {', '.join(names)} past the oracle, so this work is neither counted nor timed"
-        self._notes = [f"{text}. {ADVICE}"] if names else []
+        self._seen_by_all = self._run.total(self._seen)
         return {}
 
     def notes(self) -> Sequence[str]:
-        return self._notes
+        *calls, charges = self._seen_by_all
+        names = [f"problem.{name}" for name, count in zip(COSTLY, calls, strict=True) if count and not charges]
+        text = f"the algorithm calls {', '.join(names)} past the oracle, so this work is neither counted nor timed"
+        return [f"{text}. {ADVICE}"] if names else []

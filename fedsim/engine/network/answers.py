@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -44,6 +44,12 @@ from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
     from fedsim.engine.cohort import Cohort
+
+
+@lru_cache(16)
+def _same_size(width: int) -> NDArray[np.int64]:
+    """Return the length of equal messages, `[1]`. Features recognise a repeated exchange by this object."""
+    return np.array([width])
 
 
 class LocalNetwork:
@@ -308,7 +314,7 @@ class LocalNetwork:
         """Count one message for every pair of neighbours and direction."""
         counts, width = self._counts, values[0].nbytes // values[0].shape[0]
         if isinstance(requests[0].v, torch.Tensor):
-            sizes = np.array([width])
+            sizes = _same_size(width)
             counts.bytes += plan.messages * width
         else:
             sizes = lengths(requests)

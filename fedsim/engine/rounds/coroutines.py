@@ -8,6 +8,7 @@ rows at once.
 from __future__ import annotations
 
 from collections.abc import Coroutine, Generator, Sequence
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any
 
 from fedsim.engine.bounds import Spent
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from fedsim.engine.network.answers import LocalNetwork
 
 Block = Coroutine[Any, Any, Any]
+# The concrete type comes first, because it is the fastest to test.
+AWAITING = CoroutineType, Coroutine, Generator
 
 
 def drive(blocks: Sequence[Block], network: LocalNetwork) -> list[Any]:
@@ -27,7 +30,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork) -> list[Any]:
         Spent: a budget ended, for all blocks at the same point.
         InputError: a method of the user's algorithm is not a coroutine.
     """
-    if blocks and not isinstance(blocks[0], Coroutine | Generator):
+    if blocks and not isinstance(blocks[0], AWAITING):
         raise InputError(f"{type(blocks[0]).__name__} returned by start or round. Define them by `async def`")
     if len(blocks) == 1:
         return [drive_one(blocks[0], network)]

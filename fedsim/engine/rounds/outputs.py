@@ -90,11 +90,12 @@ class Outputs:
                 run.counts.restore(counts)
             self._features.call("discard_steps")
         else:
-            models = [algorithm.local_model(s, f).detach() for s, f in pairs]
+            models = [x.detach() if (x := algorithm.local_model(s, f)).requires_grad else x for s, f in pairs]
             if algorithm.plays_in_cohorts and states.is_shared(models[0], blocks[0]):
                 return repeated(models[0][:1].cpu(), run.layout.rows)
         # The metrics of a custom problem could change the models, so they get a copy.
-        return (joined(models) if self._is_builtin_problem else torch.cat(models)).cpu()
+        x = joined(models) if self._is_builtin_problem else torch.cat(models)
+        return x if x.is_cpu else x.cpu()
 
     def metrics(self, blocks: Sequence[Any]) -> dict[str, float | None]:
         """Return the means over all nodes of the algorithm's own metrics."""

@@ -116,6 +116,10 @@ class Rounds(Runner):
         saved = [] if self._clients else [f"state.{name}" for name in names]
         return self._features.row_names.union(names, saved)
 
+    @property
+    def may_run_ahead(self) -> bool:
+        return not (self._hooks.facts or self._hooks.logs)
+
     def start(self) -> None:
         """Start the algorithm. Its requests and gradients are counted.
 

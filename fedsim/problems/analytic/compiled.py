@@ -113,7 +113,7 @@ class CompiledProblem(Problem):
                 "the model in double precision, and shorten only the messages (compression: "
                 "low_precision)"
             )
-        return np.ascontiguousarray(x.numpy(force=True))
+        return np.ascontiguousarray(x.numpy(force=x.requires_grad or not x.is_cpu))
 
     def compiled(self, nodes: Nodes) -> CompiledObjective:
         ints = np.concatenate([self._ints[: len(self._ints) - self.n], np.asarray(nodes, np.int64)])
