@@ -1,7 +1,8 @@
 """The columns that runs record, with their meaning, their axis labels and their stopping conditions.
 
 Tables, figures, reports, budgets and `stop` use this table. The most informative columns come first. Metrics that a
-problem or an algorithm defines need no entry. Small values of such a metric are better, and its name is the label.
+problem or an algorithm defines need no entry. The name of such a metric is its label. Small values are better,
+unless it is named like a score (see `SCORED`), such as `test_f1`.
 """
 
 from __future__ import annotations
@@ -198,6 +199,8 @@ ENORMOUS = 1e100  # metrics above this value mean that a run diverges
 APP_PARTS = ("server", "evaluate", "train")  # prefixes of the metrics that a Flower app reports
 # Words in the names of an app's metrics that improve if they increase. All others are taken for errors.
 SCORES = {"acc", "accuracy", "auc", "dice", "f1", "iou", "precision", "r2", "recall", "reward", "score", "specificity"}
+# Words that turn the name of a score into that of an error, as in `test_accuracy_gap`.
+ERRORS = {"brier", "deficit", "diff", "drop", "err", "error", "gap", "loss", "minus", "neg", "negative", "std"}
 OVER_NODES = {"worst": "worst tenth of the nodes", "spread": "standard deviation over nodes"}  # as in `METRIC.worst`
 # The name of a score: whose model, which records, which function, and which summary over clients.
 SCORED = re.compile(
@@ -252,7 +255,8 @@ def column_of(name: str) -> Column:
         label = f"{score['records']} {' '.join(_WORDS.get(word, word) for word in words)}{_SCOPES[score['scope']]}"
         label += f", {_summary(score['over'])}" if score["over"] else ""
         label += "" if score.string == name else f", {whole} model"
-        return Column(name, "metric", label, name, not SCORES.isdisjoint(words) and score["over"] != "spread")
+        is_score = not SCORES.isdisjoint(words) and ERRORS.isdisjoint(words)
+        return Column(name, "metric", label, name, is_score and score["over"] != "spread")
     if whole not in APP_PARTS and of in _BY_NAME and _BY_NAME[of].kind == "metric":
         return Column(name, "metric", f"{_BY_NAME[of].label}, {whole} model", name, _BY_NAME[of].higher_is_better)
     if whole in APP_PARTS:
@@ -261,6 +265,13 @@ def column_of(name: str) -> Column:
     family = name.partition("_")[0] if name.startswith("epsilon_") else name
     known = _BY_NAME.get(family)
     return known or Column(name, "detail" if name in COUNTS else "metric", name.replace("_", " "))
+
+
+def direction_note(name: str) -> str | None:
+    """Return a note if a metric of a custom problem is maximised only because it is named like a score."""
+    if name in _BY_NAME or not (SCORED.fullmatch(name) and column_of(name).higher_is_better):
+        return None
+    return f"{name} is named like a score, so higher values count as better. If it is an error, name it {name}_error"
 
 
 def _summary(over: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -41,6 +42,12 @@ _Loader.add_implicit_resolver("tag:yaml.org,2002:int", _INT, list("-+0123456789"
 _Loader.add_implicit_resolver("tag:yaml.org,2002:float", _FLOAT, list("-+0123456789."))
 _Loader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile(r"^(true|True|false|False)$"), list("tTfF"))
 _Loader.add_constructor("tag:yaml.org,2002:int", _Loader.whole)
+
+
+class _QuickLoader(yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader):
+    """The same with the parser in C. It is several times faster, but its messages are less exact."""
+
+    yaml_implicit_resolvers, yaml_constructors = _Loader.yaml_implicit_resolvers, _Loader.yaml_constructors
 
 
 @dataclass
@@ -81,6 +88,20 @@ def read_yaml(
     if not isinstance(found, dict):
         raise InputError(f"{file}: {otherwise}")
     return found, lines
+
+
+def read_written_yaml(file: Path) -> dict[str, Any]:
+    """Return the mapping in a file that fedsim has written. A study may have thousands of them.
+
+    Raises:
+        InputError: as `read_yaml`.
+    """
+    text = _text(file)
+    # Deep nesting would crash the parser in C, and aliases need the checks of `read_yaml`.
+    if len(text) < 4000 and "*" not in text:
+        with suppress(Exception):
+            return {**yaml.load(text, _QuickLoader)}
+    return read_yaml(file)[0]
 
 
 def _refuse_long(text: str, name: str, most: Mapping[str, int]) -> None:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from fedsim.columns import direction_note
 from fedsim.components.parse import read_yaml
 from fedsim.results.folder import SCENARIO
 
@@ -84,6 +85,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         # Networks that predict several classes for each record have the size 0 here.
         lambda scenario, facts: facts["problem"]["kind"] == "module" and facts["problem"]["sizes"][1] == 0,
         "labels of -100 lowered the loss of networks on sequences and pixels, and changed their gradients",
+    ),
+    Correction(
+        "0.3.0",
+        lambda scenario, facts: bool(direction_note(scenario["keep"]["best"])),
+        "keep.best kept the model with the lowest value of a score such as test_f1",
     ),
 )
 

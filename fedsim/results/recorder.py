@@ -210,10 +210,11 @@ def read_metrics(folder: Path, sha256: str | None = None) -> pa.Table:
 
     if (folder / PARQUET).exists() and not (folder / STREAM).exists():
         try:
-            if sha256 not in (None, sha256_of(folder / PARQUET)):
+            content = (folder / PARQUET).read_bytes()
+            if sha256 not in (None, hashlib.sha256(content).hexdigest()):
                 raise OSError("it is not what was written")
             # `pq.read_table` imports pandas.
-            with pq.ParquetFile(folder / PARQUET, page_checksum_verification=True) as file:
+            with pq.ParquetFile(pa.BufferReader(content), pre_buffer=False, page_checksum_verification=True) as file:
                 return file.read(use_threads=False)  # For small tables, threads cost more than they save.
         except (pa.ArrowException, OSError) as error:
             raise InputError(

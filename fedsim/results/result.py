@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import fedsim
 from fedsim.columns import COSTS, count_of
-from fedsim.components.parse import read_yaml
+from fedsim.components.parse import read_written_yaml
 from fedsim.errors import InputError, printable
 from fedsim.files import abandoned
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, read_facts
@@ -161,7 +161,7 @@ class Result(_Folder):
     def settings(self) -> dict[str, Any]:
         """The sections and keys of the resolved scenario. It is empty if the folder does not contain the file."""
         file = self.folder / SCENARIO
-        return read_yaml(file)[0] if file.exists() else {}
+        return read_written_yaml(file) if file.exists() else {}
 
     @property
     def base(self) -> Path:

@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import goal_of, private_dim, refuse_step
 from fedsim.api.rows import alike, repeated, squared_distances, squares
-from fedsim.columns import MAIN, OVER_NODES, TABLE, column_of, on_test_records, score_in
+from fedsim.columns import OVER_NODES, TABLE, column_of, direction_note, on_test_records, score_in
 from fedsim.components.generators import seeded
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.sums import total, total_of_array, total_of_equal
@@ -122,6 +122,7 @@ class Observer:
         extra = problem.metrics() if own is None else own
         self._extra: Mapping[str, Callable[[torch.Tensor], float | None]] = extra
         self._local = {} if own is not None else dict(problem.local_metrics())
+        self.notes += filter(None, map(direction_note, dict.fromkeys([*extra, *self._local])))
         kept = {} if own is not None else problem.own_metrics()
         self.client_metrics = kept
         self._local |= {name: partial(_of_nodes, metric, layout.nodes) for name, metric in kept.items()}
@@ -166,12 +167,6 @@ class Observer:
         has_worst = with_worst and score["scope"] == "own_" and not score["over"]
         return [tuned_on, reported, *([f"{reported}.worst"] if has_worst else [])]
 
-    @property
-    def lower_is_better(self) -> list[str]:
-        """Metrics of a custom problem whose names look like scores, such as `test_f1`. Small values are better."""
-        custom = (name for name in (*self._extra, *self._local) if score_in(name))
-        return [name for name in custom if name not in MAIN and column_of(name).higher_is_better]
-
     def _leave_out(self, bad: NDArray[np.bool_]) -> None:
         """Leave the Byzantine nodes out of metrics and optimum."""
         self._count, self._bad = int((~bad).sum()), torch.from_numpy(bad[self._layout.nodes])[:, None]
@@ -180,9 +175,8 @@ class Observer:
 
     @property
     def facts(self) -> dict[str, Any]:
-        """Facts for interpreting the metrics: the step size in `stationarity`, and unusual directions."""
-        step = {"stationarity_step": self._step} if "stationarity" in self.names and self._step is not None else {}
-        return step | ({"lower_is_better": self.lower_is_better} if self.lower_is_better else {})
+        """Facts for interpreting the metrics: the step size in `stationarity`."""
+        return {"stationarity_step": self._step} if "stationarity" in self.names and self._step is not None else {}
 
     def __call__(self, x: torch.Tensor, skipped: Collection[str] = ()) -> dict[str, float | None]:
         """Return the metrics by name, in the requested order. A metric without a value, or a skipped one, is None.
@@ -308,7 +302,7 @@ class Observer:
         """Return the mean over nodes of a metric of their own models, that of one node, or one of `OVER_NODES`."""
         values = self._local[name](x).double()
         if node in OVER_NODES:
-            return self._over_nodes(values, node, column_of(name).higher_is_better and name not in self.lower_is_better)
+            return self._over_nodes(values, node, column_of(name).higher_is_better)
         if node:
             values = torch.where(torch.from_numpy(self._layout.nodes) == int(node), values, 0.0)
         return float(total(values[:, None], self._layout)[0]) if node else float(self.mean_of(values[:, None])[0, 0])

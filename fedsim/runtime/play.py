@@ -290,7 +290,7 @@ class _Running:
         row["wall_seconds"] = self.wall
         reason = runner.reason or _spent(conditions, runner)
         if conditions:
-            reason = _fulfilled(conditions, row, observer.lower_is_better) or reason
+            reason = _fulfilled(conditions, row) or reason
         if reason and skipped:
             row |= observer(models)
         if not postponed:
@@ -453,13 +453,13 @@ WRITERS: dict[str, Callable[[Path, Any, Layout], None]] = {"queries": write_quer
 """The functions that write the tables of `Feature.logs`, by the names of the tables."""
 
 
-def _fulfilled(conditions: dict[str, float], row: dict[str, Any], lower: Sequence[str]) -> str | None:
+def _fulfilled(conditions: dict[str, float], row: dict[str, Any]) -> str | None:
     """Return the first fulfilled condition: a count has reached its bound, or a metric its value."""
     for name, bound in conditions.items():
         if name == "epsilon":
             continue  # The guard ensures this limit before each release.
         key = recorded_as(name)
-        at_least = column_of(key).kind != "metric" or (column_of(key).higher_is_better and key not in lower)
+        at_least = column_of(key).kind != "metric" or column_of(key).higher_is_better
         if row[key] is None:
             continue  # a metric without a value yet
         if row[key] >= bound if at_least else row[key] <= bound:

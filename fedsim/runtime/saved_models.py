@@ -41,11 +41,7 @@ class Keeper:
     def __init__(self, prepared: Prepared, observer: Observer, folder: Path, observed: int) -> None:
         self._prepared, self._observer, self._folder = prepared, observer, folder
         self._metric = (prepared.scenario.keep or {}).get("best")
-        self._sign = (
-            1.0
-            if column_of(str(self._metric)).higher_is_better and self._metric not in observer.lower_is_better
-            else -1.0
-        )
+        self._sign = 1.0 if column_of(str(self._metric)).higher_is_better else -1.0
         again = self._metric and observed and prepared.layout.rank == 0
         known = read_metrics(folder)[self._metric].to_pylist()[:observed] if again else []
         self._best = max((self._sign * value for value in known if value is not None), default=-math.inf)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -63,11 +63,6 @@ def choose(select: Select, runs: Mapping[str, Sequence[tuple[Cell, Result]]], ax
         InputError: the metric or the cost was not recorded.
         RunError: no cell of a variant has a finite value, or none was observed within the budget.
     """
-    if select.best is None and any(
-        select.judged in run.facts.get("lower_is_better", ()) for own in runs.values() for _, run in own
-    ):
-        # A custom problem has a metric whose name looks like a score.
-        select = replace(select, best="lowest")
     return [_Picker(select, variant, own).choice(axes[variant]) for variant, own in runs.items()]
 
 

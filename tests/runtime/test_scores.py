@@ -9,6 +9,7 @@ from torch import nn
 import fedsim
 from fedsim.columns import column_of
 from fedsim.results.comparison.choices import default_metric
+from fedsim.results.comparison.conclusion import conclusion
 
 FEDAVG = {"kind": "fedavg", "local_steps": 3, "optimiser": {"kind": "sgd", "step": 0.3}}
 SPLIT = {"kind": "dirichlet", "alpha": 1, "min_size": 8, "held_out": 0.3, "validation": 0.3}
@@ -151,3 +152,32 @@ def test_a_study_reports_its_tuned_metric_on_the_test_records(metric, seed, word
     notes = [note for note in table.attrs["notes"] if "records" in note]
     assert [words in note for note in notes] == ([True] if words else [])
     assert not torch.equal(study.runs[1].model(0)[2].weight, study.runs[1].model(1)[2].weight)
+
+
+class Scored(fedsim.Problem):
+    """Half the squared distance to 1. Its score rises from 0 to 1, and the gap of this score falls."""
+
+    n, dim = 3, 1
+
+    def loss(self, x, nodes):
+        return (x - 1).square().sum(1) / 2
+
+    def gradient(self, x, nodes, batch=None):
+        return x - 1
+
+    def metrics(self):
+        return {"test_f1": lambda mean: float(mean[0, 0]), "test_f1_gap": lambda mean: 1 - float(mean[0, 0])}
+
+
+@pytest.mark.parametrize("name", ["test_f1", "test_f1_gap"])
+def test_a_metric_of_a_custom_problem_has_one_direction(tmp_path, name):
+    """`keep.best`, `select` and the tables agree on the better run. A note says that the name has decided."""
+    common = {"topology": {"kind": "ring", "n": 3}, "problem": Scored(), "schedule": {"horizon": 6}}
+    common |= {"algorithm": {"kind": "decentralized_sgd", "eta": 0.5}, "record": {"every": 1}}
+    result = fedsim.run(common, keep={"best": name}, folder=tmp_path / "run")
+    assert result.model("best").tolist() == pytest.approx([1 - 0.5**6])
+    assert [note.split()[0] for note in result.facts["notes"] if "named like a score" in note] == ["test_f1"]
+    axes = {"sweep": {"algorithm.eta": [0.1, 0.5]}}
+    tuned = fedsim.sweep(common | axes, select={"metric": name, "seeds": 1}, folder=tmp_path / "tuned")
+    assert tuned.facts["select"]["choices"][0]["cell"] == {"algorithm.eta": 0.5}
+    assert "eta=0.5 is best" in conclusion(tuned.tuning, name, "round")
