@@ -3,14 +3,15 @@
 `python -m benchmarks.page` needs Chromium. The runs of the large study are copies of ten real ones.
 """
 
+import resource
 import shutil
 import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
+import yaml
 from playwright.sync_api import sync_playwright
 
 import fedsim
@@ -42,6 +43,14 @@ STEPS = """() => {
 }"""
 
 
+def command_seconds(*arguments: object) -> float:
+    """Return the CPU seconds of a command of fedsim, including its start."""
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    subprocess.run([sys.executable, "-m", "fedsim", *map(str, arguments)], capture_output=True, check=True)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
 def many_runs(folder: Path) -> None:
     """Print the CPU seconds of the command `fedsim report` for 1,000 runs, including its start."""
     real = fedsim.run(SMALL, seeds=10, folder=folder / "real")
@@ -54,8 +63,7 @@ def many_runs(folder: Path) -> None:
                 study / str(k) / "run.json", run.facts | {"variant": f"variant {k // seeds}", "seed": k % seeds}
             )
         write_facts(study / "study.json", {"name": "many", "runs": [str(k) for k in range(1000)]})
-        code = f"import time; from fedsim.report.page import write; write({str(study)!r}); print(time.process_time())"
-        seconds = float(subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout)
+        seconds = statistics.median(command_seconds("report", study) for _ in range(3))
         print(f"page of {1000 // seeds} variants with {seeds} seeds: {seconds:.1f} s")
 
 
@@ -72,14 +80,14 @@ def slider(folder: Path) -> None:
 
 
 def frames(folder: Path) -> None:
-    """Print the CPU time with frames relative to that without, in a process that has already imported everything."""
-    for name, scenario in (("quickstart", "quickstart"), ("1,000 nodes", LARGE)):
-        seconds: dict[bool, list[float]] = {True: [], False: []}
-        for k, wanted in enumerate([True, False] * 6):
-            begun = time.process_time()
-            fedsim.run(scenario, overrides={"engine.frames": wanted}, folder=folder / f"{name}-{k}")
-            seconds[wanted].append(time.process_time() - begun)
-        with_frames, without = (statistics.median(times[1:]) for times in seconds.values())
+    """Print the CPU seconds of the whole command `fedsim run` with and without frames."""
+    (folder / "large.yaml").write_text(yaml.safe_dump(LARGE), encoding="utf-8")
+    for name, scenario in (("quickstart", "quickstart"), ("1,000 nodes", folder / "large.yaml")):
+        seconds: dict[str, list[float]] = {"true": [], "false": []}
+        for k, wanted in enumerate(["true", "false", "false", "true"] * 3):
+            run = "run", scenario, f"engine.frames={wanted}", "--folder", folder / f"{name}-{k}"
+            seconds[wanted].append(command_seconds(*run))
+        with_frames, without = map(statistics.median, seconds.values())
         print(f"frames, {name}: {with_frames:.2f} s against {without:.2f} s ({with_frames / without - 1:+.1%})")
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from fedsim.errors import InputError
 from fedsim.report.parts import Table
 from fedsim.results.compare import compare
+from fedsim.results.comparison.choices import has_spent
 from fedsim.results.comparison.tables import tables
 
 if TYPE_CHECKING:
@@ -35,11 +36,11 @@ def comparisons(result: Result | StudyResult) -> tuple[list[Table], list[str]]:
 
 def _common_end(result: Result | StudyResult) -> tuple[str, float] | None:
     """Return the first cost that all finished runs recorded, and the largest amount that all of them reached."""
-    frames = [run.metrics for run in result.runs if run.status == "finished"]
+    runs = [run for run in result.runs if run.status == "finished"]
     for cost in ENDS:
-        if frames and all(cost in frame and frame[cost].iloc[-1] > 0 for frame in frames):
-            end = float(min(frame[cost].iloc[-1] for frame in frames))
-            if end >= max(float(frame[cost].iloc[0]) for frame in frames):
+        if runs and all(has_spent(run, cost) for run in runs):
+            end = min(run.last(cost) for run in runs)
+            if end >= max(run.column(cost)[0] for run in runs):
                 return cost, end
     return None
 

@@ -13,9 +13,10 @@ from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, COSTS, MAIN, column_of
 from fedsim.report.parts import text_of
-from fedsim.report.sweeps import Question
-from fedsim.results.answer import Answer, Spread, View, final_value, paid, texts
-from fedsim.results.comparison.curves import EDGE, band, broke_off, is_positive
+from fedsim.report.sweeps import label_of
+from fedsim.results.answer import Answer, View, texts
+from fedsim.results.comparison.curves import EDGE, Spread, band, broke_off, final_value, is_positive, observed, paid
+from fedsim.results.comparison.tuning import cell_value, question_of
 from fedsim.results.figures.panel import is_spread_out, limits, visible_part
 from fedsim.results.folder import CLIENTS
 from fedsim.results.frames import read_frames
@@ -53,8 +54,8 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
         swept: the study whose cells are drawn against their parameters, if any.
         select: the selection of these cells, as in `study.json`.
     """
-    runs, pool = [run for run in said.result.runs if not run.metrics.empty], _Pool()
-    recorded = dict.fromkeys(name for run in runs for name in run.metrics.columns)
+    runs, pool = observed(said.result.runs), _Pool()
+    recorded = dict.fromkeys(name for run in runs for name in run.columns)
     metrics = [*dict.fromkeys([said.metric, *_metrics(runs, [*recorded])])][:METRICS] if runs else []
     moving = [c for c in (*CLOCKS, *COSTS) if any(r.has(c) and r.column(c)[-1] > r.column(c)[0] for r in runs)]
     costs = [*dict.fromkeys([said.cost, *moving])] if runs else []
@@ -64,20 +65,20 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
     places = {id(run): k for k, run in enumerate(said.result.runs)}
     first = {name: places[id(own[0])] for view in reversed(said.views) for name, own in view.lines.items()}
     order = sorted(first, key=first.__getitem__) if len(first) <= COLOURED else [*dict.fromkeys(names)]
+    looks = {name.removesuffix(EDGE): k for k, name in enumerate(order)}
     points = max(20, min(POINTS, ALL_POINTS // max(len(names), 1)))
     views, graphs = [], GRAPHS
     for view in said.views:
         variants = []
         for k, (name, own) in enumerate(view.lines.items()):
             shown = (metrics, costs) if k < DETAILED else (metrics[:1], costs[:1])
-            variant = {"name": name, "look": order.index(name), **_numbers(said, view, own, *shown)}
+            variant = {"name": name, "look": looks[name.removesuffix(EDGE)], **_numbers(said, view, own, *shown)}
             variant["curves"] = {m: dict(_curves(own, m, shown[1], columns[m]["log"], points, pool)) for m in shown[0]}
             variant["clients"] = _clients(own, pool) if k < COLOURED else None
             variant["graph"] = _graph(own, said.cost) if graphs and k < max(3, GRAPHS // len(said.views) // 2) else None
             graphs -= bool(variant["graph"])
             variants.append(variant)
         views.append({"title": view.title, "level": view.level, "variants": variants})
-    looks = {name.removesuffix(EDGE): k for k, name in enumerate(order)}
     data = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
     return {**data, "tuning": swept and _tuning(swept, select, said.metric, looks), "pool": pool.lists}
 
@@ -129,11 +130,11 @@ def _curves(
 def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
     """Return the frames of a variant's first run that has some."""
     run, frames = next(((run, frames) for run in runs if (frames := read_frames(run.folder))), (None, None))
-    if run is None or frames is None or run.metrics.empty:
+    if run is None or frames is None or not run.observations:
         return None
     arrays = {"places": frames.layout(), "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
     packed = {name: base64.b64encode(array.astype("<f4").tobytes()).decode() for name, array in arrays.items()}
-    rows = np.minimum(frames.rows, len(run.metrics) - 1)
+    rows = np.minimum(frames.rows, run.observations - 1)
     # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
     is_timed, cost = cost == "cluster_seconds", cost if cost in COSTS and "seconds" not in cost else "communications"
     return packed | {
@@ -165,7 +166,7 @@ def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
 
 def _tuning(swept: StudyResult, select: dict[str, Any], metric: str, looks: dict[str, int]) -> dict[str, Any] | None:
     """Return every cell that has a result, with its median over the seeds."""
-    question = Question.of(select, metric)
+    question, label = question_of(select, metric), label_of(select, metric)
     groups: dict[tuple[str, str], list[Result]] = {}
     for run in swept.runs:
         if run.facts.get("cell"):
@@ -176,17 +177,16 @@ def _tuning(swept: StudyResult, select: dict[str, Any], metric: str, looks: dict
     for (variant, _), runs in groups.items():
         counts[variant] += 1
         if all(run.status in ("finished", "failed", "pruned") for run in runs):
-            cell, value = runs[0].facts["cell"], question.median(runs)
-            name = variant or runs[0].facts["name"]
+            cell, name = runs[0].facts["cell"], variant or runs[0].facts["name"]
             cells.append({
                 "variant": name,
                 "look": looks.get(runs[0].facts.get("reported_as", {}).get("method", name), methods.index(variant)),
                 "view": runs[0].facts.get("reported_as", {}).get("value", ""),
                 "values": {key: v if type(v) in (int, float) else text_of(v) for key, v in cell.items()},
                 "trial": counts[variant],
-                "value": value if math.isfinite(value) else None,
+                "value": cell_value(question, runs),
                 "pruned": any(run.status == "pruned" for run in runs),
                 "selected": (name, cell) in chosen,
             })  # fmt: skip
-    facts = {"label": question.label, "higher": question.highest, "isSearch": bool(select.get("trials"))}
+    facts = {"label": label, "higher": question.highest and not question.goal, "isSearch": bool(select.get("trials"))}
     return {**facts, "cells": cells} if cells else None

@@ -60,6 +60,11 @@ function number(value) {
   return Number((value / unit).toPrecision(3)) + suffix;
 }
 
+// Errors span many orders of magnitude, for which the suffixes of `number` are unusual.
+const power = (value) => value.toExponential(2).replace(/\.?0*e\+?/, "e");
+const errorText = (value) => (value >= 1e3 && Number.isFinite(value) ? power(value) : number(value));
+const clockText = (clock) => clock.toLocaleString("en", { maximumFractionDigits: clock < 10 ? 3 : 1 });
+
 // Fills a menu, and keeps what the reader has chosen. A menu without a choice is hidden.
 function menu(id, values, name = (value) => value) {
   const select = $(id);
@@ -91,7 +96,8 @@ function axisOf(title, values, isLog, limits = []) {
 }
 
 function styleAxis(axis, grid, { title, ticks, names }) {
-  const format = (value) => (names ? (names[value] ?? "") : number(value));
+  const format = (value) =>
+    names ? (names[value] ?? "") : ticks?.[0] < 1e-4 && value !== 1 ? power(value) : number(value);
   Object.assign(axis, {
     axis_label: new Bokeh.PlainText({ text: title }),
     axis_label_text_font: FONT,
@@ -184,7 +190,9 @@ function drawCurves() {
     for (const name of ["low", "y", "high"]) line[name] = [line[name].at(-1), line[name].at(-1)];
     line.x = x.range;
   }
-  const values = all.flatMap((line) => [...line.y, ...(line.low ?? []), ...(line.high ?? [])]);
+  // The score of an untrained model is far below all others, and would hide their differences.
+  const start = (line) => (data.columns[metric].higher && line.y.length > 5 && line.y[0] < line.y[1] ? 1 : 0);
+  const values = all.flatMap((line) => [line.y, line.low ?? [], line.high ?? []].flatMap((y) => y.slice(start(line))));
   const y = axisOf(label(metric), values, scale.includes("y"), data.columns[metric].limits);
   const bands = lines.map((line) => ({
     ...line,
@@ -335,17 +343,16 @@ function drawGraphs() {
     const { k, honest } = frames[place];
     const mean = honest.reduce((sum, error) => sum + 10 ** error, 0) / honest.length;
     // Runs have their frames at different moments, and some end earlier.
-    const when = moment === graph.clock[k] ? "" : ` (${graph.unit} ${number(graph.clock[k])})`;
-    graph.facts.textContent = `mean error ${number(mean)}, ${number(graph.spent[k])} ${graph.cost}${when}`;
+    const when = moment === graph.clock[k] ? "" : ` (${graph.unit}\u00a0${clockText(graph.clock[k])})`;
+    graph.facts.textContent = `mean error ${errorText(mean)}, ${number(graph.spent[k])} ${graph.cost}${when}`;
     paint(graph, frames[place], (error) => heat((error - low) / (high - low)), most, isEven);
   });
   const distinct = (name) => [...new Set(state.graphs.map((graph) => graph[name]))].join(" or ");
-  $("moment").textContent =
-    `${distinct("unit")} ${moment.toLocaleString("en", { maximumFractionDigits: moment < 10 ? 3 : 1 })}`;
+  $("moment").textContent = `${distinct("unit")} ${clockText(moment)}`;
   const [title, bar, ticks] = $("colours").children;
   title.textContent = `colour: ${distinct("label")}`;
   bar.style.background = `linear-gradient(to right, ${HEAT.map((colour) => `#${colour}`)})`;
-  const rounded = (share) => number(Number((10 ** (low + share * (high - low))).toPrecision(2)));
+  const rounded = (share) => errorText(Number((10 ** (low + share * (high - low))).toPrecision(2)));
   ticks.replaceChildren(...[0, 0.5, 1].map((share) => make("span", {}, rounded(share))));
   const cross = state.graphs.some((graph) => graph.byzantine.length) ? " A cross marks a Byzantine node." : "";
   $("graph-note").textContent =
@@ -371,8 +378,8 @@ function paint(graph, frame, colour, most, isEven) {
   pen.lineCap = "round";
   frame.bytes.forEach((bytes, e) => {
     const share = most > 0 ? bytes / most : 0;
-    pen.strokeStyle = `rgba(70, 84, 104, ${0.14 + (isEven ? 0.34 : 0.6) * Math.sqrt(share)})`;
-    pen.lineWidth = 0.4 + (isEven ? 0.17 : 0.9) * radius * share;
+    pen.strokeStyle = `rgba(70, 84, 104, ${isEven ? 0.5 : 0.18 + 0.56 * Math.sqrt(share)})`;
+    pen.lineWidth = 0.5 + (isEven ? 0.22 : 0.9) * radius * share;
     pen.beginPath();
     pen.moveTo(...at(edges[2 * e]));
     pen.lineTo(...at(edges[2 * e + 1]));
@@ -401,7 +408,7 @@ function paint(graph, frame, colour, most, isEven) {
   }
   canvas.onmousemove = ({ offsetX, offsetY }) => {
     const node = xs.findIndex((_, k) => Math.hypot(at(k)[0] - offsetX, at(k)[1] - offsetY) <= radius + 2);
-    canvas.title = node < 0 ? "" : `node ${graph.names[node] ?? node}: ${number(10 ** frame.errors[node])}`;
+    canvas.title = node < 0 ? "" : `node ${graph.names[node] ?? node}: ${errorText(10 ** frame.errors[node])}`;
   };
 }
 
@@ -496,7 +503,7 @@ function drawTuning() {
       x: names ? names.indexOf(String(placeOf(cell))) : placeOf(cell),
       y: isOff ? y.range[higher ? 0 : 1] : cell.value,
       fill: cell.pruned ? "#fff" : colourOf(cell),
-      size: isOff ? 11 : 8,
+      size: isOff ? 13 : 9,
       tip: `${cell.variant}, ${settings.join(", ")}: ${number(cell.value)}${cell.pruned ? " (pruned)" : ""}`,
     };
   });
@@ -507,11 +514,18 @@ function drawTuning() {
       ? [low / (high / low) ** 0.05, high * (high / low) ** 0.05]
       : [1.05 * low - 0.05 * high, 1.05 * high - 0.05 * low];
   const rings = points.filter((_, k) => shown[k].selected);
+  const variants = new Map(shown.map((cell) => [cell.variant, { name: cell.variant, look: cell.look }]));
+  // If nothing else varies, a line joins the cells of a variant.
+  const lines = (keys.length > 1 || names || key === "trial" ? [] : [...variants.values()]).map((variant) => {
+    const isOwn = (point, k) => shown[k].variant === variant.name && !shown[k].pruned && point.marker !== "x";
+    const own = points.filter(isOwn).sort((a, b) => a.x - b.x);
+    return { ...lookOf(variant), x: own.map((point) => point.x), y: own.map((point) => point.y) };
+  });
   plot("tuning-chart", x, y, [
+    ["multi_line", lines, { line_color: field("colour"), line_alpha: 0.45, line_width: 1.5 }],
     ["scatter", rings, { size: 21, fill_color: null, line_color: field("colour"), line_width: 2 }],
     ["scatter", points, { ...POINTS, fill_alpha: 0.8, line_width: 1.3 }],
   ]);
-  const variants = new Map(shown.map((cell) => [cell.variant, { name: cell.variant, look: cell.look }]));
   const notes = [
     rings.length && "A ring marks the selected cell.",
     shown.some((cell) => cell.pruned) && "Hollow cells were pruned, and show their value then.",
@@ -544,7 +558,9 @@ function draw() {
 
 function update(next) {
   // These fragments come from fedsim's templates, which escape all names.
+  const opened = [...document.querySelectorAll("#details > details[open]")].map((one) => one.id);
   for (const [id, text] of Object.entries(next.html)) if (text !== data.html[id]) $(id).innerHTML = text;
+  for (const id of opened) $(id)?.setAttribute("open", "");
   data = next;
   draw();
 }
@@ -553,10 +569,7 @@ async function follow(version) {
   try {
     const response = await fetch("data", { headers: version ? { "If-None-Match": version } : {} });
     if (response.status === 200) {
-      const next = await response.json();
-      // The sections below the figures are written when all runs have ended.
-      if (next.hasEnded && !data.hasEnded) return location.reload();
-      if (version || JSON.stringify(next.html) !== JSON.stringify(data.html) || !data.hasEnded) update(next);
+      update(await response.json());
       version = response.headers.get("ETag");
     }
     $("offline").hidden = response.status < 400;

@@ -18,12 +18,12 @@ from fedsim.columns import column_of
 from fedsim.errors import InputError
 from fedsim.files import writing
 from fedsim.report import comparison, pictures, reproduce, runs, sources, sweeps
-from fedsim.report.data import DETAILED, page_data
-from fedsim.results.answer import Answer, answer, final_value, texts
-from fedsim.results.comparison.curves import edge_notes, outcomes
+from fedsim.report.data import page_data
+from fedsim.results.answer import Answer, answer, texts
+from fedsim.results.comparison.curves import edge_notes, final_value, outcomes
 from fedsim.results.folder import write_whole
 from fedsim.results.ownership import refuse_traps
-from fedsim.results.result import ENDED, Result, StudyResult, Subset, load
+from fedsim.results.result import ENDED, Result, StudyResult, load, with_runs
 
 FILE = "report.html"
 
@@ -51,19 +51,18 @@ def write(folder: str | Path, out: str | Path | None = None) -> Path:
     return file
 
 
-def html(result: Result | StudyResult | None, live: str = "", data: dict[str, Any] | None = None) -> str:
-    """Return the page. It does not depend on the date or the machine, so equal folders give equal pages.
+def html(result: Result | StudyResult) -> str:
+    """Return the page. It does not depend on the date or the machine, so equal folders give equal pages."""
+    said = answer(with_runs(result))
+    return page_of(live_data(said, details_of(said)))
 
-    Args:
-        result: the run or study. Without one, the page only has the parts that follow from `data`.
-        live: where updates come from: `server`, `notebook`, or nowhere.
-        data: the result of `live_data`, if it is known.
-    """
-    said = result and answer(result)
+
+def page_of(data: dict[str, Any], live: str = "") -> str:
+    """Return the page that shows the result of `live_data`. Updates come from `live`: a `server` or a `notebook`."""
     scripts = [_bokeh(), (Path(__file__).parent / "page.js").read_text(encoding="utf-8")]
     hashes = [f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'" for text in scripts]
-    variables = {"data": data or live_data(result, Path(), said), "details": said and contents(said)}
-    return _templates().get_template("page.html").render(**variables, live=live, scripts=scripts, hashes=hashes) + "\n"
+    variables = {"data": data | {"html": {}}, "fragments": data["html"], "scripts": scripts, "hashes": hashes}
+    return _templates().get_template("page.html").render(**variables, live=live) + "\n"
 
 
 @cache
@@ -87,25 +86,21 @@ def _bokeh() -> str:
     return text.replace("</script", r"<\/script").replace("<!--", r"<\!--")
 
 
-def live_data(result: Result | StudyResult | None, folder: Path, said: Answer | None = None) -> dict[str, Any]:
-    """Return the parts of the page that change while a study runs: its numbers, and some fragments of HTML.
-
-    Args:
-        result: the run or study, or None if its folder does not exist yet.
-        folder: this folder.
-        said: the answer of the result, if it is known.
-    """
+def no_data(folder: Path) -> dict[str, Any]:
+    """Return what `live_data` returns, for a folder without results."""
     fragments: Any = _templates().get_template("answer.html").module
-    if result is None:
-        top = fragments.top(folder.name, "waiting", False, [("", f"There are no results in {folder} yet.", "")], "", "")
-        nothing = {"metrics": [], "costs": [], "columns": {}, "views": [], "tuning": None, "pool": []}
-        return {**nothing, "name": folder.name, "hasEnded": False, "html": {"top": str(top)}}
-    said, tuning = said or answer(result), result.tuning
+    top = fragments.top(folder.name, "waiting", False, [("", f"There are no results in {folder} yet.", "")], "", "")
+    nothing = {"metrics": [], "costs": [], "columns": {}, "views": [], "tuning": None, "pool": []}
+    return {**nothing, "name": folder.name, "hasEnded": False, "html": {"top": str(top)}}
+
+
+def live_data(said: Answer, details: str) -> dict[str, Any]:
+    """Return the parts of the page that change while a study runs: its numbers, and fragments of HTML."""
+    fragments: Any = _templates().get_template("answer.html").module
+    result, tuning = said.result, said.result.tuning
     everything, name = [*(tuning.runs if tuning else []), *result.runs], result.facts.get("name") or result.folder.name
     has_ended = bool(result.runs) and all(run.status in ENDED for run in everything)
-    standing, fine = runs.standing(result.runs)
-    if tuning:
-        standing += f" Tuning: {runs.standing(tuning.runs)[0]}"
+    standing, fine = _standing(result), runs.standing(result.runs)[1]
     # Until the first reported run has started, the tuning runs are shown.
     shown = answer(tuning) if tuning and not said.views else said
     swept = _swept(result)
@@ -118,6 +113,7 @@ def live_data(result: Result | StudyResult | None, folder: Path, said: Answer | 
         "notes": fragments.notes([*shown.notes[:1], *edge_notes(result)]),
         "warnings": fragments.warnings(broken, *sources.privacy(result)),
         "choices": fragments.choices(*sweeps.choices(result)) if swept and isinstance(result, StudyResult) else "",
+        "rest": details,
     }
     return {**data, "name": name, "hasEnded": has_ended, "html": {place: str(text) for place, text in parts.items()}}
 
@@ -144,34 +140,32 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
     return lines or [("", standing if has_ended else "There is no answer until all runs have ended.", "")]
 
 
-def contents(said: Answer) -> dict[str, Any]:
-    """Return the variables of the sections that the page shows on request."""
+def details_of(said: Answer, with_figures: bool = True) -> str:
+    """Return the sections that the page shows on request. Their figures of graphs and experts may take seconds."""
+    return _templates().get_template("details.html").render(details=contents(said, with_figures))
+
+
+def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
+    """Return the variables of these sections."""
     result, tuning, swept = said.result, said.result.tuning, _swept(said.result)
     everything = [*result.runs, *(tuning.runs if tuning else [])]
-    # Tables with a row or a column for each variant are limited to the best ones. Nobody reads a thousand of them.
-    best = {id(run) for view in said.views for own in [*view.lines.values()][:DETAILED] for run in own}
-    is_large = any(len(view.lines) > DETAILED for view in said.views)
-    part = Subset(result.folder, tuple(run for run in result.runs if id(run) in best), result) if is_large else result
-    first = runs.first_of_each(part)
-    scenarios = {name: run.settings for name, run in first.items()}
-    compared, why_not = comparison.comparisons(part) if result.runs else ([], [])
-    graphs, no_graphs = pictures.topologies(scenarios, first)
-    standing = runs.standing(result.runs)[0]
+    first = runs.first_of_each(result)
+    compared, why_not = comparison.comparisons(result) if result.runs else ([], [])
+    graphs, no_graphs = pictures.topologies(first) if with_figures else ([], [])
     return {
-        "sentence": f"{standing} Tuning: {runs.standing(tuning.runs)[0]}" if tuning else standing,
-        "limit": f"These tables show the best {DETAILED} variants. `fedsim compare` shows all." if is_large else "",
-        "figures": pictures.families(part, said.metric),
+        "sentence": _standing(result),
+        "figures": with_figures and pictures.families(result, said.metric),
         "compared": compared,
         "compared_notes": why_not,
         "costs": runs.costs(result),
         "axes": swept and sweeps.axes(swept),
         "unfinished_cells": tuning and runs.not_finished(tuning.runs, "Tuning runs that did not finish"),
-        "settings": runs.settings(scenarios),
+        "settings": runs.settings(first),
         "graphs": graphs,
         "graph_notes": no_graphs,
         "partitions": pictures.partitions(first),
-        "constants": runs.constants(part),
-        "sources": sources.sources(part),
+        "constants": runs.constants(result),
+        "sources": sources.sources(result),
         "machine": runs.machine(everything),
         "listed": runs.listed(everything),
         "digest": result.digest,
@@ -179,6 +173,11 @@ def contents(said: Answer) -> dict[str, Any]:
         "is_study": len(everything) > 1,
         "again": reproduce.again(result),
     }
+
+
+def _standing(result: Result | StudyResult) -> str:
+    tuning = result.tuning
+    return runs.standing(result.runs)[0] + (f" Tuning: {runs.standing(tuning.runs)[0]}" if tuning else "")
 
 
 def _claim(result: Result | StudyResult) -> str:

@@ -6,7 +6,10 @@ import math
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
+
+from fedsim.results.comparison.curves import quartiles
 
 PAGE = 135  # characters in a row of a table that is as wide as the page
 LONG = 40  # characters up to which a cell is kept on one line
@@ -24,6 +27,7 @@ class Table:
         notes: lines under the table.
         prose: whether cells contain sentences, which may be wrapped. Numbers are never wrapped.
         words: columns that contain text, even if it looks like numbers.
+        merges: whether a value that is the same in all columns is written once.
     """
 
     caption: str
@@ -32,6 +36,7 @@ class Table:
     notes: list[str] = field(default_factory=list)
     prose: bool = False
     words: tuple[str, ...] = ()
+    merges: bool = False
 
     def is_number(self, column: int, cell: str) -> bool:
         """Return whether a cell contains a number, which is aligned right."""
@@ -65,7 +70,7 @@ class Table:
             yield replace(self, caption=caption, columns=parts[0], rows=parts[1:], notes=notes)
             begin = end
 
-    @property
+    @cached_property
     def _widths(self) -> list[int]:
         return [
             max(min(len(cell), LONG) for cell in column) + 2 for column in zip(self.columns, *self.rows, strict=True)
@@ -127,7 +132,5 @@ def number(value: float) -> str:
 
 def spread(values: list[float]) -> str:
     """Return the median as text, with the quartiles if they differ."""
-    from fedsim.results.answer import quartiles
-
     low, middle, high = quartiles(values)
     return number(middle) if low == high else f"{number(middle)} [{number(low)}, {number(high)}]"

@@ -5,39 +5,36 @@ from __future__ import annotations
 import base64
 import re
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from fedsim.errors import FedsimError
 from fedsim.report.parts import Picture, number
 from fedsim.results.comparison.curves import FAMILIES
+from fedsim.results.figures.draw import MANY, draw_rates
+from fedsim.results.figures.figure import CLASS_COLOURS
 from fedsim.results.folder import FRAMES
 from fedsim.results.result import Result, StudyResult, Subset
-
-if TYPE_CHECKING:
-    from fedsim.topology.topology import Topology
 
 NODES = 400  # largest graph that is drawn: in larger ones, nothing can be recognised
 # Metadata contain the date. Without them, equal results give equal pages.
 METADATA = re.compile(r"<metadata>.*?</metadata>", re.S)
 
 
-def embedded(draw: Callable[[Path], Sequence[Path]], alt: str, caption: str, wide: bool = False) -> Picture | None:
-    """Call `draw(file)`, which returns the files that it has written, and return the SVG as an embedded figure."""
+def embedded(draw: Callable[[Path], object], alt: str, caption: str, wide: bool = False) -> Picture:
+    """Call `draw(file)`, and return the SVG that it has written as an embedded figure."""
     with tempfile.TemporaryDirectory() as folder:
-        files = draw(Path(folder) / "picture.svg")
-        if not files:
-            return None
-        text = METADATA.sub("", files[0].read_text(encoding="utf-8"), count=1)
+        draw(file := Path(folder) / "picture.svg")
+        text = METADATA.sub("", file.read_text(encoding="utf-8"), count=1)
     return Picture(f"data:image/svg+xml;base64,{base64.b64encode(text.encode()).decode()}", alt, caption, wide)
 
 
 def families(result: Result | StudyResult, metric: str) -> list[Picture]:
     """Return figures of the loads and biases of experts, if they were recorded."""
-    runs = [run for run in result.runs if len(run.metrics) > 1]
+    runs = [run for run in result.runs if run.observations > 1]
     names = [name for name in FAMILIES if runs and runs[0].has(f"{name}.0")]
     if not names:
         return []
@@ -48,89 +45,64 @@ def families(result: Result | StudyResult, metric: str) -> list[Picture]:
     for name in [name for name in names if experts.draws(shown, name)]:
         alt = f"{name} of every expert over the rounds, one panel per variant."
         pictures.append(embedded(lambda file, n=name: shown.plot(metric=n, out=file), alt, f"{name} over rounds", True))
-    return [picture for picture in pictures if picture]
+    return pictures
 
 
-def partitions(runs: dict[str, Result]) -> list[Picture]:
-    """Return a figure of each different partition of the data, at most four."""
-    tables: dict[str, dict[str, Any]] = {}
-    for run in runs.values():
-        facts = run.facts.get("problem", {}).get("partition")
-        if facts:
-            tables.setdefault(repr(facts), facts)
-    return [picture for facts in list(tables.values())[:4] if (picture := _partition(facts))]
+def partitions(runs: dict[str, Result]) -> list[dict[str, Any]]:
+    """Return the bars and the caption of each different partition of the data, at most four."""
+    every = (run.facts.get("problem", {}).get("partition") for run in runs.values())
+    return [_partition(facts) for facts in [*{repr(facts): facts for facts in every if facts}.values()][:4]]
 
 
-def _partition(facts: dict[str, Any]) -> Picture | None:
-    from fedsim.results.figures.draw import draw_partition
-
+def _partition(facts: dict[str, Any]) -> dict[str, Any]:
+    # The page draws these bars itself, since importing matplotlib takes as long as reading a thousand runs.
     table, classes = np.array(facts["counts"], dtype=np.int64), facts["header"][2:]
     low, middle, high = (number(float(v)) for v in np.quantile(table[:, 1], [0, 0.5, 1]))
-    words = (
-        f"{len(table)} nodes hold {table[:, 1].sum():,} records: from {low} to {high} each, with a median of {middle}"
-    )
-    words += f"; {len(classes)} classes" if classes else ""
-    alt = f"Stacked bars, one per node, by class. {words}."
-    return embedded(lambda file: draw_partition(facts, file) or [], alt, words, wide=True)
+    caption = f"{len(table)} nodes hold {table[:, 1].sum():,} records: from {low} to {high} each"
+    caption += f", with a median of {middle}" + f"; {len(classes)} classes" * bool(classes)
+    names, counts = facts.get("names") or range(len(table)), table[:, 2:] if classes else table[:, 1:]
+    bars = [*zip(names, table[:, 1].tolist(), counts.tolist(), strict=True)] if len(table) <= MANY else []
+    return {"caption": caption, "bars": bars, "most": table[:, 1].max(), "classes": classes, "colours": CLASS_COLOURS}
 
 
-def topologies(scenarios: dict[str, dict[str, Any]], runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
+def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
     """Return a figure of each graph, with edge widths by gossip rate if there are any, and notes on missing figures.
 
     Runs with frames need none, since the page draws their graph with its traffic.
     """
-    found: list[Picture] = []
-    notes: list[str] = []
-    seen: set[str] = set()
-    for name, scenario in scenarios.items():
-        rates = scenario.get("rates") or ({"kind": "uniform"} if _asynchronous(runs[name]) else None)
-        key = repr((scenario.get("topology"), rates))
-        if (runs[name].folder / FRAMES).exists():
-            facts = runs[name].facts["topology"]
-            notes += {f"{facts['name']}: {facts['n']} nodes, {facts['edges']} edges."} - {*notes}
-            continue
-        if key in seen or len(found) >= 4:
-            continue
-        seen.add(key)
-        try:
-            picture, note = _topology(scenario, rates, runs[name])
-        except (FedsimError, OSError, ValueError, KeyError) as error:
-            picture, note = None, f"The graph of {name} is not drawn: {error}"
-        found += [picture] if picture else []
-        notes += [note] if note and note not in notes else []
-    return found, notes
+    figures: list[Picture] = []
+    notes, seen = [], set[str]()
+    for name, run in runs.items():
+        rates = run.settings.get("rates") or ({"kind": "uniform"} if run.has("time") else None)
+        if (run.folder / FRAMES).exists():
+            notes.append("{name}: {n} nodes, {edges} edges.".format_map(run.facts["topology"]))
+        elif len(figures) < 4 and (key := repr((run.settings.get("topology"), rates))) not in seen:
+            seen.add(key)
+            try:
+                drawn = _topology(run, rates)
+            except (FedsimError, OSError, ValueError, KeyError) as error:
+                drawn = f"The graph of {name} is not drawn: {error}"
+            (notes if isinstance(drawn, str) else figures).append(drawn)  # type: ignore[arg-type]
+    return figures, [*dict.fromkeys(notes)]
 
 
-def _asynchronous(run: Result) -> bool:
-    return "time" in run.metrics
-
-
-def _topology(scenario: dict[str, Any], rates: dict[str, Any] | None, run: Result) -> tuple[Picture | None, str | None]:
+def _topology(run: Result, rates: dict[str, Any] | None) -> Picture | str:
+    """Return the figure of a run's graph, or the reason why there is none."""
     from fedsim.topology.build import build
 
-    base = run.base
-    topology = build(scenario["topology"], base, seed=scenario.get("data_seed", 0))
-    if topology.is_server:
-        return None, f"All {topology.n} nodes communicate only with a server, so there is no graph to draw."
-    words = _words(topology)
-    if topology.n > NODES:
-        return None, f"{words}: too many nodes to draw."
-    kind = (rates or {}).get("kind")
-    shown = {topology.name: np.ones(topology.m)} if rates is None else {f"{kind} rates": _rates(rates, topology, base)}
-    caption = words if rates is None else f"{words}; edge widths show the {kind} gossip rates"
-    from fedsim.results.figures.draw import draw_rates
-
-    return embedded(lambda file: draw_rates(topology, shown, file), f"Drawing of the graph. {caption}.", caption), None
-
-
-def _rates(section: dict[str, Any], topology: Topology, base: Path) -> np.ndarray:
-    from fedsim.topology.rates.build import build_rates
-
-    return build_rates({k: v for k, v in section.items() if k != "scale"}, topology, base).rates
-
-
-def _words(topology: Topology) -> str:
-    degrees = np.bincount(topology.edges.ravel(), minlength=topology.n)
+    graph = build(run.settings["topology"], run.base, seed=run.settings.get("data_seed", 0))
+    if graph.is_server:
+        return f"All {graph.n} nodes communicate only with a server, so there is no graph to draw."
+    degrees = np.bincount(graph.edges.ravel(), minlength=graph.n)
     low, high = degrees.min(), degrees.max()
     each = f"every node has {low} neighbours" if low == high else f"nodes have {low} to {high} neighbours"
-    return f"{topology.name}: {topology.n} nodes, {topology.m} edges; {each}"
+    caption, shown = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {each}", {graph.name: np.ones(graph.m)}
+    if graph.n > NODES:
+        return f"{caption}: too many nodes to draw."
+    if rates is not None:
+        from fedsim.topology.rates.build import build_rates
+
+        unscaled = {key: value for key, value in rates.items() if key != "scale"}
+        shown = {f"{rates.get('kind')} rates": build_rates(unscaled, graph, run.base).rates}
+        caption += f"; edge widths show the {rates.get('kind')} gossip rates"
+    return embedded(lambda file: draw_rates(graph, shown, file), f"Drawing of the graph. {caption}.", caption)

@@ -43,8 +43,7 @@ def not_finished(runs: list[Result], caption: str = "Runs that did not finish") 
 
 
 def _observed(run: Result) -> str:
-    count = len(run.metrics)
-    return f"{count} observations so far" if count else "no observations yet"
+    return f"{run.observations} observations so far" if run.observations else "no observations yet"
 
 
 def listed(runs: list[Result]) -> Table:
@@ -85,13 +84,11 @@ def costs(result: Result | StudyResult) -> Table | None:
 
 
 def _spent(run: Result) -> dict[str, float]:
-    found = {name: float(v) for name, v in run.facts.get("totals", {}).items()}
-    metrics = run.metrics
-    if not metrics.empty:
-        found |= {"wall_seconds": float(run.column("wall_seconds")[-1])} if "wall_seconds" in metrics else {}
-        if "totals" not in run.facts:  # The run has not ended: use the last observation.
-            found |= {c: float(metrics[c].iloc[-1]) for c in ("gradients", "communications", "bytes") if c in metrics}
-    return found | ({"wire_bytes": float(run.facts["wire_bytes"])} if run.facts.get("wire_bytes") else {})
+    totals = {name: float(v) for name, v in run.facts.get("totals", {}).items()}
+    # A run that has not ended has no totals, so its last observation is used.
+    names = ["wall_seconds", *(() if "totals" in run.facts else ("gradients", "communications", "bytes"))]
+    totals |= {name: run.last(name) for name in names if run.observations and run.has(name)}
+    return totals | ({"wire_bytes": float(run.facts["wire_bytes"])} if run.facts.get("wire_bytes") else {})
 
 
 def first_of_each(result: Result | StudyResult) -> dict[str, Result]:
@@ -104,17 +101,13 @@ def first_of_each(result: Result | StudyResult) -> dict[str, Result]:
 
 def constants(result: Result | StudyResult) -> list[Table]:
     """Return the constants with their formulas. Variants with equal constants share a column."""
-    groups: dict[str, list[str]] = {}
-    values: dict[str, list[dict[str, Any]]] = {}
-    for name, run in first_of_each(result).items():
+    first, groups = first_of_each(result), dict[str, list[str]]()
+    for name, run in first.items():
         if run.constants:
             groups.setdefault(repr(run.constants), []).append(name)
-            values[repr(run.constants)] = run.constants
-    keys, count = list(groups), len(first_of_each(result))
-    return [
-        _constants([(_together(groups[k], count), values[k]) for k in keys[i : i + COLUMNS]])
-        for i in range(0, len(keys), COLUMNS)
-    ]
+    every = "value" if len(first) == 1 else "all variants"
+    columns = [(every if len(own) == len(first) else few(own, 4), first[own[0]].constants) for own in groups.values()]
+    return [_constants(columns[k : k + COLUMNS]) for k in range(0, len(columns), COLUMNS)]
 
 
 def _constants(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
@@ -129,15 +122,9 @@ def _constants(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
     )
 
 
-def _together(names: list[str], count: int) -> str:
-    if len(names) == count:
-        return "value" if count == 1 else "all variants"
-    return few(names, 4)
-
-
-def settings(scenarios: dict[str, dict[str, Any]]) -> list[Table]:
+def settings(runs: dict[str, Result]) -> list[Table]:
     """Return a table of the settings that all variants share, and one of those in which they differ."""
-    flat = {name: _flat({k: v for k, v in s.items() if k not in SECTIONS_OF_EACH}) for name, s in scenarios.items()}
+    flat = {name: _flat(run.settings) for name, run in runs.items()}
     keys = list(dict.fromkeys(key for own in flat.values() for key in own))
     same = [key for key in keys if len({repr(own.get(key)) for own in flat.values()}) == 1]
     first = next(iter(flat.values()), {})
@@ -153,6 +140,8 @@ def settings(scenarios: dict[str, dict[str, Any]]) -> list[Table]:
 def _flat(value: dict[str, Any], prefix: str = "") -> dict[str, Any]:
     found: dict[str, Any] = {}
     for key, inner in value.items():
+        if not prefix and key in SECTIONS_OF_EACH:
+            continue
         nested = isinstance(inner, dict) and inner
         found |= _flat(inner, f"{prefix}{key}.") if nested else {f"{prefix}{key}": inner}
     return found

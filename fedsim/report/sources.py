@@ -156,6 +156,8 @@ def _promises(private: dict[str, Result]) -> Table:
     facts = {name: run.facts["privacy"] for name, run in private.items()}
     rows = [[title, *(text_of(p.get(key)) for p in facts.values())] for key, title in shown.items()]
     notes = [
-        "The table shows the first run of each variant. ∞: there is no protection from this observer, who is trusted."
+        "The table shows the first run of each variant; a single value in a row holds for all variants.",
+        "∞: there is no protection from this observer, who is trusted.",
     ]
-    return Table("Privacy guarantees", ["", *facts], [r for r in rows if set(r[1:]) != {"–"}], notes, True)
+    rows = [row for row in rows if set(row[1:]) != {"–"}]
+    return Table("Privacy guarantees", ["", *facts], rows, notes, prose=True, merges=True)

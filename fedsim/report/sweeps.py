@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import math
-import statistics
-from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from fedsim.columns import column_of, recorded_as
 from fedsim.report.parts import Table, text_of
-from fedsim.results.comparison.curves import EDGE, broke_off, edge_notes, outcomes, reached_at, tie_note, trained_by
-from fedsim.results.result import Result, StudyResult
+from fedsim.results.comparison.curves import EDGE, edge_notes, outcomes, tie_note
+from fedsim.results.result import StudyResult
 
 
 def axes(study: StudyResult) -> Table | None:
@@ -68,52 +64,8 @@ def _when(at: Any) -> str:
     return "at the end" if at == "end" else " and ".join(f"at {text_of(amount)} {cost}" for cost, amount in at.items())
 
 
-@dataclass(frozen=True)
-class Question:
-    """The value of a cell that is plotted.
-
-    Attributes:
-        metric: name of the metric.
-        highest: whether higher values are better.
-        at: `end`, or the cost at which the metric is read.
-        goal: a cost and a level of the metric, if the cost to reach this level is plotted instead.
-    """
-
-    metric: str
-    highest: bool
-    at: Any
-    goal: tuple[str, float] | None = None
-
-    @classmethod
-    def of(cls, select: dict[str, Any], metric: str) -> Question:
-        """Return the question of a selection, as in `study.json`. Without one, it is the final value of `metric`."""
-        if not select:
-            return cls(metric, column_of(metric).higher_is_better, "end")
-        if select.get("to"):
-            return cls(select["metric"], False, "end", (recorded_as(select["cost"]), float(select["to"].split("=")[1])))
-        return cls(select["metric"], select["best"] == "highest", select["at"])
-
-    @property
-    def label(self) -> str:
-        """The value in words."""
-        if self.goal:
-            return f"{column_of(self.goal[0]).label} to {self.metric} = {self.goal[1]:g}"
-        return f"{column_of(self.metric).label} {_when(self.at)}"
-
-    def value(self, run: Result) -> float:
-        """Return the last value that was observed by then, or NaN if there is none."""
-        if broke_off(run) or not run.has(self.metric):
-            return math.nan
-        if self.goal:
-            reached = run.has(self.goal[0]) and reached_at(run, self.goal[0], self.metric, self.goal[1])
-            return math.nan if reached is None else float(reached)
-        if self.at == "end":
-            return float(run.column(self.metric)[-1])
-        cost, amount = next(iter(self.at.items()))
-        row = trained_by(run.metrics, recorded_as(cost), amount) if run.has(recorded_as(cost)) else None
-        return math.nan if row is None else float(run.column(self.metric)[row])
-
-    def median(self, runs: Sequence[Result]) -> float:
-        """Return the median over runs. A run without a value counts as the worst one."""
-        worst = -math.inf if self.highest else math.inf
-        return statistics.median(worst if math.isnan(value) else value for value in map(self.value, runs))
+def label_of(select: dict[str, Any], metric: str) -> str:
+    """Return the value by which cells are compared, in words."""
+    if select.get("to"):
+        return f"{column_of(recorded_as(select['cost'])).label} to {select['to'].replace('=', ' = ')}"
+    return f"{column_of(select.get('metric', metric)).label} {_when(select.get('at', 'end'))}"

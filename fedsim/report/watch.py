@@ -17,10 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import FedsimError, InputError
-from fedsim.report.page import html, live_data
+from fedsim.report.page import details_of, live_data, no_data, page_of
+from fedsim.results.answer import answer
 from fedsim.results.folder import FRAMES, RUN
 from fedsim.results.recorder import PARQUET, STREAM
-from fedsim.results.result import STUDY, Folder, Result, StudyResult, Subset, load
+from fedsim.results.result import ENDED, STUDY, Folder, Result, load, with_runs
 
 PAUSE = 2.0  # seconds between two updates
 HOST = "127.0.0.1"
@@ -37,7 +38,8 @@ class Watch:
     def __init__(self, folder: Folder) -> None:
         self.folder, self.url = Path(folder), ""
         self._runs: dict[Path, tuple[Any, Result]] = {}  # runs that were read, with the state of their files
-        self._state: Any = None
+        self._state: Any = None  # of all files
+        self._statuses: list[str] | None = None  # of all runs, when the details were written
         self._data: dict[str, Any] = {}
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._server: ThreadingHTTPServer | None = None
@@ -57,17 +59,21 @@ class Watch:
         while not self._closed.wait(1.0):  # Windows handles Ctrl-C between two waits only.
             pass
 
-    def _result(self) -> tuple[Result | StudyResult | None, Any]:
-        """Return the folder's content and the state of its files. Runs whose files are unchanged are not read again."""
+    def _update(self) -> None:
+        """Compute the data again if files have changed. Runs whose files are unchanged are not read again."""
         if not any((self.folder / name).exists() for name in (RUN, STUDY)):
-            return None, ()
-        result = load(self.folder)
-        if isinstance(result, Result):
-            return self._kept(result), self._runs[result.folder][0]
-        tuning = result.tuning
-        tuning = tuning and Subset(tuning.folder, tuple(map(self._kept, tuning.runs)), tuning)
-        study = Subset(self.folder, tuple(map(self._kept, result.runs)), result, tuning)
-        return study, (result.facts, [self._runs[run.folder][0] for run in study.cells])
+            if self._state != ():
+                self._data, self._state, self._statuses = no_data(self.folder), (), None
+            return
+        result = with_runs(load(self.folder), self._kept)
+        runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
+        state, statuses = (result.facts, [self._runs[run.folder][0] for run in runs]), [run.status for run in runs]
+        if state != self._state:
+            said = answer(result)
+            # The details take longer than the rest. They are written again when a run starts or ends.
+            is_known, has_ended = statuses == self._statuses, all(status in ENDED for status in statuses)
+            details = self._data["html"]["rest"] if is_known and not has_ended else details_of(said, has_ended)
+            self._data, self._state, self._statuses = live_data(said, details), state, statuses
 
     def _kept(self, run: Result) -> Result:
         state: list[Any] = []
@@ -85,9 +91,7 @@ class Watch:
         """Return the data of the page. They are only computed again if files have changed."""
         with self._lock:
             try:
-                result, state = self._result()
-                if state != self._state:
-                    self._data, self._state = live_data(result, self.folder), state
+                self._update()
             except (FedsimError, OSError):
                 # A run may have replaced a file while it was read. The next call sees the new one.
                 self._runs.clear()
@@ -116,7 +120,7 @@ class Watch:
                     and secrets.compare_digest(secret.encode(), token.encode())
                 ):
                     return self.send_error(404)
-                body = (json.dumps(watch.data()) if name else watch._page()).encode()
+                body = (json.dumps(watch.data()) if name else page_of(watch.data(), "server")).encode()
                 version = f'"{zlib.crc32(body)}"'
                 is_known = self.headers["If-None-Match"] == version
                 self.send_response(304 if is_known else 200)
@@ -137,18 +141,13 @@ class Watch:
         self.url = f"http://{HOST}:{self._server.server_port}/{token}/"
         threading.Thread(target=self._server.serve_forever, daemon=True).start()
 
-    def _page(self) -> str:
-        data = self.data()
-        with self._lock:  # matplotlib draws in one thread at a time.
-            return html(load(self.folder) if data["hasEnded"] else None, "server", data)
-
     def display(self) -> None:
         """Show the page in the notebook. A thread passes new data to it through a second, invisible output."""
         from IPython.display import Javascript, display
 
         name, data = f"fedsim-{secrets.token_hex(8)}", self.data()
         frame = f'<iframe id="{name}" sandbox="allow-scripts" style="width: 100%; height: 1150px; border: 0"'
-        display({"text/html": f'{frame} srcdoc="{escape(html(None, "notebook", data))}"></iframe>'}, raw=True)
+        display({"text/html": f'{frame} srcdoc="{escape(page_of(data, "notebook"))}"></iframe>'}, raw=True)
         handle = display(Javascript(""), display_id=True)
 
         def follow(shown: dict[str, Any]) -> None:

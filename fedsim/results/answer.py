@@ -4,28 +4,21 @@ from __future__ import annotations
 
 import base64
 import tempfile
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from html import escape
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from fedsim.columns import column_of
 from fedsim.errors import InputError
 from fedsim.results.comparison.choices import main_metric, scarce_cost, tuned_goal
 from fedsim.results.comparison.conclusion import Verdict, verdicts
-from fedsim.results.comparison.curves import broke_off, edge_notes, outcomes, reached_at
+from fedsim.results.comparison.curves import Spread, edge_notes, final_value, observed, paid, ranked
 from fedsim.results.comparison.grouping import Lines, grouped, reported_axis
 from fedsim.results.comparison.tables import lines_of, short
 from fedsim.results.result import Folder, Result, StudyResult, several
 
 ROWS = 12  # variants in a table, the best first
-
-Spread = tuple[float, float, float] | str
-"""Lower quartile, median and upper quartile over runs, or the reason why there are none."""
 
 
 @dataclass(frozen=True)
@@ -92,12 +85,14 @@ class Answer:
         """Return the answer as Markdown."""
         lines = [self._title(), ""]
         for view in self.views:
-            heads, rows = self.table(view)
-            cells = [[name, *(" ".join(filter(None, texts(spread))) for spread in row)] for name, row in rows]
-            lines += [*([f"*{view.title}*", ""] if view.title else []), *lines_of(heads, cells), ""]
+            lines += [*([f"*{view.title}*", ""] if view.title else []), *lines_of(*self._cells(view)), ""]
         return "\n".join([*lines, *self.sentences, "", *(f"- {note}" for note in self._all_notes())]).strip()
 
     __repr__ = __str__
+
+    def _cells(self, view: View) -> tuple[list[str], list[list[str]]]:
+        heads, rows = self.table(view)
+        return heads, [[name, *(" ".join(texts(spread)).strip() for spread in row)] for name, row in rows]
 
     def _title(self) -> str:
         return f"{self.result.facts['name']}: {self.result.status}, in `{self.result.folder}`"
@@ -109,8 +104,7 @@ class Answer:
         """Show the conclusion, the table and the curve in a notebook."""
         parts = [f"<p><strong>{escape(sentence)}</strong></p>" for sentence in self.sentences]
         for view in self.views:
-            heads, rows = self.table(view)
-            cells = [[name, *(" ".join(filter(None, texts(spread))) for spread in row)] for name, row in rows]
+            heads, cells = self._cells(view)
             body = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text in row)}</tr>" for row in cells)
             head = "".join(f"<th>{escape(text)}</th>" for text in heads)
             parts.append(f"<table><caption>{escape(view.title)}</caption><tr>{head}</tr>{body}</table>")
@@ -139,50 +133,16 @@ def answer(folder: Folder) -> Answer:
         InputError: the folder is neither a run nor a study.
     """
     (result,) = several(folder)
-    if all(run.metrics.empty for run in result.runs):
+    if not observed(result.runs):
         return Answer(result, "", "", [])
     metric, cost, tuned = main_metric(result), scarce_cost(result), tuned_goal([result])
-    said, sign = verdicts(result, metric, cost), -1 if column_of(metric).higher_is_better else 1
+    said = verdicts(result, metric, cost)
     views = []
     for title, lines in grouped("answer", [result], reported_axis([result])).items():
         verdict = said.get(title)
         level = tuned[1] if tuned and tuned[0] == metric else verdict.level if verdict else None
-
-        def rank(name: str, lines: Lines = lines, level: float | None = level) -> tuple[float, float]:
-            spent = "" if level is None else paid(lines[name], cost, metric, level)
-            final = final_value(lines[name], metric)
-            return np.inf if isinstance(spent, str) else spent[1], np.inf if isinstance(final, str) else sign * final[1]
-
-        views.append(View(title, {name: lines[name] for name in sorted(lines, key=rank)}, verdict, level))
+        views.append(View(title, {name: lines[name] for name in ranked(lines, metric, cost, level)}, verdict, level))
     return Answer(result, metric, cost, views)
-
-
-def final_value(runs: Sequence[Result], column: str) -> Spread:
-    """Return the last value of a column. If a run broke off, the variant has no final metric."""
-    if column_of(column).kind == "metric" and (lost := [run for run in runs if broke_off(run)]):
-        return lost[0].outcome if len(runs) == 1 else outcomes(lost)
-    curves = [values[~np.isnan(values)] for run in runs if run.has(column) for values in [run.column(column)]]
-    ends = [float(curve[-1]) for curve in curves if len(curve)]
-    is_exposed = column == "epsilon" and any(not run.metrics.empty for run in runs)
-    return quartiles(ends) if ends else "not private" if is_exposed else "–"
-
-
-def paid(runs: Sequence[Result], cost: str, metric: str, level: float | None) -> Spread:
-    """Return the cost from which on the metric stays at the level, or the total cost if there is no level."""
-    if level is None:
-        return final_value(runs, cost)
-    seen = [run for run in runs if run.has(cost) and run.has(metric)]
-    costs = [None if broke_off(run) else reached_at(run, cost, metric, level) for run in seen]
-    known = [value for value in costs if value is not None]
-    return "–" if not costs else quartiles(known) if len(known) == len(costs) else "not reached"
-
-
-def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
-    """Return the lower quartile, the median and the upper quartile."""
-    if len(set(values)) == 1:
-        return values[0], values[0], values[0]
-    low, middle, high = np.quantile(values, [0.25, 0.5, 0.75], method="linear" if max(values) < np.inf else "nearest")
-    return float(low), float(middle), float(high)
 
 
 def texts(spread: Spread) -> tuple[str, str]:

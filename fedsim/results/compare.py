@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedsim.columns import APP_PARTS, CLOCKS, COSTS, ENORMOUS, MAIN, column_of, score_in
 from fedsim.errors import InputError, did_you_mean
-from fedsim.results.comparison.choices import decisive_metric, default_costs, default_metric, overlap_notes, tuned_goal
+from fedsim.results.comparison.choices import (
+    decisive_metric,
+    default_costs,
+    default_metric,
+    has_spent,
+    overlap_notes,
+    tuned_goal,
+)
 from fedsim.results.comparison.curves import (
     EDGE,
     broke_off,
     default_goal,
     edge_notes,
-    reached_at,
+    observed,
+    quartiles,
+    reaching_row,
     refuse_missing,
     trained_by,
     variants,
@@ -91,32 +103,30 @@ def compare(
             "compare: got both --to and --at. Use --to for the cost of a value, or --at for the value at a cost"
         )
     to, at = _level("to", to), _level("at", at)
-    results = list({found.folder.resolve(): found for found in several(folders)}.values())
+    results = several(folders)
     pivot = reported_axis(results) if pivot is None else pivot or None
     groups, notes = grouped("compare", results, pivot), _notes(results)
-    runs = [run for lines in groups.values() for own in lines.values() for run in own if not run.metrics.empty]
+    runs = [run for lines in groups.values() for own in lines.values() for run in observed(own)]
     tuned = tuned_goal(results)
     if not to and not at:
         to, at = (tuned[:2], None) if tuned else _default(runs)
         columns = columns or (tuned[2] if tuned and pivot else None)
     shown = _columns(columns, runs, to, at, pivot)
     first = _reference(reference, dict.fromkeys(name for lines in groups.values() for name in lines))
-    table, values = [], {}
+    table = []
     for title, lines in groups.items():
-        own = {name: _values([r for r in runs if not r.metrics.empty], to, at, shown) for name, runs in lines.items()}
-        against = own.get(first, _Values([]))
-        for name, its_runs in lines.items():
-            values[f"{name}, {title}" if pivot else name] = own[name]
-            row = _row(its_runs, own[name]) | _paired(own[name], against, bool(to), name == first)
-            is_private = "epsilon" in own[name].columns or all(run.metrics.empty for run in its_runs)
-            if any("epsilon" in given.columns for given in own.values()) and not is_private:
+        values = {name: _to(own, *to, shown) if to else _at(own, *at, shown) for name, own in lines.items()}  # type: ignore[misc]
+        against, has_privacy = values.get(first, _Values([])), any("epsilon" in v.columns for v in values.values())
+        for name, own in lines.items():
+            row = _row(own, values[name]) | _paired(values[name], against, bool(to), name == first)
+            if has_privacy and "epsilon" not in values[name].columns and observed(own):
                 # Without privacy, epsilon is infinite. It is unknown if nothing was observed yet.
-                row |= dict.fromkeys(("epsilon", "epsilon_q1", "epsilon_q3"), np.inf)
+                row |= _quartiles("epsilon", [np.inf])
             table.append({"variant": name, **({pivot: title} if pivot else {}), **row})
+            notes += _remarks(f"{name}, {title}" if pivot else name, row, values[name], *at) if at else []
     frame = Comparison(pd.DataFrame(table))
     sign = ">=" if to and column_of(to[0]).higher_is_better else "<="
     question = f"cost to {to[0]} {sign} {to[1]:g}" if to else f"value at {at[0]} = {at[1]:g}"  # type: ignore[index]
-    notes += _remarks(table, list(values), at, values)
     notes += notes_on_corrections(run for found in results for run in found.runs)
     if (frame.filter(regex="_vs_p$").to_numpy(float) < SIGNIFICANT).any():
         notes.append(f"a star: p < {SIGNIFICANT} by Wilcoxon's signed-rank test on common seeds")
@@ -159,76 +169,64 @@ class _Values:
     older: dict[str, list[float]] = field(default_factory=dict)
 
 
-def _values(
-    runs: list[Result], to: tuple[str, float] | None, at: tuple[str, float] | None, columns: Sequence[str]
-) -> _Values:
-    return _to(runs, *to, columns) if to else _at(runs, *at, columns)  # type: ignore[misc]
-
-
 def _to(runs: list[Result], metric: str, goal: float, columns: Sequence[str]) -> _Values:
-    refuse_missing("compare", runs, metric)
-    frames = [run.metrics for run in runs]
-    paid = [c for c in ("epsilon", *COSTS, *CLOCKS) if any(c in f and f[c].iloc[-1] > 0 for f in frames)]
-    costs = list(columns) or paid
-    found = _Values(costs, counts={"reached": 0})
+    refuse_missing("compare", runs := observed(runs), metric)
+    costs = list(columns) or [c for c in ("epsilon", *COSTS, *CLOCKS) if any(has_spent(run, c) for run in runs)]
+    values = _Values(costs, counts={"reached": 0})
     for run in runs:
-        paid = {c: None if broke_off(run) else reached_at(run, c, metric, goal) for c in costs}
-        reached = all(value is not None for value in paid.values()) and bool(paid)
-        found.counts["reached"] += reached
-        found.by_run.append((run.seed, {c: float(v) for c, v in paid.items() if v is not None} if reached else None))
-    return found
+        row = reaching_row(run, metric, goal) if costs and not broke_off(run) else None
+        values.counts["reached"] += row is not None
+        values.by_run.append((run.seed, None if row is None else {c: float(run.column(c)[row]) for c in costs}))
+    return values
 
 
 def _at(runs: list[Result], cost: str, amount: float, columns: Sequence[str]) -> _Values:
-    refuse_missing("compare", runs, cost)
-    if not columns:
-        recorded = runs[0].metrics.columns if runs else ()
-        columns = [
-            c
-            for c in recorded
-            if column_of(c).kind in ("metric", "budget")
-            and ("." not in c or c.partition(".")[0] in APP_PARTS or _is_shown(c))
-        ]
+    refuse_missing("compare", runs := observed(runs), cost)
+    if runs and not columns:
+        columns = [c for c in runs[0].columns if _is_shown(c)]
         # The runs of a Flower app may have no metrics. Then their costs are compared.
-        columns = columns or [c for c in COSTS if any(c in run.metrics and run.metrics[c].any() for run in runs)]
-        columns += [c for c in PREDICTED if PREDICTED[0] in recorded and c not in columns]
-    found = _Values(list(columns), counts={"ended": 0, "unseen": 0})
+        columns = columns or [c for c in COSTS if any(has_spent(run, c) for run in runs)]
+        columns += [c for c in PREDICTED if runs[0].has(PREDICTED[0]) and c not in columns]
+    values = _Values(list(columns), counts={"ended": 0, "unseen": 0})
     for run in runs:
-        before, row = float(run.metrics[cost].iloc[-1]) < amount, trained_by(run.metrics, cost, amount)
-        found.counts["ended"] += before and not broke_off(run)
-        found.counts["unseen"] += row is None
-        drifted = run.status == "finished" and broke_off(run)
-        if row is None or drifted or (before and broke_off(run)) or _diverged_at(run, row):
-            found.by_run.append((run.seed, None))
+        before, row = run.last(cost) < amount, trained_by(run, cost, amount)
+        values.counts["ended"] += before and not broke_off(run)
+        values.counts["unseen"] += row is None
+        if row is None or (broke_off(run) and (before or run.status == "finished" or _diverged_at(run, row))):
+            values.by_run.append((run.seed, None))
             continue
+        latest = dict.fromkeys(columns, np.nan)
         # The metrics of a Flower app may differ between its runs.
-        seen = run.metrics.iloc[: row + 1].reindex(columns=list(dict.fromkeys([cost, *columns])))
-        for column in columns:
-            last = seen[column].last_valid_index()
-            if last not in (None, row):
-                found.older.setdefault(column, []).append(float(seen[cost][last]))
-        found.by_run.append((run.seed, {c: float(seen[c].ffill().iloc[-1]) for c in columns}))
-    return found
+        for column in filter(run.has, columns):
+            for last in np.flatnonzero(~np.isnan(run.column(column)[: row + 1]))[-1:]:
+                latest[column] = float(run.column(column)[last])
+                if last != row:
+                    values.older.setdefault(column, []).append(float(run.column(cost)[last]))
+        values.by_run.append((run.seed, latest))
+    return values
 
 
+@cache
 def _is_shown(name: str) -> bool:
-    """Return whether a score with a dot in its name belongs into a default table: not a spread or a single node."""
-    score = score_in(name)
-    return score is not None and score["over"] in (None, "worst", "unseen")
+    """Return whether a column belongs into a default table of metrics. Spreads and values of single nodes do not."""
+    if column_of(name).kind not in ("metric", "budget"):
+        return False
+    if "." not in name or name.partition(".")[0] in APP_PARTS:
+        return True
+    return (score := score_in(name)) is not None and score["over"] in (None, "worst", "unseen")
 
 
 def _diverged_at(run: Result, row: int) -> bool:
     """Return whether this is the last observation of a diverged run, with a value that shows the divergence."""
-    last = run.outcome == "diverged" and row == len(run.metrics) - 1
-    values = run.metrics.iloc[row]
-    return last and not all(abs(values[c]) < ENORMOUS for c in run.metrics if column_of(c).kind == "metric")
+    last = run.outcome == "diverged" and row == run.observations - 1
+    return last and not all(abs(run.last(c)) < ENORMOUS for c in run.columns if column_of(c).kind == "metric")
 
 
 def _row(runs: list[Result], found: _Values) -> dict[str, Any]:
     outcomes = [run.outcome for run in runs]
     row: dict[str, Any] = {"runs": len(runs), **found.counts, "diverged": outcomes.count("diverged")}
     row["failed"] = sum(map(broke_off, runs)) - row["diverged"]
-    row["waiting"] = sum(run.metrics.empty and not broke_off(run) for run in runs)
+    row["waiting"] = sum(not run.observations and not broke_off(run) for run in runs)
     whole = len(found.by_run) == len(runs) - row["waiting"] and all(values is not None for _, values in found.by_run)
     for column in found.columns:
         row |= _quartiles(column, [v[column] for _, v in found.by_run if v is not None] if whole else [])
@@ -245,7 +243,7 @@ def _paired(own: _Values, reference: _Values, ratio: bool, same: bool) -> dict[s
         gone = any(b == 0 for _, b in both) and ratio
         against = [a / b if ratio else a - b for a, b in both] if not gone else []
         row |= _quartiles(f"{column}_vs", against)
-        row[f"{column}_vs_p"] = signed_rank(np.log(np.maximum(against, TINY)) if ratio else against)
+        row[f"{column}_vs_p"] = signed_rank([math.log(max(r, TINY)) for r in against] if ratio else against)
     return row
 
 
@@ -254,51 +252,43 @@ def signed_rank(differences: Sequence[float] | NDArray[np.float64]) -> float:
 
     Zeros are left out. The result is NaN if there are no differences, or if some are not finite.
     """
-    given = np.asarray(differences, np.float64)
-    if not len(given) or not np.isfinite(given).all():
-        return float("nan")
-    given = np.round(given / (np.abs(given).max() or 1), 12)  # Values that differ only by rounding errors are ties.
-    given = given[given != 0]
-    below, upto = ((np.abs(given)[:, None] > np.abs(given)).sum(1), (np.abs(given)[:, None] >= np.abs(given)).sum(1))
-    ranks = below + upto + 1  # twice the mean rank of tied values, which is a whole number
-    chances = np.ones(1)  # probability of each possible sum of the ranks of positive differences
+    if not len(differences) or not all(map(math.isfinite, differences)):
+        return math.nan
+    # Values that differ only by rounding errors are ties.
+    largest = max(map(abs, differences)) or 1
+    signed = [value for difference in differences if (value := round(float(difference / largest), 12))]
+    sizes = sorted(map(abs, signed))
+    # Twice the mean rank of tied values is a whole number.
+    ranks = [bisect_left(sizes, abs(value)) + bisect_right(sizes, abs(value)) + 1 for value in signed]
+    return _p_value(tuple(sorted(ranks)), sum(rank for rank, value in zip(ranks, signed, strict=True) if value > 0))
+
+
+@cache
+def _p_value(ranks: tuple[int, ...], total: int) -> float:
+    """Return twice the probability that a random half of the ranks has a sum that is at least as extreme."""
+    chances = np.ones(1)  # probability of each possible sum
     for rank in ranks:
         chances = (np.pad(chances, (0, rank)) + np.pad(chances, (rank, 0))) / 2
-    there = int(ranks[given > 0].sum())
-    return float(min(1.0, 2 * min(chances[: there + 1].sum(), chances[there:].sum())))
+    return float(min(1.0, 2 * min(chances[: total + 1].sum(), chances[total:].sum())))
 
 
 def _quartiles(name: str, values: list[float]) -> dict[str, float]:
-    finite = np.isfinite(values).all()  # Infinite values cannot be interpolated.
-    quartiles = (
-        np.quantile(values, [0.25, 0.5, 0.75], method="linear" if finite else "nearest") if values else [np.nan] * 3
-    )
-    low, middle, high = quartiles
-    return {name: float(middle), f"{name}_q1": float(low), f"{name}_q3": float(high)}
+    low, middle, high = quartiles(values)
+    return {name: middle, f"{name}_q1": low, f"{name}_q3": high}
 
 
-def _remarks(
-    rows: Sequence[Mapping[str, Any]],
-    names: Sequence[str],
-    at: tuple[str, float] | None,
-    values: Mapping[str, _Values],
-) -> list[str]:
-    """Return notes on rows that could be misunderstood."""
-    if at is None:
-        return []
-    notes, where = [], f"{at[0]} = {at[1]:g}"
-    for name, row in zip(names, rows, strict=True):
-        if row["ended"]:
-            count = f"{row['ended']} of {row['runs']} runs"
-            notes.append(f"{name}: {count} ended before {where}; their last values are used")
-        if row["unseen"]:
-            notes.append(f"{name}: the first observation after the start is later than {where} (see record.every)")
-        for column, costs in values[name].older.items():
-            notes.append(
-                f"{name}: {column} has no value at {where} in {len(costs)} of {row['runs']} runs; the last known one"
-                f" is used, from {at[0]} = {min(costs):g}{' or later' if len(costs) > 1 else ''}"
-            )
-    return notes
+def _remarks(name: str, row: Mapping[str, Any], values: _Values, cost: str, amount: float) -> Iterator[str]:
+    """Yield notes on a row of values at a cost that could be misunderstood."""
+    where = f"{cost} = {amount:g}"
+    if row["ended"]:
+        yield f"{name}: {row['ended']} of {row['runs']} runs ended before {where}; their last values are used"
+    if row["unseen"]:
+        yield f"{name}: the first observation after the start is later than {where} (see record.every)"
+    for column, costs in values.older.items():
+        yield (
+            f"{name}: {column} has no value at {where} in {len(costs)} of {row['runs']} runs; the last known one"
+            f" is used, from {cost} = {min(costs):g}{' or later' if len(costs) > 1 else ''}"
+        )
 
 
 def _level(option: str, given: Level | None) -> tuple[str, float] | None:
@@ -362,15 +352,15 @@ def _default(runs: Sequence[Result]) -> tuple[tuple[str, float] | None, tuple[st
     """Return a goal for the first metric that has one, or else the last common round (or time)."""
     ended = [run for run in runs if not broke_off(run)]
     # Loads of experts oscillate and do not stay below a level.
-    level = bool(ended) and not all("maxvio" in run.metrics for run in runs)
+    level = bool(ended) and not all(run.has("maxvio") for run in runs)
     decisive = decisive_metric(runs) if runs else None
     # Clients are compared by their final scores, which show the worst of them, too.
     level = level and not (decisive and (score := score_in(decisive)) and score["scope"])
     for metric in (*filter(None, [decisive]), *MAIN) if level else ():
-        goal = default_goal(ended, metric) if all(metric in run.metrics for run in ended) else None
+        goal = default_goal(ended, metric) if all(run.has(metric) for run in ended) else None
         if goal is not None:
             return (metric, goal), None
-    clock = next((c for c in CLOCKS if runs and all(c in run.metrics for run in runs)), None)
+    clock = next((c for c in CLOCKS if runs and all(run.has(c) for run in runs)), None)
     if clock is None:
         raise InputError("compare: the runs have no common metric. Give --to METRIC=VALUE or --at COST=AMOUNT")
-    return None, (clock, min(float(run.metrics[clock].iloc[-1]) for run in ended or runs))
+    return None, (clock, min(run.last(clock) for run in ended or runs))

@@ -14,7 +14,7 @@ from fedsim.columns import CLOCKS, column_of
 from fedsim.errors import InputError
 from fedsim.results.comparison.choices import default_costs, default_metric, main_metric, tuned_goal
 from fedsim.results.comparison.conclusion import conclusion
-from fedsim.results.comparison.curves import EDGE, broke_off, edge_notes, is_positive, refuse_missing, variants
+from fedsim.results.comparison.curves import EDGE, edge_notes, is_positive, observed, ranked, refuse_missing, variants
 from fedsim.results.comparison.grouping import Lines, grouped, reported_axis, value_of
 from fedsim.results.figures.draw import partition_of, plot_partition
 from fedsim.results.figures.figure import (
@@ -31,7 +31,7 @@ from fedsim.results.figures.figure import (
     save,
 )
 from fedsim.results.figures.graph import MOST, plot_graph
-from fedsim.results.figures.panel import Panel, is_spread_out, label_of, limits, observed
+from fedsim.results.figures.panel import Panel, is_spread_out, label_of, limits
 from fedsim.results.folder import FRAMES
 from fedsim.results.ownership import refuse_traps
 from fedsim.results.result import Folder, Subset, several
@@ -95,7 +95,7 @@ def plot(
     """
     from fedsim.results.figures import experts
 
-    results = list({found.folder.resolve(): found for found in several(result)}.values())
+    results = several(result)
     if not results:
         raise InputError("plot: no run is given. Name at least one run or study")
     if out is None:
@@ -110,7 +110,7 @@ def plot(
             raise InputError(f"plot: {results[0].folder} has no partition of data, or one over too many nodes to draw.")
         return drawn
     panels = reported_axis(results) if panels is None else panels
-    runs = [run for found in results for run in found.runs if not run.metrics.empty]
+    runs = observed(run for found in results for run in found.runs)
     if not runs:
         raise InputError(f"plot: the runs in {results[0].folder} have no observations yet")
     metrics = _names(metric) or [default_metric(runs)]
@@ -141,16 +141,14 @@ def preview(result: Result | StudyResult) -> list[Path]:
 
     It is as wide as a column, or as the text if there are more than two panels. Of many variants, it shows the best.
     """
-    observed = [run for run in result.runs if not run.metrics.empty]
-    if not observed:
+    if not observed(result.runs):
         return []
     metric = main_metric(result)
     result = best_of(result, metric)
-    observed = [run for run in result.runs if not run.metrics.empty]
     file = result.folder / "plots" / f"{metric}.png"
     if len(result.runs) == 1:
         return [*plot(result, metric=metric, out=file), *partition_of(result)]
-    panels = reported_axis([result]) or _several_clusters(observed)
+    panels = reported_axis([result]) or _several_clusters(observed(result.runs))
     width = "text" if panels and len(grouped("plot", [result], panels)) > 2 else "column"
     drawn = plot(result, metric=metric, out=file.with_suffix(".pdf"), width=width)
     return [*save(drawn.figure, file), *drawn, *_rates_at_work(result), *partition_of(result)]
@@ -170,13 +168,7 @@ def best_of(result: Result | StudyResult, metric: str) -> Result | StudyResult:
     groups = variants(result)
     if len(groups) <= MANY or reported_axis([result]):
         return result
-    sign = -1.0 if column_of(metric).higher_is_better else 1.0
-
-    def score(name: str) -> float:
-        ends = [np.nan if broke_off(run) or not run.has(metric) else run.column(metric)[-1] for run in groups[name]]
-        return float(np.nan_to_num(sign * np.median(ends), nan=np.inf))
-
-    best = sorted(groups, key=score)[:BEST]
+    best = ranked(groups, metric)[:BEST]
     return Subset(result.folder, tuple(run for run in result.runs if run.variant in best), result)
 
 
@@ -221,7 +213,7 @@ def _several_clusters(runs: Sequence[Result]) -> str | None:
 
 
 def _bands(views: Mapping[str, Lines]) -> list[str]:
-    most = max(sum(not run.metrics.empty for run in runs) for lines in views.values() for runs in lines.values())
+    most = max(len(observed(runs)) for lines in views.values() for runs in lines.values())
     if most < 2:
         return []
     return [f"lines: medians over runs; bands: {'quartiles' if most > 2 else 'both runs'}"]
@@ -333,7 +325,7 @@ class _Page:
 
     def _panel(self, cell: _Cell, each: float = 3.0) -> Panel:
         runs = self._runs()
-        largest = max(float(run.metrics[cell.cost].iloc[-1]) for run in runs)
+        largest = max(run.last(cell.cost) for run in runs)
         apart = any(is_spread_out(self._runs(view), cell.cost) for view in self.views)
         scales = is_positive(runs, cell.metric), apart, largest, each < 2
         # Theory bounds the error after a time. Against other costs, the line only appears if there is no such panel.

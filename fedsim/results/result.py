@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import platform
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 import fedsim
 from fedsim.columns import COSTS, count_of
@@ -76,7 +78,10 @@ class Result(_Folder):
     @cached_property
     def metrics(self) -> pd.DataFrame:
         """A data frame with one row per observation. Its columns are the metrics and the cumulative counts."""
-        return self._table.to_pandas(use_threads=False)
+        frame = self._table.to_pandas(use_threads=False)
+        for name in list(self._arrays)[self._table.num_columns :]:
+            frame[name] = self._arrays[name]
+        return frame
 
     @cached_property
     def _table(self) -> pa.Table:
@@ -84,23 +89,40 @@ class Result(_Folder):
         return read_metrics(self.folder, self.facts.get("metrics_sha256"))
 
     @cached_property
-    def _columns(self) -> dict[str, NDArray[Any]]:
-        return dict(zip(self.metrics.columns, self.metrics.to_numpy(float).T, strict=True))
+    def _arrays(self) -> dict[str, NDArray[Any]]:
+        return dict(zip(self._table.column_names, (column.to_numpy() for column in self._table.columns), strict=True))
+
+    @property
+    def _columns(self) -> Any:
+        """The data frame if it exists, since its user may have changed it. Otherwise, arrays are much faster."""
+        return self.metrics if "metrics" in vars(self) else self._arrays
+
+    @property
+    def observations(self) -> int:
+        """The number of rows of `metrics`."""
+        return self._table.num_rows
+
+    @property
+    def columns(self) -> list[str]:
+        """The names of the columns of `metrics`."""
+        return list(self._columns)
 
     def column(self, name: str) -> NDArray[Any]:
-        """Return a column of `metrics` as float64. This is much faster than pandas, which matters for large studies."""
-        return self._columns[name] if name in self._columns else self.metrics[name].to_numpy(float)
+        """Return a column of `metrics` as float64, without the time that pandas needs for each run of a large study."""
+        return np.asarray(self._columns[name], float)
+
+    def last(self, name: str) -> float:
+        """Return the last value of a column."""
+        return float(self.column(name)[-1])
 
     def has(self, column: str) -> bool:
         """Return whether `metrics` has a column. `tokens`, and columns such as `gradients_per_node`, are added here."""
-        if column in self._columns:
-            return True
-        count = count_of(str(column))
-        if count in self.metrics and column not in self.metrics:
-            self.metrics[column] = self.metrics[count] / self.facts["topology"]["n"]
-        if column == "tokens" and column in self.facts["problem"] and column not in self.metrics:
-            self.metrics[column] = self.metrics["samples"] * self.facts["problem"][column]
-        return column in self.metrics
+        columns = self._columns
+        if column not in columns and (count := count_of(str(column))) in columns:
+            columns[column] = columns[count] / self.facts["topology"]["n"]
+        if column == "tokens" and column not in columns and column in self.facts.get("problem", ()):
+            columns[column] = columns["samples"] * self.facts["problem"][column]
+        return column in columns
 
     @property
     def status(self) -> str:
@@ -109,21 +131,21 @@ class Result(_Folder):
         A run of a study is `"waiting"` before its start, and `"pruned"` if the halving of a search has stopped it. If
         the process of an active run on this host no longer exists, the run counts as interrupted.
         """
-        said = self.facts["status"]
-        here = self.facts.get("machine", {}).get("host") == platform.node()
-        return "interrupted" if said == "running" and here and abandoned(self.folder) else said
+        status = self.facts["status"]
+        is_here = status == "running" and self.facts.get("machine", {}).get("host") == platform.node()
+        return "interrupted" if is_here and abandoned(self.folder) else status
 
     @property
     def outcome(self) -> str:
         """The status, or the reason why the run failed: `"diverged"`, or `"refused"` for invalid input."""
-        return next((word for word in ("diverged", "refused") if self.facts.get(word)), self.status)
+        return "diverged" if self.facts.get("diverged") else "refused" if self.facts.get("refused") else self.status
 
     @property
     def digest(self) -> str | None:
         """SHA-256 of the final state and the counts, or None until the run has finished."""
         return self.facts.get("digest")
 
-    @property
+    @cached_property
     def variant(self) -> str:
         """Name of the variant, or the scenario's name if the run is not part of a study."""
         return printable(str(self.facts.get("variant") or self.facts.get("name", self.folder.name)))
@@ -296,18 +318,30 @@ class Subset(StudyResult):
         return self.tuned_by
 
 
+def with_runs(
+    result: Result | StudyResult, choose: Callable[[Result], Result] = lambda run: run
+) -> Result | StudyResult:
+    """Return a result that keeps its tuning runs once they are read. `choose` may replace runs by known ones."""
+    if isinstance(result, Result):
+        return choose(result)
+    tuning = result.tuning
+    tuning = tuning and Subset(tuning.folder, tuple(map(choose, tuning.runs)), tuning)
+    return Subset(result.folder, tuple(map(choose, result.runs)), result, tuning)
+
+
 Folder = str | os.PathLike[str]
 """The path of a run's or a study's folder, or the result that was read from it."""
 
 
 def several(given: Folder | Iterable[Folder]) -> list[Result | StudyResult]:
-    """Return a list of results, given one or several results or folders.
+    """Return a list of results without repetitions, given one or several results or folders.
 
     Raises:
         InputError: as `load`.
     """
     folders = given if isinstance(given, Iterable) and not isinstance(given, str | os.PathLike) else [given]
-    return [found if isinstance(found, Result | StudyResult) else load(found) for found in folders]
+    results = [folder if isinstance(folder, Result | StudyResult) else load(folder) for folder in folders]
+    return list({result.folder.resolve(): result for result in results}.values())
 
 
 def load(folder: Folder) -> Result | StudyResult:

@@ -25,6 +25,7 @@ from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.privacy.joint_spending import refuse_mixtures
 from fedsim.results.comparison.choices import default_metric
 from fedsim.results.comparison.curves import broke_off
+from fedsim.results.comparison.tuning import Choice, as_facts, choose, score_of
 from fedsim.results.folder import RUN, SCENARIO, from_json, to_json, write_facts
 from fedsim.results.models import trust
 from fedsim.results.result import ENDED, STUDY, TUNING, Result, StudyResult
@@ -34,7 +35,6 @@ from fedsim.study.folder import refuse_results, write_study_digest
 from fedsim.study.pending import State, Until, Waiting, claim, has_ended, simulate_folder, write_pending_run
 from fedsim.study.retime import apart_by_cluster, retimed
 from fedsim.study.search import search
-from fedsim.study.tuning import Choice, as_facts, choose, score_of
 from fedsim.study.variants import refuse_hopeless
 from fedsim.study.worker_pool import KEPT, play_all, should_parallelise
 

@@ -43,14 +43,14 @@ def events(folder: str | Path, until: float | None = None) -> pd.DataFrame:
         raise InputError(
             f"{run.folder}: schedule.kind is {kind!r}, but only the events of poisson follow from the scenario"
         )
-    if until is None and run.metrics.empty:
+    if until is None and not run.observations:
         raise InputError(f"{run.folder}: there are no observations yet. Give `until`")
     # Every process of a job gets the events of all nodes.
     engine = {**scenario.engine, "transport": "local"}
     p = prepare(replace(scenario, sections={**scenario.sections, "engine": engine}))
     runner = p.runner()
     assert isinstance(runner, Events)
-    end = float(run.metrics["time"].iloc[-1]) if until is None else until
+    end = run.last("time") if until is None else until
     return _table(runner, end, p.layout.nodes)
 
 

@@ -121,7 +121,7 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> dict[str, Any]:
     files = RunFolder(copy)
     # If the old horizon is between two observations, the longer run lacks the last row. It may have had the best model.
     rows = math.floor(run.settings["schedule"]["horizon"] / scenario.record["every"] + 1e-9) + 1
-    has_other_best = scenario.keep is not None and rows < len(run.metrics)
+    has_other_best = scenario.keep is not None and rows < run.observations
     usable = [] if has_other_best else [saved for saved in files.checkpoints() if saved["rows"] <= rows]
     if usable:
         # Without saved parameters, the step sizes of the new rounds follow from the scenario.

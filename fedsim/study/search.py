@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.results.comparison.tuning import score_at, score_of
 from fedsim.results.folder import read_facts, to_json, write_facts
 from fedsim.results.result import Result
 from fedsim.scenario.grid import Axes, Cell, Range
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.pending import Until, prune, reopen
-from fedsim.study.tuning import score_at, score_of
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import fedsim
-from fedsim.report.page import html, write
+from fedsim.report.page import html, page_of, write
 from fedsim.report.watch import Watch
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
@@ -134,7 +134,7 @@ def test_a_fault_of_the_page_fails_these_tests(browser, study, tmp_path):
 
 @pytest.mark.slow
 def test_the_live_page_follows_a_study_from_before_its_start(browser, tmp_path):
-    """The curve grows, a menu keeps its value, and there is no winner before the end."""
+    """The curve grows, menus and open details stay as they are, and there is no winner before the end."""
     with closing(fedsim.watch(tmp_path / "study")) as watch, opened(browser, watch.url) as page:
         assert "There are no results" in page.inner_text("h1")
 
@@ -148,13 +148,17 @@ def test_the_live_page_follows_a_study_from_before_its_start(browser, tmp_path):
                     (len(page.evaluate(DRAWN)["curves"]["x"]), page.input_value("#cost"), page.inner_text("h1"))
                 )
                 page.select_option("#cost", "round")
+                page.evaluate("document.getElementById('played').open = true")
+                assert "quadratic" in page.inner_text("#played")
 
         seen = []
         fedsim.run(STUDY | {"name": "live"}, folder=tmp_path / "study", progress=look)
         waiting = "There is no answer until all runs have ended."
         assert seen == [(5, "communications", waiting), (10, "round", waiting)]
-        page.locator("#details").wait_for()
-        assert "is best" in page.inner_text("h1")
+        page.locator("h1", has_text="is best").wait_for()
+        assert "quadratic" in page.inner_text("#played")
+        assert fedsim.load(tmp_path / "study").digest in page.locator("#again").text_content()
+        assert page.input_value("#cost") == "round"
 
 
 @pytest.mark.slow
@@ -162,13 +166,14 @@ def test_the_page_of_a_notebook_takes_new_data_from_its_parent(browser, study, t
     """The frame has no access to the notebook, and no connection."""
     from html import escape
 
-    frame = escape(html(None, "notebook", Watch(tmp_path / "nothing").data()))
+    frame = escape(page_of(Watch(tmp_path / "nothing").data(), "notebook"))
     (tmp_path / "cell.html").write_text(
         f'<meta charset=utf-8><iframe sandbox="allow-scripts" srcdoc="{frame}"></iframe>', encoding="utf-8"
     )
     with opened(browser, (tmp_path / "cell.html").as_uri()) as page:
         page.evaluate("data => frames[0].postMessage(data, '*')", Watch(study).data())
         page.frame_locator("iframe").locator("#ranking tbody tr").nth(1).wait_for()
+        assert study.digest in page.frame_locator("iframe").locator("#again").text_content()
 
 
 def test_the_server_answers_two_paths_and_writes_nothing(study):

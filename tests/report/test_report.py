@@ -15,9 +15,10 @@ from launching import cli
 import fedsim
 from fedsim.errors import Diverged, InputError
 from fedsim.report.data import page_data
-from fedsim.report.page import html, write
+from fedsim.report.page import contents, html, write
 from fedsim.report.parts import Table, number, spread, text_of
-from fedsim.report.sweeps import Question, axes
+from fedsim.report.sweeps import axes
+from fedsim.results.comparison.tuning import cell_value, question_of
 from fedsim.results.folder import write_facts
 from fedsim.results.result import StudyResult, load
 
@@ -157,7 +158,8 @@ def _edit(file, facts):
 def test_a_budget_per_node_can_be_plotted(tmp_path):
     """Runs record counts of all nodes together. `select.at: {gradients_per_node: 1}` is computed from them."""
     written_results.run(tmp_path, "A", 0, [9, 5, 3, 1], topology={"n": 2})
-    assert Question("loss", False, {"gradients_per_node": 1}).value(load(tmp_path)) == 3
+    question = question_of({"metric": "loss", "best": "lowest", "at": {"gradients_per_node": 1}}, "")
+    assert cell_value(question, [load(tmp_path)]) == 3
 
 
 def test_all_values_of_a_reported_axis_have_their_curves(tmp_path):
@@ -167,6 +169,18 @@ def test_all_values_of_a_reported_axis_have_their_curves(tmp_path):
     data = page_data(fedsim.answer(written_results.study(tmp_path, runs, reported="topology.n")), None, {})
     looks = [[(one["name"], one["look"]) for one in view["variants"]] for view in data["views"]]
     assert looks == [[("A", 0), ("B", 1)]] * 4
+
+
+def test_the_tables_of_a_large_study_have_every_variant(tmp_path):
+    """The comparisons, the settings and the constants of thirty variants name the worst one, too."""
+    runs = [(f"v{k}", 0, [99, k + 1], {"constants": [{"name": "L", "value": k, "formula": ""}]}) for k in range(30)]
+    study = written_results.study(tmp_path, runs)
+    for k, run in enumerate(study.runs):
+        (run.folder / "scenario.yaml").write_text(f"algorithm: {{eta: {k}}}")
+    details = contents(fedsim.answer(study))
+    for table in (*details["compared"], details["settings"][1]):
+        assert [row[0] for row in table.rows] == [run.variant for run in study.runs]
+    assert [name for table in details["constants"] for name in table.columns[1:-1]] == [f"v{k}" for k in range(30)]
 
 
 def test_runs_of_a_variant_without_axes_are_counted_once(tmp_path):
@@ -197,13 +211,13 @@ def test_page_says_what_was_run_and_what_came_out(private):
 
 
 def test_page_draws_figures_and_partition_with_words_for_them(private):
-    """Every picture has an alternative text and a caption; one shows the partition."""
+    """The partition has a caption, and a bar for each node that names its records. Private runs show no node."""
     page = page_of(private)
-    assert all(len(image["alt"]) > 20 for image in page.images)
     assert {"loss", "distance", "epsilon"} <= set(page.data["metrics"])
     assert not any(one["graph"] or one["clients"] for one in page.data["views"][0]["variants"])
-    assert any("569 records" in image["alt"] for image in page.images)
-    assert page.tags.count("figcaption") == len(page.images)
+    assert "6 nodes hold 569 records" in page.text
+    bars = re.findall(r'<i title="node \d: (\d+) records', written(private).read_text())
+    assert [*map(int, bars)] == [row[1] for row in load(private).runs[0].facts["problem"]["partition"]["counts"]]
     assert "All 6 nodes communicate only with a server" in page.text
 
 

@@ -17,6 +17,7 @@ BASE = {
     "schedule": {"horizon": 12},
 }
 CLUSTER = {"compute": {"gradient_seconds": 1}, "links": {"upload": 1}}
+LIVE = {"algorithm": {"kind": "dadao"}, "schedule": {"kind": "live", "horizon": 6}}
 KINDS = {
     "rounds": {},
     "budget": {"stop": {"communications": 40}},
@@ -67,6 +68,22 @@ def test_each_edge_has_its_own_traffic(tmp_path):
     assert frames.bytes[-1].tolist() == [64 * pairs.count(sorted(edge)) for edge in frames.edges.tolist()]
 
 
+def test_the_edges_of_a_live_run_add_up_to_its_bytes(tmp_path):
+    """Each edge has carried whole exchanges of two models, also after a resume."""
+
+    def interrupt(name, now, horizon, row):
+        if now == 3:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.run(BASE | LIVE, checkpoint={"every": 2}, folder=tmp_path, progress=interrupt)
+    sent, traffic = fedsim.resume(tmp_path).metrics["bytes"], read_frames(tmp_path).bytes
+    assert traffic.sum(axis=1).tolist() == (sent - sent[0]).tolist()
+    assert traffic[-1].any()
+    assert not (traffic % 64).any()
+    assert (np.diff(traffic, axis=0) >= 0).all()
+
+
 def test_a_long_run_has_few_frames_and_a_private_one_none(tmp_path):
     """The frames are evenly spaced, and end with the last observation."""
     run = fedsim.run(BASE, schedule={"horizon": 301}, record={"metrics": ["consensus"]}, folder=tmp_path / "long")
@@ -77,10 +94,10 @@ def test_a_long_run_has_few_frames_and_a_private_one_none(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["compressed", "events", "cluster"])
+@pytest.mark.parametrize("kind", ["compressed", "events", "cluster", "live"])
 def test_two_processes_write_the_same_frames(tmp_path, kind):
-    """Each rank counts its own messages, and rank 0 adds them."""
-    (tmp_path / "s.yaml").write_text(yaml.safe_dump(BASE | KINDS[kind]))
+    """Each rank counts its own messages, and rank 0 adds them. Of live runs, only the sums can be compared."""
+    (tmp_path / "s.yaml").write_text(yaml.safe_dump(BASE | KINDS.get(kind, LIVE)))
     torchrun = [
         sys.executable,
         "-m",
@@ -92,6 +109,11 @@ def test_two_processes_write_the_same_frames(tmp_path, kind):
     subprocess.run(
         [*torchrun, "-m", "fedsim", "run", "s.yaml", "--folder", "two", "--no-plot"], cwd=tmp_path, check=True
     )
+    if kind == "live":
+        sent = fedsim.load(tmp_path / "two").metrics["bytes"]
+        assert read_frames(tmp_path / "two").bytes.sum(axis=1).tolist() == (sent - sent[0]).tolist()
+        assert sent.iloc[-1] > sent[0]
+        return
     assert arrays(tmp_path / "two") == arrays(fedsim.run(tmp_path / "s.yaml", folder=tmp_path / "one").folder)
 
 

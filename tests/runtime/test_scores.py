@@ -157,7 +157,7 @@ def test_a_study_reports_its_tuned_metric_on_the_test_records(metric, seed, word
 class Scored(fedsim.Problem):
     """Half the squared distance to 1. Its score rises from 0 to 1, and the gap of this score falls."""
 
-    n, dim = 3, 1
+    n, dim, records = 3, 1, np.zeros(3, np.int64)
 
     def loss(self, x, nodes):
         return (x - 1).square().sum(1) / 2

@@ -7,10 +7,10 @@ import pytest
 
 import fedsim
 from fedsim.errors import InputError
+from fedsim.results.comparison.tuning import as_facts, choose
 from fedsim.results.result import Result
 from fedsim.scenario.load import load_study
 from fedsim.scenario.selection import Select
-from fedsim.study.tuning import as_facts, choose
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "results"))
 from written_results import run

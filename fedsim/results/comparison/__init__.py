@@ -1,4 +1,4 @@
-"""The parts of a comparison of runs: curves, groups of runs, the conclusion, and tables as text and as LaTeX.
+"""The parts of a comparison of runs: curves, groups of runs, the conclusion, the tuning, and tables.
 
 The public functions that use them are in `results/compare.py` and `results/clients.py`.
 

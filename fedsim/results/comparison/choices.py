@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from fedsim.columns import APP_PARTS, CLOCKS, COSTS, MAIN, column_of, on_test_records, recorded_as
+from fedsim.results.comparison.curves import observed
 from fedsim.scenario.selection import overlap_note
 
 if TYPE_CHECKING:
@@ -22,14 +23,14 @@ def decisive_metric(runs: Sequence[Result]) -> str | None:
     if any(run.facts.get("personal") for run in runs):
         names += ["own_test_accuracy", "own_test_loss"]
     metrics = (name for name in names if column_of(name).kind == "metric")
-    return next((name for name in metrics if all(name in run.metrics for run in runs)), None)
+    return next((name for name in metrics if all(run.has(name) for run in runs)), None)
 
 
 def default_metric(runs: Sequence[Result]) -> str:
     """Return the most important metric that all runs have recorded, or the bytes if there is none."""
     if decisive := decisive_metric(runs):
         return decisive
-    columns = [column for column in runs[0].metrics if all(column in run.metrics for run in runs)]
+    columns = [column for column in runs[0].columns if all(run.has(column) for run in runs)]
     # Flower apps may give their metrics any name, and may also have none.
     of_apps = [column for part in APP_PARTS for column in columns if column.startswith(f"{part}.")]
     names = (*MAIN, *(f"{part}.{name}" for part in APP_PARTS for name in MAIN), *of_apps)
@@ -42,7 +43,7 @@ def main_metric(result: Result | StudyResult) -> str:
 
     A metric of validation records only serves the tuning. Some runs must have observations.
     """
-    runs = [run for run in result.runs if not run.metrics.empty]
+    runs = observed(result.runs)
     tuned = on_test_records(str((result.facts.get("select") or {}).get("metric")))
     is_usable = column_of(tuned).kind == "metric" and all(run.has(tuned) for run in runs)
     return tuned if is_usable else default_metric(runs)
@@ -64,27 +65,28 @@ def scarce_cost(result: Result | StudyResult) -> str:
         return tuned[2]
     stop = result.runs[0].settings.get("stop") or {}
     bounded = [recorded_as(name) for name in stop if recorded_as(name) in COSTS and name != "seconds"]
-    return (bounded or default_costs([run for run in result.runs if not run.metrics.empty]))[0]
+    return (bounded or default_costs(observed(result.runs)))[0]
 
 
 def default_costs(runs: Sequence[Result]) -> tuple[str, ...]:
     """Return the default costs for these runs, the most important one first."""
-    last = runs[0].metrics.iloc[-1]
-    if all("cluster_seconds" in run.metrics for run in runs):
+    if all(run.has("cluster_seconds") for run in runs):
         return ("cluster_seconds",)
     if default_metric(runs) == "maxvio":
         return ("round",)
-    if last.get("queries", 0) > 0:
+    if has_spent(runs[0], "queries"):
         return ("queries", "bytes")
-    sizes = [run.metrics["bytes"].iloc[-1] / run.metrics["communications"].iloc[-1] for run in runs if _sends(run)]
+    senders = [run for run in runs if run.has("bytes") and has_spent(run, "communications")]
+    sizes = [run.last("bytes") / run.last("communications") for run in senders]
     alike = not sizes or max(sizes) < 1.01 * min(sizes)  # If sizes differ, fewer communications may cause more traffic.
     sent = "communications" if alike else "bytes"
-    moving = [c for c in (sent, "gradients", "dual_gradients") if last.get(c, 0) > 0]
-    return tuple(moving[:2]) or (next(c for c in CLOCKS if c in last),)
+    moving = [c for c in (sent, "gradients", "dual_gradients") if has_spent(runs[0], c)]
+    return tuple(moving[:2]) or (next(filter(runs[0].has, CLOCKS)),)
 
 
-def _sends(run: Result) -> bool:
-    return {"bytes", "communications"} <= {*run.metrics} and run.metrics["communications"].iloc[-1] > 0
+def has_spent(run: Result, cost: str) -> bool:
+    """Return whether a run has recorded a cost above 0."""
+    return run.has(cost) and run.last(cost) > 0
 
 
 def overlap_notes(result: Result | StudyResult) -> list[str]:

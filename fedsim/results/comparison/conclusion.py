@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
+from statistics import fmean, median
 from typing import TYPE_CHECKING, Literal
 
 import numpy as np
@@ -11,9 +13,9 @@ from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, column_of, recorded_as
 from fedsim.results.comparison.choices import tuned_goal
-from fedsim.results.comparison.curves import EDGE, broke_off, default_goal, is_positive, reached_at, rounding_level
+from fedsim.results.comparison.curves import EDGE, broke_off, default_goal, is_positive, known, paid, rounding_level
 from fedsim.results.comparison.grouping import Lines, grouped, reported_axis
-from fedsim.results.comparison.tables import short
+from fedsim.results.comparison.tables import one_line, short
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -43,11 +45,10 @@ class _Ending:
     noise: float
     logarithmic: bool
 
-    @property
+    @cached_property
     def rank(self) -> tuple[float, float]:
         """The key for sorting variants: the median, and the mean for equal medians."""
-        scores = [*self.scores.values()]
-        return float(np.median(scores)), float(np.mean(scores))
+        return median(self.scores.values()), fmean(self.scores.values())
 
 
 @dataclass(frozen=True)
@@ -99,22 +100,14 @@ def verdicts(result: Result | StudyResult, metric: str, cost: str, goal: float |
     """Return the parts of `conclusion`, by the value of the reported axis."""
     if any(run.status not in ("finished", "failed") for run in result.runs) or column_of(metric).kind == "cost":
         return {}
-    for run in result.runs:
-        run.has(cost)  # This adds a count per node to the metrics.
     tuned = tuned_goal([result])
     has_goal = goal is not None
     goal = tuned[1] if goal is None and tuned and tuned[0] == metric else goal
-    lines = {title: _sentence(runs, metric, cost, goal, has_goal) for title, runs in _groups(result).items()}
-    return {title: line for title, line in lines.items() if line}
-
-
-def _groups(result: Result | StudyResult) -> dict[str, Lines]:
-    """Return the runs of each variant for each value of the reported axis. Names have no line breaks and daggers."""
-    found = grouped("conclusion", [result], reported_axis([result]))
-    return {
-        title: {" ".join(name.removesuffix(EDGE).splitlines()): runs for name, runs in lines.items()}
-        for title, lines in found.items()
-    }
+    sentences = {}
+    for title, lines in grouped("conclusion", [result], reported_axis([result])).items():
+        named = {one_line(name.removesuffix(EDGE)): runs for name, runs in lines.items()}
+        sentences[title] = _sentence(named, metric, cost, goal, has_goal)
+    return {title: verdict for title, verdict in sentences.items() if verdict}
 
 
 def _sentence(groups: Lines, metric: str, cost: str, goal: float | None, has_goal: bool) -> Verdict | None:
@@ -155,14 +148,7 @@ def _left_out(runs: Sequence[Result], metric: str) -> str:
     outcomes = [run.outcome for run in runs if broke_off(run)]
     if outcomes:
         return " and ".join(dict.fromkeys("failed" if o == "refused" else o for o in outcomes))
-    return (
-        "" if all(run.has(metric) and len(_known(run, metric)) for run in runs) else f"has no {column_of(metric).label}"
-    )
-
-
-def _known(run: Result, metric: str) -> NDArray[np.float64]:
-    values = run.column(metric)
-    return values[~np.isnan(values)]
+    return "" if all(len(known(run, metric)) for run in runs) else f"has no {column_of(metric).label}"
 
 
 def _shortened(reasons: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -186,15 +172,15 @@ def _ending(runs: Sequence[Result], metric: str, logarithmic: bool) -> _Ending:
     stop = (runs[0].settings.get("stop") or {}) if is_stopped else {}
     goal = next((float(level) for name, level in stop.items() if recorded_as(name) == metric), None)
     curves = {run.seed: _scores(run, metric, goal, logarithmic) for run in runs}
-    values = [float(_known(run, metric)[-1]) for run in runs]
+    values = [float(known(run, metric)[-1]) for run in runs]
     scatter = [_scatter(curve) for curve in curves.values()]
     scores = {seed: float(curve[-1]) for seed, curve in curves.items()}
-    return _Ending(float(np.median(values)), scores, max(scatter), logarithmic)
+    return _Ending(median(values), scores, max(scatter), logarithmic)
 
 
 def _scores(run: Result, metric: str, goal: float | None, logarithmic: bool) -> NDArray[np.float64]:
     """Transform observations so that higher is better, and so that all values beyond the goal of `stop` are equal."""
-    values = _known(run, metric)
+    values = known(run, metric)
     if column_of(metric).higher_is_better:
         return values if goal is None else np.minimum(values, goal)
     rounding = rounding_level(run, metric) if logarithmic else -np.inf
@@ -207,20 +193,20 @@ def _scatter(curve: NDArray[np.float64]) -> float:
     last = curve[len(curve) - len(curve) // 4 :]
     if len(last) < 5:  # too few to tell noise from progress
         return 0.0
-    steps = np.arange(len(last))
-    return float(np.std(last - np.polyval(np.polyfit(steps, last, 1), steps), ddof=2))
+    steps = np.arange(len(last)) - (len(last) - 1) / 2
+    return float(np.std(last - steps * (steps @ last) / (steps @ steps), ddof=2))
 
 
 def _compared(best: _Ending, other: _Ending) -> Literal["alike", "worse", "unclear"]:
     """Compare the final values of a variant with those of the best one, on common seeds if there are several."""
     common = [seed for seed in best.scores if seed in other.scores]
+    if abs(best.value - other.value) <= SAME * max(abs(best.value), abs(other.value)):
+        return "alike"
     if len(common) < 2:
-        lead = float(np.median([*best.scores.values()]) - np.median([*other.scores.values()]))
-        same = abs(best.value - other.value) <= SAME * max(abs(best.value), abs(other.value))
-        return "alike" if same or lead <= 2 * np.hypot(best.noise, other.noise) else "worse"
+        return "alike" if best.rank[0] - other.rank[0] <= 2 * np.hypot(best.noise, other.noise) else "worse"
     leads = np.array([best.scores[seed] - other.scores[seed] for seed in common])
     lead, noise = abs(float(leads.mean())), float(leads.std(ddof=1))
-    if lead <= 1e-9 or abs(best.value - other.value) <= SAME * max(abs(best.value), abs(other.value)):
+    if lead <= 1e-9:
         return "alike"
     degrees = len(common) - 1
     if lead > (STUDENT[degrees - 1] if degrees <= len(STUDENT) else 2.0) * noise / np.sqrt(len(common)):
@@ -235,10 +221,8 @@ def _costs(
     level = goal if goal is not None else default_goal([run for runs in groups.values() for run in runs], metric)
     if cost in CLOCKS or level is None:
         return "", None
-    paid = {name: [reached_at(run, cost, metric, level) for run in runs] for name, runs in groups.items()}
-    medians = {
-        name: float(np.median([p for p in own if p is not None])) for name, own in paid.items() if None not in own
-    }
+    spreads = {name: paid(runs, cost, metric, level) for name, runs in groups.items()}
+    medians = {name: spread[1] for name, spread in spreads.items() if isinstance(spread, tuple)}
     if len(medians) < 2 or not any(medians.values()):
         return "", None
     least = min(medians.values())
@@ -251,7 +235,8 @@ def _costs(
     if not others:
         return f"{words}each needs {what}", level
     against = next(iter(others)) if next(iter(groups)) in others else min(others, key=lambda name: others[name])
-    less = f"{_saving(least, others[against])} {'less' if seconds else 'fewer'} than {against} ({amount[against]})"
+    less = f"{_saving(least, others[against])} {'less' if seconds else 'fewer'} than {against}"
+    less += f" ({amount[against]}{' s' * seconds})"
     missed = [name for name in groups if name not in medians]
     words += f"{_listed(cheapest)} {'needs' if len(cheapest) == 1 else 'need'} {what}, {less}"
     return words + (f"; not reached by {_listed(missed)}" if missed else ""), level

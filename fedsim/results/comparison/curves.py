@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -12,14 +13,27 @@ from fedsim.columns import column_of
 from fedsim.errors import InputError, did_you_mean
 
 if TYPE_CHECKING:
-    import pandas as pd
-
     from fedsim.results.result import Result, StudyResult
 
 EDGE = "\N{DAGGER}"
 LOST = 1e4  # factor by which an ill-conditioned problem may amplify rounding errors
 HUGE = 1e100  # largest value that is drawn
 FAMILIES = ("load", "bias")  # metrics with one column per expert, which are recorded on request
+
+
+Spread = tuple[float, float, float] | str
+"""Lower quartile, median and upper quartile over runs, or the reason why there are none."""
+
+
+def observed(runs: Iterable[Result]) -> list[Result]:
+    """Return the runs that have observations."""
+    return [run for run in runs if run.observations]
+
+
+def known(run: Result, column: str) -> NDArray[np.float64]:
+    """Return a column without the observations that have no value, as if a black box could not be evaluated."""
+    values = run.column(column) if run.has(column) else np.zeros(0)
+    return values[~np.isnan(values)]
 
 
 def variants(result: Result | StudyResult) -> dict[str, list[Result]]:
@@ -36,13 +50,6 @@ def outcomes(runs: Sequence[Result]) -> str:
     return ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states))
 
 
-def carried_forward(frame: pd.DataFrame, cost: str, metric: str, grid: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the last `metric` observed up to each cost in `grid`, without interpolation (NaN before the first one)."""
-    costs, values = frame[cost].to_numpy(float), frame[metric].to_numpy(float)
-    place = np.searchsorted(costs, grid, side="right") - 1
-    return np.where(place >= 0, values[np.maximum(place, 0)], np.nan)
-
-
 def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> tuple[NDArray[np.float64], ...] | None:
     """Return costs up to the end of the shortest run, and the lower end, the median and the upper end of the metric.
 
@@ -50,7 +57,7 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     axis if it has one. Counts and the privacy loss are steps. The result is None if no run has a value.
     """
     curves = [(run.column(cost), run.column(metric)) for run in runs]
-    curves = [(costs[known], values[known]) for costs, values in curves if (known := ~np.isnan(values)).any()]
+    curves = [(costs[seen], values[seen]) for costs, values in curves if (seen := ~np.isnan(values)).any()]
     if not curves:
         return None
     grid, values = curves[0][0], [np.clip(own, 1 / HUGE if logarithmic else -HUGE, HUGE) for _, own in curves]
@@ -69,24 +76,65 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     return grid, *(np.exp(ends) if logarithmic else ends)
 
 
-def cost_to_reach(frame: pd.DataFrame, cost: str, metric: str, goal: float) -> float | None:
-    """Return the recorded cost from which on `metric` is always at least as good as `goal`, or None if there is none.
+def reaching_row(run: Result, metric: str, goal: float) -> int | None:
+    """Return the observation from which on `metric` is always at least as good as `goal`, or None if there is none.
 
-    Observations without a value are ignored. They occur if a black box could not be evaluated.
+    Observations without a value are ignored.
     """
-    return _cost_to_reach(frame[cost].to_numpy(float), frame[metric].to_numpy(float), metric, goal)
+    values = run.column(metric)
+    is_bad = values < goal if column_of(metric).higher_is_better else values > goal
+    good = np.flatnonzero(~np.logical_or.accumulate(is_bad[::-1])[::-1] & ~np.isnan(values))
+    return int(good[0]) if len(good) else None
 
 
-def reached_at(run: Result, cost: str, metric: str, goal: float) -> float | None:
-    """Return `cost_to_reach` for the metrics of a run."""
-    return _cost_to_reach(run.column(cost), run.column(metric), metric, goal)
+def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
+    """Return the lower quartile, the median and the upper quartile. They are NaN if there are no values."""
+    if len(set(values)) < 2:
+        return (float(values[0]) if values else np.nan,) * 3
+    if not all(map(math.isfinite, values)):  # They cannot be interpolated.
+        return tuple(np.quantile(values, [0.25, 0.5, 0.75], method="nearest").tolist())
+    # This is `np.quantile`, bit for bit, whose overhead would dominate the tables of a large study.
+    ordered, ends = sorted(values), []
+    for place, share in (divmod((len(values) - 1) * quarter / 4, 1) for quarter in (1, 2, 3)):
+        low, high = ordered[int(place) : int(place) + 2]
+        ends.append(low + (high - low) * share if share < 0.5 else high - (high - low) * (1 - share))
+    return ends[0], ends[1], ends[2]
 
 
-def _cost_to_reach(costs: NDArray[np.float64], values: NDArray[np.float64], metric: str, goal: float) -> float | None:
-    costs, values = costs[~np.isnan(values)], values[~np.isnan(values)]
-    bad = np.flatnonzero(~(values >= goal if column_of(metric).higher_is_better else values <= goal))
-    first = 0 if len(bad) == 0 else int(bad[-1]) + 1
-    return None if first >= len(costs) else float(costs[first])
+def final_value(runs: Sequence[Result], column: str) -> Spread:
+    """Return the last value of a column. If a run broke off, the variant has no final metric."""
+    if column_of(column).kind == "metric" and (lost := [run for run in runs if broke_off(run)]):
+        return lost[0].outcome if len(runs) == 1 else outcomes(lost)
+    ends = [float(values[-1]) for run in runs if len(values := known(run, column))]
+    return quartiles(ends) if ends else "not private" if column == "epsilon" and observed(runs) else "–"
+
+
+def paid(runs: Sequence[Result], cost: str, metric: str, level: float | None) -> Spread:
+    """Return the cost from which on the metric stays at the level, or the total cost if there is no level."""
+    if level is None:
+        return final_value(runs, cost)
+    seen = [run for run in runs if run.has(cost) and run.has(metric)]
+    rows = [None if broke_off(run) else reaching_row(run, metric, level) for run in seen]
+    costs = [float(run.column(cost)[row]) for run, row in zip(seen, rows, strict=True) if row is not None]
+    return "–" if not seen else quartiles(costs) if len(costs) == len(seen) else "not reached"
+
+
+def ranked(lines: Mapping[str, list[Result]], metric: str, cost: str = "", level: float | None = None) -> list[str]:
+    """Return the names of variants, the best first: by their cost to reach a level, and then by their final value."""
+    sign = -1 if column_of(metric).higher_is_better else 1
+
+    def rank(name: str) -> tuple[float, float]:
+        spent = "" if level is None else paid(lines[name], cost, metric, level)
+        final = final_value(lines[name], metric)
+        return np.inf if isinstance(spent, str) else spent[1], np.inf if isinstance(final, str) else sign * final[1]
+
+    return sorted(lines, key=rank)
+
+
+def start_of(run: Result, metric: str) -> float:
+    """Return the size of the first finite value that is not 0, as the consensus error is after a common start."""
+    values = run.column(metric)
+    return float(np.abs(values[np.isfinite(values) & (values != 0)][:1]).sum())
 
 
 def rounding_level(run: Result, metric: str) -> float:
@@ -94,11 +142,8 @@ def rounding_level(run: Result, metric: str) -> float:
 
     Exact methods stall there, at a value that depends on the order of sums and not on the method.
     """
-    power, values = column_of(metric).rounding, run.column(metric)
-    start = np.abs(values[np.isfinite(values) & (values != 0)][:1]).max(
-        initial=0.0
-    )  # It is 0 while nodes with a common start agree.
-    return float(start * (LOST * np.finfo(float).eps) ** power) if power else 0.0
+    power = column_of(metric).rounding
+    return float(start_of(run, metric) * (LOST * np.finfo(float).eps) ** power) if power else 0.0
 
 
 def broke_off(run: Result) -> bool:
@@ -109,11 +154,10 @@ def broke_off(run: Result) -> bool:
     return run.status in ("failed", "killed") or run.outcome == "diverged"
 
 
-def trained_by(frame: pd.DataFrame, cost: str, amount: float) -> int | None:
+def trained_by(run: Result, cost: str, amount: float) -> int | None:
     """Return the row of the last observation up to this cost, or None if only the start was observed by then."""
-    clock = next((c for c in ("round", "time") if c in frame), None)
-    begun = np.arange(len(frame)) > 0 if clock is None else frame[clock].to_numpy(float) > 0
-    rows = np.flatnonzero(begun & (frame[cost].to_numpy(float) <= amount))
+    clock = next((run.column(c) for c in ("round", "time") if run.has(c)), np.arange(run.observations))
+    rows = np.flatnonzero((clock > 0) & (run.column(cost) <= amount))
     return int(rows[-1]) if len(rows) else None
 
 
@@ -147,49 +191,31 @@ def tie_note(choice: dict[str, Any]) -> str:
     return f"{choice['variant']}: {'; '.join(ties)} gave the same value; {choice['decided']} decided" if ties else ""
 
 
-def common_goal(runs: Sequence[Result], metric: str) -> float | None:
-    """Return the smallest power of ten that every run reaches in the end, or None if a run already starts below it.
-
-    Runs without improvement or without observations are ignored. They do not reach this value.
-    """
-    ends = improved(runs, metric)
-    level = max((rounding_level(run, metric) for run in runs if not run.metrics.empty), default=0.0)
-    worst = max(level, *(last for _, last in ends)) if ends else 0.0
-    start = min((first for first, _ in ends), default=0.0)
-    if not 0 < worst < start:
-        return None
-    level = 10.0 ** np.ceil(np.log10(worst))
-    return float(level) if level < start else None
-
-
-def improved(runs: Sequence[Result], metric: str) -> list[tuple[float, float]]:
-    """Return the first and the last value of each run whose metric improved."""
-    sign = -1 if column_of(metric).higher_is_better else 1
-    curves = [run.column(metric)[~np.isnan(run.column(metric))] for run in runs]  # The start may have no value.
-    return [(float(v[0]), float(v[-1])) for v in curves if len(v) and sign * v[-1] < sign * v[0]]
-
-
 def default_goal(runs: list[Result], metric: str) -> float | None:
-    """Return a value that all improving runs reach, or None if no run improves or the value is not positive."""
-    if column_of(metric).higher_is_better:
-        ends = improved(runs, metric)
-        goal = np.floor(100 * min((last for _, last in ends), default=0.0)) / 100
-        return float(goal) if goal > max((first for first, _ in ends), default=0.0) else None
-    worst = max((last for _, last in improved(runs, metric)), default=np.nan)
-    if not (np.isfinite(worst) and worst > 0):
+    """Return a value that all improving runs reach, or None if no run improves or the value is not positive.
+
+    For a score, it is in whole percent. For an error, it is a power of ten, unless a run starts below this power.
+    """
+    sign = -1 if column_of(metric).higher_is_better else 1
+    curves = [values for run in runs if len(values := known(run, metric)) and sign * values[-1] < sign * values[0]]
+    if not curves:
         return None
-    goal = common_goal(runs, metric)
-    if goal is not None:
-        return goal
-    digit = 10.0 ** (np.floor(np.log10(worst)) - 1)  # The runs start near this value, so use two digits.
-    return float(f"{np.ceil(worst / digit) * digit:.1e}")
+    firsts, lasts = [values[0] for values in curves], [values[-1] for values in curves]
+    if sign < 0:
+        goal = float(np.floor(100 * min(lasts)) / 100)
+        return goal if goal > max(firsts) else None
+    if not 0 < (worst := max(lasts)) < np.inf:
+        return None
+    power = 10.0 ** np.ceil(np.log10(max(worst, *(rounding_level(run, metric) for run in observed(runs)))))
+    digit = 10.0 ** (np.floor(np.log10(worst)) - 1)
+    return float(power) if power < min(firsts) else float(f"{np.ceil(worst / digit) * digit:.1e}")
 
 
 def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
     """Raise an error if one of the runs did not record this column."""
     for run in runs:
         if not run.has(column):
-            hint = did_you_mean(str(column), names := list(run.metrics.columns))
+            hint = did_you_mean(str(column), names := run.columns)
             if column in FAMILIES:
                 hint = f" (to record it, add '{column}.*' to record.metrics)"
             raise InputError(f"{command}: {run.folder} did not record {column!r}{hint}. It has {', '.join(names)}")

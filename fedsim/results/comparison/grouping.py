@@ -46,14 +46,13 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
     Raises:
         InputError: no run has the key.
     """
-    unique = list({result.folder.resolve(): result for result in results}.values())
-    lines = [_Line(r, name, runs, name in at_edges(r)) for r in unique for name, runs in variants(r).items()]
+    lines = [_Line(r, name, runs, name in at_edges(r)) for r in results for name, runs in variants(r).items()]
     if by is None:
         return {"": _named(lines)}
     if by == FOLDER:
-        titles = path_titles([result.folder for result in unique])
-        return _marked({titles[r.folder]: [line for line in lines if line.source is r] for r in unique})
-    if by == reported_axis(unique) and all("reported_as" in line.runs[0].facts for line in lines):
+        titles = path_titles([result.folder for result in results])
+        return _marked({titles[r.folder]: [line for line in lines if line.source is r] for r in results})
+    if by == reported_axis(results) and all("reported_as" in line.runs[0].facts for line in lines):
         return _reported(lines)
     values = {run.folder: value_of(run, by) for line in lines for run in line.runs}
     if not any(values.values()):

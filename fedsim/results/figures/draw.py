@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.results.figures.figure import (
+    CLASS_COLOURS,
     COLOURS,
     FORMATS,
     Drawing,
@@ -19,6 +20,7 @@ from fedsim.results.figures.figure import (
     panels,
     save,
 )
+from fedsim.results.frames import layout_of
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -38,7 +40,7 @@ def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out:
         schemes: maps names of schemes to rates `[m]` (float64), in the order of `topology.edges`.
         out: path of the figure without suffix.
     """
-    places = node_places(topology)
+    places = layout_of(topology.n, topology.edges) if topology.layout is None else topology.layout
     with panels(1, len(schemes), (3.4 * len(schemes), 3.5)) as (figure, axes):
         for axis, (name, rates) in zip(axes[0], schemes.items(), strict=True):
             _graph(axis, topology, places, rates)
@@ -60,14 +62,13 @@ def plot_partition(result: Result | StudyResult, out: Path, width: Width | None 
 
 def draw_partition(facts: dict[str, Any], out: Path, width: Width | None = None) -> Drawing | None:
     """Draw the records per node, stacked by class, from the counts in `run.json`. Return None for too many nodes."""
-    table = np.array(
-        facts["counts"], dtype=np.int64
-    )  # node, number of records, and one column per class if there are classes
+    # The columns are the node, its number of records, and that of each class.
+    table = np.array(facts["counts"], dtype=np.int64)
     if len(table) > MANY:
         return None
     classes, paper = facts["header"][2:], width is not None
     table, labels = (table[:, 2:], list(map(str, classes))) if classes else (table[:, 1:2], ["records"])
-    shown = [as_label(label) for label in labels] if 1 < len(labels) <= 12 else []
+    shown = [as_label(label) for label in labels] if 1 < len(labels) <= len(CLASS_COLOURS) else []
     inches = 7.0 if width is None else inches_of("plot", width)
     across, above = legend_shape(shown, inches, paper) if shown else (1, 0.0)
     from matplotlib.ticker import MaxNLocator
@@ -75,7 +76,7 @@ def draw_partition(facts: dict[str, Any], out: Path, width: Width | None = None)
     with panels(1, 1, (inches, min(2.6, 0.6 * inches) + above), paper) as (figure, axes):
         axis, bottom = axes[0, 0], np.zeros(len(table))
         for index, counts in enumerate(table.T):
-            axis.bar(np.arange(len(table)), counts, 0.9, bottom, color=_colour(index, len(labels)))
+            axis.bar(np.arange(len(table)), counts, 0.9, bottom, color=CLASS_COLOURS[index % len(CLASS_COLOURS)])
             bottom += counts
         axis.set(xlabel="node", ylabel="records", xlim=(-0.7, len(table) - 0.3))
         axis.xaxis.set_major_locator(MaxNLocator(integer=True))
@@ -84,16 +85,6 @@ def draw_partition(facts: dict[str, Any], out: Path, width: Width | None = None)
         if shown:
             figure.legend(axis.containers, shown, loc="outside upper center", ncols=across, handlelength=1.0)
         return save(figure, out, FORMATS)
-
-
-def node_places(topology: Topology) -> NDArray[np.float64]:
-    """Return the coordinates of the nodes `[n, 2]`: those of the topology, or else a deterministic layout."""
-    import networkx as nx
-
-    if topology.layout is not None:
-        return topology.layout
-    start = nx.kamada_kawai_layout(topology.graph) if topology.n <= 200 else nx.spring_layout(topology.graph, seed=0)
-    return np.array([start[i] for i in range(topology.n)])
 
 
 def _graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: NDArray[np.float64]) -> None:
@@ -106,10 +97,3 @@ def _graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: N
     axis.scatter(*places.T, s=max(6.0, 600 / topology.n), color=COLOURS[1], zorder=2)
     axis.set_aspect("equal")
     axis.axis("off")
-
-
-def _colour(index: int, count: int):
-    import matplotlib
-
-    # Neighbouring classes touch each other in the bars, so they need clearly different colours.
-    return COLOURS[index] if count <= len(COLOURS) else matplotlib.colormaps["tab10"](index % 10)

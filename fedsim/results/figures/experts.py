@@ -33,7 +33,7 @@ TERMS = {"gap": "D(p) - OPT", "benefit": "rise: switching benefits", "penalty": 
 
 def draws(result: Result | StudyResult, metric: str) -> bool:
     """Return whether `metric` is a family of columns (`load.0.3`, ...) or the Lagrangian with its terms."""
-    columns = result.runs[0].metrics.columns
+    columns = result.runs[0].columns
     if metric in ("lagrangian", "regret"):
         return {"lagrangian": "benefit", "regret": "regret"}[metric] in columns
     return metric not in columns and any(c.startswith(f"{metric}.") for c in columns)
@@ -119,8 +119,8 @@ def _lines(axis: Axes, frame: pd.DataFrame, name: str) -> None:
 
 def _regret(axis: Axes, runs: list[Result]) -> None:
     """Plot median and range of the regret over seeds, and its predicted growth after a tenth of the horizon."""
-    steps = runs[0].metrics["round"].to_numpy(float) + 1
-    values = np.array([run.metrics["regret"].to_numpy(float) for run in runs])
+    steps = runs[0].column("round") + 1
+    values = np.array([run.column("regret") for run in runs])
     middle = np.median(values, axis=0)
     axis.plot(steps, middle, color=COLOURS[0], label="measured (median, range over seeds)")
     if len(runs) > 1:

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 # The colours of Okabe and Ito, which colour-blind readers can distinguish. Wine replaces yellow, which prints badly.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#882255")
+# Neighbouring classes touch each other in stacked bars, so there are more colours for them.
+CLASS_COLOURS = (*COLOURS, "#999999", "#DDCC77", "#332288", "#88CCAA")
 STYLES = ("-", "--", "-.", ":")
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*")
 FORMATS = (".png", ".svg", ".pdf")

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, COUNTS, column_of
-from fedsim.results.comparison.curves import band, broke_off, is_positive, rounding_level
+from fedsim.results.comparison.curves import band, broke_off, is_positive, observed, rounding_level, start_of
 from fedsim.results.figures.figure import Look, as_label
 
 if TYPE_CHECKING:
@@ -79,7 +79,9 @@ class Panel:
             # Clipped, the point at cost 0 would look like a long constant line.
             axis.set_xscale("log", nonpositive="mask")
             set_ticks(axis.xaxis)
-            if starts := [own for runs in self.lines.values() for run in observed(runs) if (own := self._start(run))]:
+            # Some methods exchange a message before the start. Its tiny cost would take most of the axis.
+            firsts = [run.column(self.cost)[1:2] for runs in self.lines.values() for run in observed(runs)]
+            if starts := [float(first[0]) for first in firsts if first.any()]:
                 axis.set_xlim(left=min(starts) / 1.2)
         else:
             whole = column_of(self.cost).name in (*COUNTS, "round")
@@ -88,14 +90,6 @@ class Panel:
             axis.xaxis.set_major_formatter(EngFormatter(sep=""))  # 1k, 1M
         axis.grid(True, which="major", alpha=0.25, linewidth=0.6)
 
-    def _start(self, run: Result) -> float:
-        """Return the cost of the first observation after the start, or 0 if there is none.
-
-        Some methods exchange a message before the start. Its tiny cost would take most of a logarithmic axis.
-        """
-        costs = run.metrics[self.cost]
-        return float(costs.iloc[1]) if len(costs) > 1 else 0.0
-
     def references(self) -> list[Reference]:
         """Return the bounds of all variants that have one, and the floor if it was recorded next to the metric."""
         groups = {name: seen for name, runs in self.lines.items() if (seen := observed(runs))}
@@ -103,15 +97,10 @@ class Panel:
         if self.theory:
             bounds = (guarantee(runs, self.metric, self.cost, self.looks[name].colour) for name, runs in groups.items())
             found = [bound for bound in bounds if bound is not None]
-        frame = next(iter(groups.values()))[0].metrics if groups else {}
-        if (floor := f"{self.metric}_floor") in frame:
-            found.append(Reference("floor", ":", "grey", *(frame[c].to_numpy(float) for c in (self.cost, floor))))
+        first = next((runs[0] for runs in groups.values()), None)
+        if first and first.has(floor := f"{self.metric}_floor"):
+            found.append(Reference("floor", ":", "grey", first.column(self.cost), first.column(floor)))
         return found
-
-
-def observed(runs: Sequence[Result]) -> list[Result]:
-    """Return the runs that have observations."""
-    return [run for run in runs if not run.metrics.empty]
 
 
 def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | None]:
@@ -126,13 +115,13 @@ def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | N
 
 def is_spread_out(runs: Sequence[Result], cost: str) -> bool:
     """Return whether costs differ by orders of magnitude: a linear axis would hide the cheaper methods."""
-    ends = [float(run.column(cost)[-1]) for run in runs]
+    ends = [run.last(cost) for run in runs]
     return bool(ends) and min(ends) > 0 and max(ends) > APART * min(ends)
 
 
 def label_of(name: str, runs: Sequence[Result]) -> str:
     """Return a variant's name. If none of its runs can be drawn as a line, their outcomes are added."""
-    gone = all(broke_off(run) or run.metrics.empty for run in runs)
+    gone = all(broke_off(run) or not run.observations for run in runs)
     return as_label(f"{name} ({' and '.join(dict.fromkeys(run.outcome for run in runs))})" if gone else name)
 
 
@@ -163,9 +152,7 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
 def visible_part(run: Result, metric: str, cost: str) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Return costs and values of a run that diverged or failed, without the values that are too large to draw."""
     costs, values = run.column(cost), run.column(metric)
-    finite = np.isfinite(values)
-    begin = np.abs(values[finite & (values != 0)][:1]).max(initial=1e-300)  # the first value that is not 0
-    seen = finite & (np.abs(values) <= BLOWN * begin)
+    seen = np.abs(values) <= BLOWN * start_of(run, metric)
     return costs[seen], values[seen]
 
 
@@ -185,10 +172,9 @@ def guarantee(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Re
     bounds = [bound for run in runs if (bound := run.facts.get("guarantee")) and bound["metric"] == metric]
     if len(bounds) < len(runs):
         return None
-    frame = runs[0].metrics
-    time = frame[next(c for c in CLOCKS if c in frame)].to_numpy(float)
-    first = max(float(run.metrics[metric].iloc[0]) for run in runs)
+    time = runs[0].column(next(filter(runs[0].has, CLOCKS)))
+    first = max(float(run.column(metric)[0]) for run in runs)
     holds = not any(bound["broken"] for bound in bounds)
     prefactor, rate = max(bound["prefactor"] for bound in bounds), min(bound["rate"] for bound in bounds)
-    costs, values = frame[cost].to_numpy(float), (prefactor if holds else 1.0) * first * np.exp(-rate * time)
+    costs, values = runs[0].column(cost), (prefactor if holds else 1.0) * first * np.exp(-rate * time)
     return Reference(*(("guarantee", "--") if holds else ("theoretical rate", ":")), colour, costs, values)

@@ -5,6 +5,7 @@ import itertools
 import math
 import shutil
 import subprocess
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -19,7 +20,7 @@ from fedsim.cli.main import app
 from fedsim.errors import InputError
 from fedsim.results.compare import signed_rank
 from fedsim.results.comparison.choices import scarce_cost
-from fedsim.results.comparison.curves import carried_forward, cost_to_reach
+from fedsim.results.comparison.curves import quartiles, reaching_row
 from fedsim.results.comparison.tables import latex, markdown, written
 
 
@@ -309,30 +310,19 @@ def test_csv_has_every_column_and_latex_compiles(tmp_path):
         subprocess.run(["pdflatex", "-halt-on-error", "t.tex"], cwd=tmp_path, check=True, capture_output=True)
 
 
-@given(
-    st.lists(st.floats(0, 100), min_size=1, max_size=20),
-    st.lists(st.floats(-10, 10), min_size=20, max_size=20),
-    st.lists(st.floats(-5, 110), min_size=1, max_size=8),
-)
-def test_curves_are_carried_forward_never_interpolated(costs, values, grid):
-    """On any grid the value is that of the last observation at or before, found by looking through all of them."""
-    frame = pd.DataFrame({"bytes": sorted(costs), "loss": values[: len(costs)]})
-    found = carried_forward(frame, "bytes", "loss", np.array(grid))
-    for point, value in zip(grid, found, strict=True):
-        expected = math.nan
-        for cost, seen in zip(frame["bytes"], frame["loss"], strict=True):
-            expected = seen if cost <= point else expected
-        assert value == expected or (math.isnan(value) and math.isnan(expected))
+@given(st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=20))
+def test_quartiles_are_those_of_numpy(values):
+    """They are equal bit for bit."""
+    assert list(quartiles(values)) == np.quantile(values, [0.25, 0.5, 0.75]).tolist()
 
 
 @given(st.lists(st.floats(0, 2), min_size=1, max_size=20))
 def test_a_goal_is_reached_where_all_that_follows_is_within(losses):
     """The cost is the first from which every later value is at most the goal; none where the last one is above."""
-    frame = pd.DataFrame({"bytes": range(len(losses)), "loss": losses})
     expected = next((k for k in range(len(losses)) if all(v <= 1 for v in losses[k:])), None)
-    assert cost_to_reach(frame, "bytes", "loss", 1.0) == expected
-    gaps = pd.DataFrame({"bytes": [*range(len(losses)), 99], "loss": [*losses, math.nan]})
-    assert cost_to_reach(gaps, "bytes", "loss", 1.0) == expected  # what has no value says nothing
+    # An observation without a value says nothing.
+    for values in (losses, [*losses, math.nan]):
+        assert reaching_row(SimpleNamespace(column={"loss": np.array(values)}.get), "loss", 1.0) == expected
 
 
 def test_the_command_writes_each_format(tmp_path):

@@ -12,7 +12,7 @@ import numpy as np
 from fedsim.columns import MAIN, column_of, recorded_as
 from fedsim.errors import InputError, RunError
 from fedsim.results.comparison.choices import default_costs
-from fedsim.results.comparison.curves import LOST, broke_off, cost_to_reach, refuse_missing, rounding_level, trained_by
+from fedsim.results.comparison.curves import LOST, broke_off, reaching_row, refuse_missing, rounding_level, trained_by
 from fedsim.scenario.grid import Axes, Cell, edges
 from fedsim.scenario.selection import OF_SEARCH, Select
 
@@ -75,6 +75,22 @@ def score_of(select: Select, runs: Sequence[Result]) -> list[float]:
     return [sum(map(math.isinf, costs)), float(np.median(costs)), value]
 
 
+def question_of(select: Mapping[str, Any], metric: str) -> Select:
+    """Return the criterion of a selection in `study.json`. Without a selection, the final value of `metric` counts."""
+    keys = ("to", "cost") if select.get("to") else ("metric", "best", "at")
+    return Select(seeds=1, **{key: select[key] for key in keys}) if select else Select(seeds=1, metric=metric)
+
+
+def cell_value(select: Select, runs: Sequence[Result]) -> float | None:
+    """Return the median cost or value of a cell as readers see it, or None if the cell has none."""
+    try:
+        score = score_of(select, runs)
+    except InputError:  # A variant may lack the metric.
+        return None
+    value = score[1] if select.goal else -score[0] if select.highest else score[0]
+    return value if math.isfinite(value) else None
+
+
 def score_at(select: Select, runs: Sequence[Result], cost: str, amount: float) -> list[float]:
     """Return the same for a budget of halving. What a run did after this budget has no effect.
 
@@ -83,19 +99,19 @@ def score_at(select: Select, runs: Sequence[Result], cost: str, amount: float) -
     """
 
     def value(run: Result) -> float:
-        if run.metrics.empty:
+        if not run.observations:
             return math.nan
         for name in (select.judged, column := recorded_as(cost)):
             refuse_missing("select.halving", [run], name)
-        if broke_off(run) and run.metrics[column].iloc[-1] < amount:
+        if broke_off(run) and run.last(column) < amount:
             return math.nan
-        row = trained_by(run.metrics, column, amount)
+        row = trained_by(run, column, amount)
         if row is None:
             raise InputError(
                 f"select.halving: {run.variant} was not observed in training by {cost} = {amount:g}. Increase the"
                 " budget, or observe more often (record.every)"
             )
-        return float(run.metrics[select.judged].iloc[row])
+        return float(run.column(select.judged)[row])
 
     return [_median(select, [*map(value, runs)])]
 
@@ -109,8 +125,8 @@ def _spent(select: Select, run: Result, cost: str, goal: float) -> float:
     if broke_off(run):
         return math.inf
     refuse_missing("select", [run], cost)
-    reached = cost_to_reach(run.metrics, cost, select.judged, goal)
-    return math.inf if reached is None else reached
+    row = reaching_row(run, select.judged, goal)
+    return math.inf if row is None else float(run.column(cost)[row])
 
 
 class _Picker:
@@ -197,7 +213,7 @@ class _Picker:
         def value(run: Result, spent: float) -> float:
             if not math.isfinite(spent):
                 return math.inf
-            there = float(run.metrics[metric].to_numpy(float)[run.metrics[cost].to_numpy(float) >= spent][0])
+            there = float(run.column(metric)[run.column(cost) >= spent][0])
             return -there if highest else max(there, rounding_level(run, metric))
 
         values = {name: np.array([*map(value, own, costs[name])]) for name, own in self._runs.items()}
@@ -279,10 +295,10 @@ def _point(select: Select, run: Result) -> dict[str, float]:
     column = recorded_as(cost)
     for name in filter(None, (select.judged, column)):
         refuse_missing("select", [run], name)
-    row: int | None = len(run.metrics) - 1
+    row: int | None = run.observations - 1
     if cost and not (cost == "seconds" and str(run.facts.get("stopped_by")).startswith(cost)):  # it ends soon after
-        row = trained_by(run.metrics, column, amount)
-    return nothing if row is None else {str(name): float(value) for name, value in run.metrics.iloc[row].items()}
+        row = trained_by(run, column, amount)
+    return nothing if row is None else {name: float(run.column(name)[row]) for name in run.columns}
 
 
 def as_facts(select: Select, seeds: Sequence[int], choices: Sequence[Choice]) -> dict[str, Any]:
