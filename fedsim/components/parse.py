@@ -44,7 +44,7 @@ _Loader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile(r"^(true|True
 _Loader.add_constructor("tag:yaml.org,2002:int", _Loader.whole)
 
 
-class _QuickLoader(yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader):
+class _QuickLoader(yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader):  # type: ignore[misc]
     """The same with the parser in C. It is several times faster, but its messages are less exact."""
 
     yaml_implicit_resolvers, yaml_constructors = _Loader.yaml_implicit_resolvers, _Loader.yaml_constructors

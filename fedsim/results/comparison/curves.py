@@ -90,7 +90,8 @@ def reaching_row(run: Result, metric: str, goal: float) -> int | None:
 def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
     """Return the lower quartile, the median and the upper quartile. They are NaN if there are no values."""
     if len(set(values)) < 2:
-        return (float(values[0]) if values else np.nan,) * 3
+        value = float(values[0]) if values else math.nan
+        return value, value, value
     if not all(map(math.isfinite, values)):  # They cannot be interpolated.
         return tuple(np.quantile(values, [0.25, 0.5, 0.75], method="nearest").tolist())
     # This is `np.quantile`, bit for bit, whose overhead would dominate the tables of a large study.
