@@ -37,16 +37,16 @@ def report(what: str, ours: float, baseline: float) -> None:
     print(f"{what:<72}{ours / baseline:6.2f}   ({ours:.3g} s against {baseline:.3g} s)", flush=True)
 
 
-def command_seconds(*words: object) -> float:
-    """Return the CPU seconds of a Python command, including its child processes."""
+def command_seconds(*words: object) -> tuple[float, float]:
+    """Return the CPU seconds of a Python command, including its child processes, and its wall time."""
 
     def used() -> float:
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)
         return usage.ru_utime + usage.ru_stime
 
-    before = used()
+    before, begun = used(), time.perf_counter()
     subprocess.run([sys.executable, "-m", *map(str, words)], check=True, stdout=subprocess.DEVNULL)
-    return used() - before
+    return used() - before, time.perf_counter() - begun
 
 
 def marks_of_run(clock: Clock = time.process_time, **sections: Any) -> np.ndarray:
@@ -55,6 +55,14 @@ def marks_of_run(clock: Clock = time.process_time, **sections: Any) -> np.ndarra
     with tempfile.TemporaryDirectory() as folder:
         fedsim.run(folder=f"{folder}/run", progress=lambda *_: marks.append(clock()), **sections)
         return np.array([*marks, clock()])
+
+
+def seconds_of_run(**sections: Any) -> float:
+    """Return the CPU seconds of a run."""
+    with tempfile.TemporaryDirectory() as folder:
+        begun = time.process_time()
+        fedsim.run(folder=f"{folder}/run", **sections)
+        return time.process_time() - begun
 
 
 def sweep() -> None:
@@ -86,7 +94,8 @@ def sweep() -> None:
         ours = command_seconds("fedsim", "sweep", folder / "sweep.yaml", "--folder", folder / "results")
         for library in ("numpy", *["jax"] * bool(importlib.util.find_spec("jax"))):
             baseline = command_seconds("benchmarks.scripts", library, folder / "metrics.npy")
-            report(f"a sweep of 240 runs, against {library}", ours, baseline)
+            report(f"a sweep of 240 runs, against {library}", ours[0], baseline[0])
+            report("the same in wall time", ours[1], baseline[1])
 
 
 @dataclass
@@ -114,15 +123,16 @@ def small_runs() -> None:
     ring = Ring(n=20, records=20, dim=10, l2=0.1, batch=0, rounds=1000)
     data = ring.features.reshape(-1, ring.dim), ring.labels.ravel()
     problem = {"kind": "logistic", "l2": ring.l2, "data": data, "partition": np.arange(400).reshape(20, 20)}
-    sections = {"topology": {"kind": "ring", "n": ring.n}, "problem": problem, "schedule": {"horizon": ring.rounds}}
+    sections = {"topology": {"kind": "ring", "n": ring.n}, "problem": problem}
     for name, method, algorithm in (
         ("gradient tracking", "gradient_tracking", {"kind": "gradient_tracking", "eta": 0.1}),
         ("custom EXTRA", "extra", CustomExtra(0.1)),
     ):
+        # A hook for the times of rounds would have every observation recorded at once, unlike in a plain run.
         ours, baseline = [], []
         for _ in range(7):
-            marks = marks_of_run(algorithm=algorithm, **sections)
-            ours.append(marks[-2] - marks[1])
+            whole, first = (seconds_of_run(algorithm=algorithm, schedule={"horizon": h}, **sections) for h in (1001, 1))
+            ours.append(whole - first)
             begun = time.process_time()
             ring.in_numpy(method, 0.1, 0)
             baseline.append(time.process_time() - begun)

@@ -169,7 +169,7 @@ class Block:
         if self.numbers is not None:
             return self.numbers
         self.draws += 1
-        return np.full(len(self.nodes), self.draws - 1)
+        return np.array([self.draws - 1]).repeat(len(self.nodes))
 
     @cached_property
     def record_gradients(self) -> RecordGradients | None:

@@ -86,7 +86,7 @@ def draw(sampling: Sampling, seed: np.uint64, nodes: Ints, steps: Ints | int, re
     """
     shape = (len(nodes), width(sampling, records))
     indices, weights = np.zeros(shape, np.int64), np.zeros(shape)
-    steps = np.full(len(nodes), steps, np.int64)
+    steps = np.array(steps, np.int64) if isinstance(steps, np.ndarray) else np.full(len(nodes), steps, np.int64)
     draw_rows(seed, nodes, steps, records, KINDS[sampling.kind], sampling.size, indices, weights)
     return Minibatch(indices, weights, steps)
 

@@ -54,7 +54,8 @@ class Framer:
     """Keeps every `stride`-th observation and the last one. All ranks call it, and rank 0 writes.
 
     The stride doubles when there would be too many frames. It only depends on the number of observations, so a resumed
-    run has the frames of an uninterrupted one.
+    run has the frames of an uninterrupted one. A cell of a sweep without `stop` starts with the stride of its horizon,
+    because most of the frames before would be removed again.
 
     Args:
         done: for a resumed run, the number of earlier observations.
@@ -69,6 +70,8 @@ class Framer:
         self._count, self._clock, self._stride, self._written = done, math.nan, 1, time.monotonic()
         self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
         self._offset, self._kept_stride = np.zeros(1), 0
+        rows = float(p.scenario.schedule["horizon"]) // float(p.scenario.record.get("every", 1.0))
+        self._planned = rows if p.scenario.cell and not p.scenario.stop else 0
         if self._most and traffic is not None:
             self._offset = traffic - self._traffic()
             if p.layout.rank == 0 and (saved := read_frames(folder)):
@@ -81,7 +84,7 @@ class Framer:
         if clock == self._clock:
             return None
         row, self._count, self._clock = self._count, self._count + 1, clock
-        while self._most and row // self._stride >= self._most - 1:
+        while self._most and max(row, self._planned) // self._stride >= self._most - 1:
             self._stride *= 2
         return self._frame_of(x) if self._most and row % self._stride == 0 else None
 
