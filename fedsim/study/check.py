@@ -13,9 +13,9 @@ from fedsim.certify.answer import at_once
 from fedsim.errors import InputError, few
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.privacy.joint_spending import refuse_mixtures
-from fedsim.runtime.cluster_forecast import cluster_lines, on_cluster
-from fedsim.runtime.rank_costs import as_lines, spread
-from fedsim.runtime.rehearsal import rehearse
+from fedsim.runtime.previews.cluster_forecast import cluster_lines, on_cluster
+from fedsim.runtime.previews.rank_costs import as_lines, spread
+from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.run_json import guarantee_of, provenance
 from fedsim.runtime.runners import node_rates_of
 from fedsim.scenario.load import Study, load_study

@@ -17,8 +17,8 @@ from fedsim.results.figures.figure import COLOURS, FORMATS, Width, inches_of, pa
 from fedsim.results.ownership import saved_scenario
 from fedsim.results.result import Result, load_run
 from fedsim.runtime.build import Prepared, platform_of_scenario, prepare
-from fedsim.runtime.cluster_forecast import without_gradients
 from fedsim.runtime.play import ACTIVITY
+from fedsim.runtime.previews.cluster_forecast import without_gradients
 from fedsim.scenario.scenario import Scenario
 
 Span = tuple[str, int, float, float]

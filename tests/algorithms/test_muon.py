@@ -171,7 +171,7 @@ def test_a_resumed_run_with_muon_has_the_digest_of_an_uninterrupted_one(tmp_path
 
 def test_a_forecast_needs_no_orthogonal_matrices(monkeypatch):
     """`fedsim check` predicts the time of a round, but does not run the optimiser of the workers."""
-    monkeypatch.setattr("fedsim.runtime.rehearsal.MOST_NODES", 0)
+    monkeypatch.setattr("fedsim.runtime.previews.rehearsal.MOST_NODES", 0)
     monkeypatch.setattr(Muon, "__call__", lambda *_, **__: pytest.fail("a step was taken"))
     optimiser = {"kind": "muon", "step": {"kind": "cosine", "from": 0.05}}
     scenario = {
