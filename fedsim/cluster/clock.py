@@ -22,7 +22,6 @@ from fedsim.cluster.stragglers import factors, finished
 from fedsim.cluster.transfers import exchange, share
 from fedsim.engine.feature import Bound, Feature, Run
 from fedsim.parallel.collectives import broadcast_scalar
-from fedsim.parallel.transport import as_bytes
 from fedsim.topology.topology import edge_numbers
 
 if TYPE_CHECKING:
@@ -131,11 +130,11 @@ class NodeClocks:
         nodes, p = step.who, self.platform
         begun = np.maximum(self.now[nodes], self._arrival[nodes])
         if step.kind == UP:
-            ends = share(begun + self._way(nodes), step.size, p.upload[nodes], p.server_download)
+            ends = share(begun + p.to_server(nodes), step.size, p.upload[nodes], p.server_download)
             self._known = float(ends.max())
         else:
             begun = np.maximum(begun, max(self.server, self._known))
-            ends = share(begun + self._way(nodes), step.size, p.download[nodes], p.server_upload)
+            ends = share(begun + p.to_server(nodes), step.size, p.download[nodes], p.server_upload)
             self._ahead[nodes], self._sum = step.count, int(step.size[0])
             self._inform(nodes)
         self._arrival[nodes] = ends
@@ -227,13 +226,9 @@ class NodeClocks:
     def _arrivals(self, begun: Reals, nodes: Ints, sizes: Ints, speeds: Reals, server_speed: float) -> Reals:
         """Return when messages between nodes and the server arrive. `speeds [n]` are those of the nodes' links."""
         ends, sent = begun.copy(), sizes != NO_MESSAGE
-        ends[sent] = share(begun[sent] + self._way(nodes[sent]), sizes[sent], speeds[nodes[sent]], server_speed)
+        start = begun[sent] + self.platform.to_server(nodes[sent])
+        ends[sent] = share(start, sizes[sent], speeds[nodes[sent]], server_speed)
         return ends
-
-    def _way(self, nodes: Ints) -> Reals:
-        """Return the latency between nodes and the server."""
-        own, servers = self.platform.latency[nodes], self.platform.server_latency
-        return own + (own if servers is None else servers)
 
     def copy(self) -> NodeClocks:
         """Return independent clocks with the same times."""
@@ -354,10 +349,7 @@ class ClusterClock(Feature):
 
     def seconds(self) -> float:
         """Return when the last node is ready; all ranks call this."""
-        mine = self.activity.take()
-        parts = [mine]
-        if self._layout.size > 1:
-            parts = [part.view(np.int64) for part in self._layout.transport.all_gather(as_bytes(mine))]
+        parts = self._layout.transport.gather(self.activity.take())
         if self._layout.rank == 0:
             self.record.add(parts)
             for step in self._reader.read(parts):
@@ -372,7 +364,7 @@ class ClusterClock(Feature):
             self._begun = self.clocks.copy(), len(self.record.looks)
         if not has_absences:
             return None
-        here = self._of_root(self.clocks.here)
+        here = self._layout.transport.broadcast_object(self.clocks.here)
         return None if here.all() else here
 
     def in_time(self, nodes: Ints, sizes: Ints) -> tuple[Mask, Ints]:
@@ -385,13 +377,7 @@ class ClusterClock(Feature):
         self.activity.sent_up(nodes, sizes)
         self.seconds()
         self._has_sent_up = True
-        return ~self._of_root(self.clocks.late), self._of_root(self.clocks.undone)
-
-    def _of_root(self, array: NDArray[Any]) -> NDArray[Any]:
-        if self._layout.size == 1:
-            return array
-        sent = self._layout.transport.broadcast(as_bytes(array) if self._layout.rank == 0 else None)
-        return sent.view(array.dtype).reshape(array.shape)
+        return self._layout.transport.broadcast_object((~self.clocks.late, self.clocks.undone))
 
     def check_bounds(self) -> Bound | None:
         """Return the bound if the last round exceeds it. The clocks then go back to the beginning of the round."""

@@ -22,7 +22,6 @@ from fedsim.errors import Unsupported
 from fedsim.live.gossip import starts
 from fedsim.live.node_events import ACCEPT, APPLY, OFFER
 from fedsim.live.replay import MoveTable, Underway, passes, play, play_on
-from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
@@ -46,7 +45,7 @@ class ClusterEvents(Events):
 
     def __init__(self, *arguments: Any, time: GossipTime, **named: Any) -> None:
         super().__init__(*arguments, **named)
-        if self._table is None or self._table.dual:
+        if self._table is None or self._is_dual:
             raise Unsupported(
                 "schedule.kind: cluster supports only algorithms with a table of coefficients (Dynamics) and primal "
                 "gradients"
@@ -57,7 +56,7 @@ class ClusterEvents(Events):
         super().start()
         self._begin = self._start_seconds()
         layout, dim, dtype = self._layout, self._problem.dim, self.state.v.dtype
-        self._gossip = self._time.gossip(self._table is None or self._table.node_clocks)
+        self._gossip = self._time.gossip(self._node_clocks)
         hosts = self._gossip.hosts
         edges = np.arange(len(hosts.start))
         self._starts, self._others = hosts.ends[edges, hosts.start], hosts.ends[edges, 1 - hosts.start]
@@ -66,11 +65,8 @@ class ClusterEvents(Events):
         far = np.unique(self._starts[here & ~there])
         self._place = np.full(layout.n, -1)
         self._place[np.concatenate([layout.nodes, far])] = np.arange(layout.rows + len(far))
-        rows, places = layout.rows, layout.rows + len(far)
-        self._underway = Underway.empty(rows, places, dim, dtype)
-        assert self._table is not None
-        assert self._flow is not None
-        self._arrays = kernel.table(self._table, self._flow), kernel.scratch(self.state.v)
+        self._underway = Underway.empty(layout.rows, layout.rows + len(far), dim, dtype)
+        self._nodes = self._arrays()
 
     def _start_seconds(self) -> float:
         """Return the duration of the gradients, and of their averaging over a server, that the start needs."""
@@ -133,14 +129,12 @@ class ClusterEvents(Events):
 
     def _play_moves(self, moves: MoveTable) -> int:
         """Simulate moves in order. Return the first one with a value that is not finite, or -1."""
-        table, room = self._arrays
-        state = self.state._replace(v=self.state.v.reshape(-1))
         if self._compiled is not None:
-            gradient, data = self._compiled_data()
-            return kernel.with_gradient(play, gradient, state, table, data, room, self._underway, moves)
+            gradient, data = self._compiled_gradient()
+            return kernel.with_gradient(play, gradient, *self._nodes, data, self._underway, moves)
         place = 0
         while place < len(moves.time):
-            place, good = play_on(state, table, room, self._underway, moves, place)
+            place, good = play_on(*self._nodes, self._underway, moves, place)
             if not good:
                 return place
             if place < len(moves.time):
@@ -200,18 +194,12 @@ class ClusterEvents(Events):
                     body = body[size:]
 
     def _charge(self, entries: Entries) -> None:
-        edges = entries.edge[entries.kind == ACCEPT]
-        exchanges = len(edges)
-        np.add.at(self._traffic, edges, 2.0 * self._problem.dim * self.state.v.itemsize)
-        steps, counts = int(np.count_nonzero(entries.kind == APPLY)), self.counts
-        counts.gradients += steps
-        counts.samples += int(self._underway.spent[0])
+        edges, steps = entries.edge[entries.kind == ACCEPT], int(np.count_nonzero(entries.kind == APPLY))
+        self._count_exchanges(edges)
+        self.counts.gradients += steps
+        self.counts.samples += int(self._underway.spent[0])
         self._underway.spent[0] = 0
-        counts.communications += exchanges
-        counts.messages += 2 * exchanges
-        counts.bytes += 2 * exchanges * self._problem.dim * self.state.v.itemsize
-        counts.exchanges = int(self.state.depth.max())
-        self._events += steps + exchanges
+        self._events += steps + len(edges)
 
     def state_metrics(self) -> dict[str, float]:
         """Return the time that has passed on the cluster."""
@@ -227,16 +215,12 @@ class ClusterEvents(Events):
 
     def save(self) -> dict[str, np.ndarray]:
         """Return the state, unfinished gradients and exchanges, and all clocks. All ranks call this."""
-        rows = self._layout.rows
-        counts = reduce_counts({"events": self._events, **self.counts.as_dict()}, self._layout)
         underway = {name: getattr(self._underway, name) for name in BY_ROW}
         underway |= {name: underway[name].reshape(-1, self._problem.dim) for name in ("gradients", "offers", "answers")}
         return {
-            **{name: np.array(array) for name, array in self.state._asdict().items()},
-            **{f"underway.{name}": np.array(array[:rows]) for name, array in underway.items()},
+            **self._saved_state(),
+            **{f"underway.{name}": np.array(array[: self._layout.rows]) for name, array in underway.items()},
             **{f"clock.{name}": np.array(array) for name, array in self._gossip.save().items()},
-            "now": np.array(self._now),
-            "numbers": np.array([*counts.values()], dtype=np.int64),
         }
 
     def load(self, saved: dict[str, np.ndarray]) -> None:

@@ -81,6 +81,11 @@ class Platform:
         """Return the seconds that each node needs for a gradient over `records` records, without stragglers, `[n]`."""
         return self.gradient + records * self.record
 
+    def to_server(self, nodes: Ints | int) -> Reals:
+        """Return the latency between some nodes and the server."""
+        own: Any = self.latency[nodes]
+        return own + (own if self.server_latency is None else self.server_latency)
+
     def fastest(self, records: Ints) -> Platform:
         """Return the platform of a single node: the one that computes a gradient over its `records` fastest."""
         node = int(np.argmin(self.gradients(records)))

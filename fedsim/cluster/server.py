@@ -24,7 +24,6 @@ from fedsim.engine.states import refuse_missing_model
 from fedsim.engine.streams import Streams
 from fedsim.engine.sums import total
 from fedsim.errors import Diverged, InputError
-from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import ServerAlgorithm
@@ -160,7 +159,7 @@ class ServerEvents(Runner):
             return
         begin = max(t, self._uploads)
         self._uploads = begin + size / p.server_upload
-        there = begin + max(size / p.server_upload, size / p.download[client]) + self._way(client)
+        there = begin + max(size / p.server_upload, size / p.download[client]) + float(p.to_server(client))
         one, steps = np.array([client]), np.array([self._algorithm.local_steps])
         before = self._trainings * self._algorithm.local_steps
         slower = factors(self._streams.seed, one, before, steps, p.jitter, *p.straggling)[0]
@@ -173,7 +172,7 @@ class ServerEvents(Runner):
 
     def _sent(self, client: int, t: float) -> float:
         """Return the arrival time of a client's message. The server's link receives one message after another."""
-        p, size, way = self._platform, self._size, self._way(client)
+        p, size, way = self._platform, self._size, float(self._platform.to_server(client))
         self._downloads = max(t + way, self._downloads) + size / p.server_download
         arrived = max(t + way + size / p.upload[client], self._downloads)
         self._tell("communicating", client, t, arrived)
@@ -182,10 +181,6 @@ class ServerEvents(Runner):
     def _tell(self, what: str, client: int, begin: float, end: float) -> None:
         if self.watch:
             self.watch(what, np.array([client]), np.array([begin]), np.array([end]))
-
-    def _way(self, client: int) -> float:
-        own, servers = self._platform.latency[client], self._platform.server_latency
-        return float(own + (own if servers is None else servers))
 
     @property
     def _size(self) -> int:
@@ -226,8 +221,7 @@ class ServerEvents(Runner):
 
     def _forged_update(self, client: int, adversary: Adversary) -> torch.Tensor:
         """Return the change of the model that a Byzantine client sends. It knows those of all clients at work."""
-        if set(self._given) - set(self._made):
-            self._train()
+        self._train()
         clients = sorted(self._given)
         updates = torch.cat([self._made[c][0] - self._given[c][0] for c in clients])
         return adversary.at_server(updates, np.array(clients), self._layout.n)[clients.index(client)][None]
@@ -247,6 +241,8 @@ class ServerEvents(Runner):
     def _train(self) -> None:
         """Compute the new models of all clients that are training."""
         wanted = np.array(sorted(set(self._given) - set(self._made)), np.int64)
+        if not len(wanted):
+            return
         rows, steps, dim = self._row[wanted], self._algorithm.local_steps, self._problem.dim
         own = rows >= 0
         clients, rows = wanted[own], rows[own]
@@ -256,17 +252,10 @@ class ServerEvents(Runner):
             x = torch.cat([self._given[int(client)][0] for client in clients])
             made = self._algorithm.train(x, lambda x, t: self._gradients.own(rows, x.contiguous(), begun + t))
             records = np.sum([self._gradients.samples(rows, begun + t) for t in range(steps)], axis=0)
-        parts = [(clients, made, records)]
-        if self._layout.size > 1:
-            gather = self._layout.transport.all_gather
-            columns = [gather(as_bytes(column)) for column in (clients, made.detach().numpy(), records)]
-            parts = [
-                (c.view(np.int64), torch.from_numpy(m.view(made.numpy().dtype).reshape(-1, dim)), r.view(np.int64))
-                for c, m, r in zip(*columns, strict=True)
-            ]
-        for numbers, models, taken in parts:
-            for place, client in enumerate(numbers):
-                self._made[int(client)] = models[place : place + 1], int(taken[place])
+        gather = self._layout.transport.gather
+        clients, models, records = (np.concatenate(gather(part)) for part in (clients, made.detach().numpy(), records))
+        for client, model, count in zip(clients.tolist(), torch.from_numpy(models), records.tolist(), strict=True):
+            self._made[client] = model[None], count
 
     def outputs(self) -> torch.Tensor:
         # Unlike `expand`, this marks the row as common also in a process with a single client.
@@ -294,8 +283,7 @@ class ServerEvents(Runner):
 
     def save(self) -> dict[str, NDArray]:
         """Return the server's state, and the models of the clients that are training. All ranks call this."""
-        if set(self._given) - set(self._made):
-            self._train()
+        self._train()
         clients = sorted(self._given)
         given, made = [self._given[c] for c in clients], [self._made[c] for c in clients]
         # All clients may be unavailable.

@@ -8,10 +8,11 @@ from __future__ import annotations
 import importlib
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import wraps
 from importlib.metadata import PackageNotFoundError, version
 from typing import Any
+from unittest.mock import patch
 
 from fedsim.errors import InputError
 
@@ -151,15 +152,9 @@ def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
         refuse_too_few(num_clients, clients)
         return wait_for(self, num_clients, timeout)
 
-    for name, original in originals.items():
-        setattr(server, name, ordered(original))
-    manager.wait_for = wait
-    try:
+    replaced: dict[str, Any] = {name: ordered(original) for name, original in originals.items()}
+    with patch.multiple(server, **replaced), patch.object(manager, "wait_for", wait):
         yield
-    finally:
-        manager.wait_for = wait_for
-        for name, original in originals.items():
-            setattr(server, name, original)
 
 
 def refuse_too_few(needed: int | None, clients: int) -> None:
@@ -172,24 +167,20 @@ def refuse_too_few(needed: int | None, clients: int) -> None:
 @contextmanager
 def collected_results(results: list[Any]) -> Iterator[None]:
     """Append the objects in which strategies collect their metrics: `Result`, or `History` in the older API."""
-    kinds = [_first("flwr.server.history:History", "flwr.server:History"), _first("flwr.serverapp.strategy:Result")]
-    originals = [kind.__init__ for kind in kinds]
 
-    def collecting(original: Callable[..., None]) -> Callable[..., None]:
+    def collecting(kind: Any) -> AbstractContextManager[Any]:
+        original = kind.__init__
+
         @wraps(original)
         def init(self: Any, *values: Any, **options: Any) -> None:
             original(self, *values, **options)
             results.append(self)
 
-        return init
+        return patch.object(kind, "__init__", init)
 
-    for kind, original in zip(kinds, originals, strict=True):
-        kind.__init__ = collecting(original)
-    try:
+    history = _first("flwr.server.history:History", "flwr.server:History")
+    with collecting(history), collecting(_first("flwr.serverapp.strategy:Result")):
         yield
-    finally:
-        for kind, original in zip(kinds, originals, strict=True):
-            kind.__init__ = original
 
 
 def metrics_of(result: Any, k: int) -> dict[str, Any]:

@@ -14,7 +14,7 @@ import numpy as np
 
 from fedsim.errors import FedsimError
 from fedsim.flower.client_calls import Call, Caller, Reply
-from fedsim.parallel.transport import Bytes, Transport, as_bytes
+from fedsim.parallel.transport import Transport, pickled
 
 
 class _Share(NamedTuple):
@@ -42,13 +42,13 @@ class Ranks(Caller):
         if size == 1:
             return self._local.replies(calls, openers)
         shares = [[call for call in calls if call.client % size == rank] for rank in range(size)]
-        parts = {rank: _packed(shares[rank]) for rank in range(1, size)}
+        parts = {rank: pickled(shares[rank]) for rank in range(1, size)}
         has_changed = [*map(id, openers)] != [*map(id, self._openers)]
         self._openers = list(openers)
         self.tell(_Share([0, *map(len, parts.values())], self._openers if has_changed else None))
         self._transport.exchange(parts, {})
         mine = self._replies_or_error(shares[0], openers)
-        lengths = self._lengths(0)
+        lengths = self._transport.gather_objects(0)
         packed = {rank: np.empty(lengths[rank], np.uint8) for rank in range(1, size)}
         self._transport.exchange({}, packed)
         answers = [mine, *(pickle.loads(part.data) for part in packed.values())]
@@ -60,20 +60,19 @@ class Ranks(Caller):
 
     def tell(self, content: object) -> None:
         """Send an object from rank 0 to all other ranks."""
-        if self._transport.size > 1:
-            self._transport.broadcast(_packed(content))
+        self._transport.broadcast_object(content)
 
     def follow(self) -> Any:
         """Call clients until rank 0 sends something else than messages, and return it."""
         while True:
-            content = pickle.loads(self._transport.broadcast(None).data)
+            content = self._transport.broadcast_object(None)
             if not isinstance(content, _Share):
                 return content
             self._openers = self._openers if content.openers is None else content.openers
             part = np.empty(content.lengths[self._transport.rank], np.uint8)
             self._transport.exchange({}, {0: part})
-            replies = _packed(self._replies_or_error(pickle.loads(part.data), self._openers))
-            self._lengths(len(replies))
+            replies = pickled(self._replies_or_error(pickle.loads(part.data), self._openers))
+            self._transport.gather_objects(len(replies))
             self._transport.exchange({0: replies}, {})
 
     def _replies_or_error(
@@ -85,13 +84,5 @@ class Ranks(Caller):
         except FedsimError as error:
             return error
 
-    def _lengths(self, mine: int) -> list[int]:
-        """Return the number of bytes that each rank is about to send."""
-        return [int(part.view(np.int64)[0]) for part in self._transport.all_gather(as_bytes(np.array([mine])))]
-
     def close(self) -> None:
         self._local.close()
-
-
-def _packed(content: object) -> Bytes:
-    return np.frombuffer(pickle.dumps(content, protocol=5), np.uint8)

@@ -46,10 +46,15 @@ class Mesh:
     """
 
     def __init__(self, transport: Transport, peers: list[int], dim: int, dtype: np.dtype) -> None:
-        self._rank, self._dim, self._dtype = transport.rank, dim, dtype
+        self._dim, self._dtype = dim, dtype
         self._size = FRAME.size + dim * dtype.itemsize
         self.slots: Slots = {}
-        self._connections = self._connect(transport, peers)
+        self._connections = {peer: end.connection for peer, end in meet(transport, peers).items()}
+        if missing := [peer for peer in peers if peer not in self._connections]:
+            raise RunError(
+                f"rank {transport.rank} and rank {missing[0]} cannot reach each other by TCP, which a live run needs."
+                " Open the ports between their hosts"
+            )
         # `select` only supports file numbers below 1024.
         few = all(connection.fileno() < 1024 for connection in self._connections.values())
         # epoll only waits for whole milliseconds, so an exchange that is due earlier would be late.
@@ -163,13 +168,3 @@ class Mesh:
         for connection in self._connections.values():
             connection.close()
         self._selector.close()
-
-    def _connect(self, transport: Transport, peers: list[int]) -> dict[int, socket.socket]:
-        found = meet(transport, peers)
-        missing = [peer for peer in peers if peer not in found]
-        if missing:
-            raise RunError(
-                f"rank {self._rank} and rank {missing[0]} cannot reach each other by TCP, which a live run needs. Open"
-                " the ports between their hosts"
-            )
-        return {peer: end.connection for peer, end in found.items()}

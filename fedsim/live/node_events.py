@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from fedsim.components.kernels import njit
@@ -100,7 +101,5 @@ def _end(state, table, room, i, t, e, first, own, theirs, depth):  # pragma: no 
 
 def gradient_of(gradients: RowGradients, row: int, point: NDArray, moves: Moves) -> NDArray:
     """Return the gradient of a row at a given point, with the records of its next sample."""
-    import torch
-
     draws = moves.state.gradients[row : row + 1]
     return gradients.primal(np.array([row]), torch.from_numpy(point[None]), draws)[0].numpy()

@@ -168,7 +168,7 @@ def _messages_first(kind, edge, number, by_node, begins, edges):  # pragma: no c
     return result[:done]
 
 
-def play(gradient, state, table, data, room, underway, moves):  # pragma: no cover - compiled
+def play(gradient, state, table, room, data, underway, moves):  # pragma: no cover - compiled
     """Replay all moves with a compiled gradient. Return the first one with a value that is not finite, or -1."""
     dim = len(room.x)
     for m in range(len(moves.time)):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -48,7 +49,7 @@ class LiveEvents(Events):
 
     def __init__(self, *arguments: Any, unit: float | None, pace: Pace, **named: Any) -> None:
         super().__init__(*arguments, **named)
-        if self._table is None or self._table.dual:
+        if self._table is None or self._is_dual:
             raise Unsupported(
                 "schedule.kind: live supports only algorithms with a table of coefficients "
                 "(DynamicsAlgorithm) and primal gradients"
@@ -60,16 +61,12 @@ class LiveEvents(Events):
     def start(self) -> None:
         """Set the state, connect to the neighbours' ranks, and choose the unit of time."""
         super().start()
-        assert self._table is not None
-        assert self._flow is not None
         layout = self._layout
         self._side = starts(layout, self._ends)
         own = self._own_edges()
         self._clocks = Clocks(self._seed, layout.nodes, own, self._ends, self._rates, self._row, node_clocks=False)
-        flat = self.state._replace(v=self.state.v.reshape(-1))
         messages = np.zeros(layout.rows * self._problem.dim, self.state.v.dtype)
-        table, room = kernel.table(self._table, self._flow), kernel.scratch(self.state.v)
-        self.moves = Moves(flat, table, room, messages)
+        self.moves = Moves(*self._arrays(), messages)
         self._connect()
         self._settle()
 
@@ -89,14 +86,12 @@ class LiveEvents(Events):
 
     def _settle(self) -> None:
         """Measure a gradient and an exchange on copies of the state, and choose the unit of time."""
-        assert self._table is not None
-        gradient = self._gradient_seconds() if self._table.node_clocks else 0.0
+        gradient = self._gradient_seconds() if self._node_clocks else 0.0
         exchange = self._exchange_seconds()
         touching = self._rates[(self._row[self._ends] >= 0).any(axis=1)].sum()
         mine = np.array([gradient * self._layout.rows, exchange * touching])
-        cycles = [part.view(np.float64) for part in self._layout.transport.all_gather(as_bytes(mine))]
-        wanted = float(np.mean([cycle[0] for cycle in cycles])) or 1e-3
-        least = max(float(cycle[1]) for cycle in cycles) / BUSY
+        computing, gossiping = np.stack(self._layout.transport.gather(mine), axis=1)
+        wanted, least = float(computing.mean()) or 1e-3, float(gossiping.max()) / BUSY
         if not self._given:
             self._unit = max(wanted, least)
         self.stretched = self._unit / wanted
@@ -129,16 +124,11 @@ class LiveEvents(Events):
             copy.tell(0, 0.0, copy.message(0))
             copy.end(0, 0.0, 0, True, copy.message(0), theirs, 0)
             moves.append(time.perf_counter() - clock)
-            transport.all_gather(np.zeros(1, np.uint8))
+            transport.barrier()
             clock = time.perf_counter()
             transport.all_gather(body)
             ways.append(time.perf_counter() - clock)
         return min(moves) + (min(ways) if transport.size > 1 else 0.0)
-
-    @property
-    def unit(self) -> float:
-        """Seconds of one unit of time."""
-        return self._unit
 
     @property
     def seconds_per_unit(self) -> float:  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -153,41 +143,30 @@ class LiveEvents(Events):
         if until <= self._now:
             return
         ticks, begin = self._clocks.until(until), self._now
-        self._layout.transport.all_gather(np.zeros(1, np.uint8))  # all begin together
+        self._layout.transport.barrier()
         origin = time.perf_counter()
 
         def now() -> float:
             return min(begin + (time.perf_counter() - origin) / self._unit, until)
 
-        failures: list[BaseException] = []
-        thread = threading.Thread(target=self._serve, args=(ticks, now, until, failures), name="fedsim gossip")
-        thread.start()
-        try:
-            self._compute(now, until, failures)
-            self._layout.transport.waiting = True
-            thread.join()
-            self._layout.transport.waiting = False
-        except BaseException:
-            self._gossip.given_up = True
-            thread.join()
-            raise
-        if failures:
-            raise failures[0]
+        with ThreadPoolExecutor(1, "fedsim gossip") as thread:
+            gossip = thread.submit(self._gossip.serve, ticks, now, until, self._unit)
+            try:
+                self._compute(now, until, gossip)
+                self._layout.transport.waiting = True
+                gossip.result()
+                self._layout.transport.waiting = False
+            except BaseException:
+                self._gossip.given_up = True
+                raise
         self._end(until)
 
-    def _serve(self, ticks: Any, now: Callable[[], float], until: float, failures: list[BaseException]) -> None:
-        try:
-            self._gossip.serve(ticks, now, until, self._unit)
-        except BaseException as error:
-            failures.append(error)
-
-    def _compute(self, now: Callable[[], float], until: float, failures: list[BaseException]) -> None:
+    def _compute(self, now: Callable[[], float], until: float, gossip: Future[None]) -> None:
         """Compute gradients of this rank's nodes until the time is up. The watch counts each one as progress."""
-        assert self._table is not None
         transport = self._layout.transport
-        while (t := now()) < until and not failures:
+        while (t := now()) < until and not gossip.done():
             transport.calls += 1
-            if not self._table.node_clocks:
+            if not self._node_clocks:
                 time.sleep(min((until - t) * self._unit, LOOK))
                 continue
             row = int(np.argmin(self.state.gradients))
@@ -207,26 +186,18 @@ class LiveEvents(Events):
         elapsed, self._now = until - self._now, until
         done, self._gossip.done = self._gossip.done, np.zeros_like(self._gossip.done)
         self._charge(done)
-        transport = self._layout.transport
-        parts = [
-            p.view(np.float64) for p in transport.all_gather(as_bytes(np.array([done.sum(), self._gossip.finite])))
-        ]
-        wanted, got = self._rates.sum() * elapsed, sum(part[0] for part in parts)
-        if not all(part[1] for part in parts):
+        got, finite = np.sum(self._layout.transport.gather(np.array([done.sum(), self._gossip.finite])), axis=0)
+        wanted = self._rates.sum() * elapsed
+        if finite < self._layout.size:
             raise Diverged(f"at time {until:g}, a value is not finite")
         if not self._given and wanted > ENOUGH and got < SUSTAINED * wanted:
             factor = min(wanted / max(got, 1.0), 4.0)
             self._unit, self.stretched = self._unit * factor, self.stretched * factor
 
     def _charge(self, done: NDArray[np.int64]) -> None:
-        exchanges, counts = int(done.sum()), self.counts
-        counts.communications += exchanges
-        counts.messages += 2 * exchanges
-        counts.bytes += 2 * exchanges * self._problem.dim * self.state.v.itemsize
-        counts.exchanges = int(self.state.depth.max())
+        self._count_exchanges(np.repeat(np.arange(len(done)), done))
         self._done = self._done + done
-        self._traffic += done * 2 * self._problem.dim * self.state.v.itemsize
-        self._events += exchanges
+        self._events += int(done.sum())
 
     def write_trace(self, folder: Path) -> None:
         """Write the events since the last call into a run's folder. All ranks call this, and rank 0 writes."""
@@ -245,9 +216,7 @@ class LiveEvents(Events):
     def facts(self) -> dict[str, Any]:
         """Return the unit of time and the achieved rates. All ranks call this."""
         assert self._mesh is not None
-        mine = np.append(self._done, len(self._mesh.slots))
-        parts = self._layout.transport.all_gather(as_bytes(mine))
-        total = np.sum([part.view(np.int64) for part in parts], axis=0)
+        total = np.sum(self._layout.transport.gather(np.append(self._done, len(self._mesh.slots))), axis=0)
         done, ends = total[:-1], total[-1]
         used = self._rates > 0
         achieved = done[used] / np.maximum(self._rates[used] * max(self._now, 1e-9), 1e-300)

@@ -41,36 +41,28 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
     width = -(-dim * dtype.itemsize // LINE) * LINE
     sizes = {rank: LINE + 2 * width * len(own) for rank, own in edges.items()}
     wanted = {rank for rank in edges if dim * dtype.itemsize > SHORT and sizes[rank] <= ROOM}
-    made, files = {}, {}
+    memory, files = {}, {}
     try:
-        for rank in sorted(wanted):
-            if rank > transport.rank:
-                with contextlib.suppress(OSError):
-                    files[rank], made[rank] = _make(sizes[rank])
-        note = [f"{rank} {files[rank]} {made[rank][:MARK].hex()}" for rank in made]
-        notes = [part.tobytes().decode() for part in transport.all_gather(_text(note))]
-        for rank in sorted(wanted):
-            for line in notes[rank].splitlines() if rank < transport.rank else []:
-                peer, file, mark = line.split(" ")
-                with contextlib.suppress(OSError, ValueError):
-                    if int(peer) == transport.rank:
-                        made[rank] = _take(file, sizes[rank], mark)
-        found = transport.all_gather(_text([str(rank) for rank in made]))
+        # In each pair, the lower rank creates the file.
+        for rank in sorted(rank for rank in wanted if rank > transport.rank):
+            with contextlib.suppress(OSError):
+                files[rank], memory[rank] = _make(sizes[rank])
+        offers = transport.gather_objects({rank: (files[rank], memory[rank][:MARK]) for rank in memory})
+        for rank in sorted(rank for rank in wanted if transport.rank in offers[rank]):
+            with contextlib.suppress(OSError, ValueError):
+                file, mark = offers[rank][transport.rank]
+                memory[rank] = _take(file, mark, sizes[rank])
+        opened = transport.gather_objects(list(memory))
     finally:
         for file in files.values():
             # Processes that have opened the file can still use it.
             file.unlink()
-    agreed = [rank for rank in made if str(transport.rank) in found[rank].tobytes().decode().split()]
     slots: Slots = {}
-    for rank in agreed:
-        places = [np.frombuffer(made[rank], dtype, dim, LINE + width * place) for place in range(2 * len(edges[rank]))]
+    for rank in (rank for rank in memory if transport.rank in opened[rank]):
+        places = [np.frombuffer(memory[rank], dtype, dim, LINE + width * k) for k in range(2 * len(edges[rank]))]
         mine = int(rank < transport.rank)
         slots |= {e: (places[2 * k + mine], places[2 * k + 1 - mine]) for k, e in enumerate(edges[rank])}
     return slots
-
-
-def _text(lines: list[str]) -> NDArray[np.uint8]:
-    return np.frombuffer("\n".join([*lines, ""]).encode(), np.uint8)
 
 
 def _make(size: int) -> tuple[Path, mmap.mmap]:
@@ -88,13 +80,13 @@ def _make(size: int) -> tuple[Path, mmap.mmap]:
     return Path(name), shared
 
 
-def _take(file: str, size: int, mark: str) -> mmap.mmap:
+def _take(file: Path, mark: bytes, size: int) -> mmap.mmap:
     """Open another rank's file. Raise OSError or ValueError if it is missing or a different one."""
     number = os.open(file, os.O_RDWR | os.O_NOFOLLOW)
     try:
         shared = mmap.mmap(number, size)
     finally:
         os.close(number)
-    if shared[:MARK].hex() != mark:
+    if shared[:MARK] != mark:
         raise ValueError(f"{file} is not the file of the other rank")
     return shared

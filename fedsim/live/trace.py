@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -11,7 +10,6 @@ from numpy.typing import NDArray
 
 from fedsim.errors import InputError
 from fedsim.files import whole
-from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
@@ -49,16 +47,11 @@ class Log:
 
 def write(root: Path, part: int, mine: Trace, layout: Layout) -> None:
     """Write the events of all ranks as one part of the trace. All ranks call this, and rank 0 writes."""
-    buffer = io.BytesIO()
-    np.savez(buffer, **mine._asdict())
-    parts = layout.transport.all_gather(as_bytes(np.frombuffer(buffer.getvalue(), np.uint8)))
+    merged = Trace(*(np.concatenate(layout.transport.gather(column)) for column in mine))
     if layout.rank > 0:
         return
-    loaded = [_read(io.BytesIO(part.tobytes())) for part in parts]
-    merged = Trace(*(np.concatenate(columns) for columns in zip(*loaded, strict=True)))
     (root / FOLDER).mkdir(exist_ok=True)
-    place = root / FOLDER / f"{part:06d}.npz"
-    with whole(place) as file:
+    with whole(root / FOLDER / f"{part:06d}.npz") as file:
         np.savez(file, **merged._asdict())
 
 
@@ -76,6 +69,6 @@ def load(root: Path, parts: int) -> Trace:
     return Trace(*(np.concatenate(columns) for columns in zip(*map(_read, places), strict=True)))
 
 
-def _read(source: Path | io.BytesIO) -> Trace:
+def _read(source: Path) -> Trace:
     with np.load(source, allow_pickle=False) as file:
         return Trace(*(file[name] for name in Trace._fields))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Annotated, Any, ClassVar, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -48,14 +48,6 @@ class ReplayState:
     sums: Rows
     loads: Shared
     optimum: Shared
-
-
-class Routed(NamedTuple):
-    """Result of routing the hosts' parts of one batch."""
-
-    own: torch.Tensor
-    sums: torch.Tensor
-    proposal: torch.Tensor
 
 
 @dataclass(frozen=True)
@@ -116,7 +108,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
     oracle: Literal["auto", "each", "none"] = "auto"
     regret: bool = False
     comparator: list[list[Annotated[float, Field(allow_inf_nan=False)]]] | None = None
-    _scores: Any = field(default=None, init=False, repr=False)
+    _problem: Any = field(default=None, init=False, repr=False)
     _best: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> RouterReplay:
@@ -135,7 +127,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
                 "algorithm.bias_rule: expert_choice fills every expert to its capacity. Remove "
                 "capacity_factor and group limits"
             )
-        ready = self.derived(_scores=problem)
+        ready = self.derived(_problem=problem)
         if self.regret and not ready._is_dual:
             raise InputError(
                 "algorithm.regret: the regret needs selection by score plus a bias that is equal on "
@@ -206,36 +198,14 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ReplayState:
         """Route the first batch with the initial biases."""
-        s = self._problem
-        bias = x0.double().reshape(len(x0), s.layers, s.experts)
-        batch = s.batch(0, rng.shared("router scores"))
-        found = self._route(bias, bias, torch.zeros_like(bias).long(), batch, f.nodes)
-        loads = await Sum(found.own.flatten(1))
-        loads = loads.reshape(1, s.layers, s.experts)
-        known = (found.own if self.bias_sync == "local" else loads.expand_as(found.own))[:, None]
-        known = known.expand(-1, self.bias_delay + 1, -1, -1).contiguous()
-        zero = torch.zeros_like(bias)
-        sums = found.sums.reshape(len(bias), len(SUMS), -1).clone()
-        sums[:, SUMS.index("benefit")] = 0.0  # there is no earlier selection to compare with
-        return ReplayState(bias, zero, found.proposal, found.own, known, sums.flatten(1), loads, self._optimum(batch))
+        p = self._problem
+        bias = x0.double().reshape(len(x0), p.layers, p.experts)
+        return await self._route(p.batch(0, rng.shared("router scores")), bias, torch.zeros_like(bias), None, f)
 
     async def round(self, s: ReplayState, k: int, f: Oracle, rng: Draws) -> ReplayState:
         """Update the biases from the last loads, then route batch k + 1."""
-        p = self._problem
         bias, velocity = await self._updated(s, k + 1)
-        batch = p.batch(k + 1, rng.shared("router scores"))
-        found = self._route(bias, s.bias, s.own, batch, f.nodes)
-        loads = (await Sum(found.own.flatten(1))).reshape(1, p.layers, p.experts)
-        newest = found.own if self.bias_sync == "local" else loads.expand_as(found.own)
-        known = torch.cat([newest[:, None], s.known[:, :-1]], dim=1)
-        sums = found.sums.reshape(len(bias), len(SUMS), -1).clone()
-        before = s.sums.reshape(len(bias), len(SUMS), -1)
-        sums[:, SUMS.index("benefit")] -= before[:, SUMS.index("score")]
-        sums[:, SUMS.index("penalty")] = self._penalty(s, bias)
-        sums[:, SUMS.index("regret")] += before[:, SUMS.index("regret")]
-        return ReplayState(
-            bias, velocity, found.proposal, found.own, known, sums.flatten(1), loads, self._optimum(batch)
-        )
+        return await self._route(self._problem.batch(k + 1, rng.shared("router scores")), bias, velocity, s, f)
 
     def local_model(self, s: ReplayState, f: Oracle) -> torch.Tensor:
         """Return for each host its biases (at its position among all hosts), its loads, its sums, and the optimum."""
@@ -261,23 +231,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
             left_out |= {"gap", "score_ratio"}
         left_out |= {"dropped"} if self.capacity_factor is None else set()
         left_out |= set() if self.regret else {"regret"}
-        chosen = {name: partial(self._metric, name) for name in names if name not in left_out}
-        for layer in range(s.layers):
-            for e in range(s.experts):
-                chosen[f"load.{layer}.{e}"] = partial(self._each, "loads", layer, e)
-                chosen[f"bias.{layer}.{e}"] = partial(self._each, "first_bias", layer, e)
-        return chosen
+        names = [*(name for name in names if name not in left_out), *theory.names_by_expert(s.layers, s.experts)]
+        return {name: partial(self._metric, name) for name in names}
 
     def _metric(self, name: str, mean: torch.Tensor) -> float:
         return View(mean[0].numpy(), self._problem).metric(name, self.bias_rule == "mult")
-
-    def _each(self, what: str, layer: int, expert: int, mean: torch.Tensor) -> float:
-        return float(getattr(View(mean[0].numpy(), self._problem), what)[layer, expert])
-
-    @property
-    def _problem(self) -> RouterScores:
-        assert self._scores is not None
-        return self._scores
 
     @property
     def _is_dual(self) -> bool:
@@ -301,20 +259,14 @@ class RouterReplay(Balancing, SyncAlgorithm):
             return given
         return s.best_fixed
 
-    def _optimum(self, batch: Batch) -> torch.Tensor:
-        value = self._problem.optimum_of(batch) if self._has_optimum else 0.0
-        return torch.tensor([[value]], dtype=torch.float64)
-
     async def _updated(self, s: ReplayState, n: int) -> tuple[torch.Tensor, torch.Tensor]:
-        rate = self.rate(n)
-        if self.bias_rule == "qb":
-            proposal = await Mean(s.proposal.flatten(1)) if self.bias_sync == "global" else s.proposal.flatten(1)
-            kept_part = self.ema * s.bias + (1 - self.ema) * proposal.reshape(len(proposal), *s.bias.shape[1:])
-            return (kept_part if rate > 0 else s.bias), s.velocity
+        if self.bias_rule not in ("qb", "aux_loss"):
+            return rules.updated(self, s.bias, s.velocity, s.known[:, -1], self._problem.top_k, n)
+        proposal = await Mean(s.proposal.flatten(1)) if self.bias_sync == "global" else s.proposal
+        proposal, rate = proposal.reshape(-1, *s.bias.shape[1:]), self.rate(n)
         if self.bias_rule == "aux_loss":
-            slope = await Mean(s.proposal.flatten(1)) if self.bias_sync == "global" else s.proposal.flatten(1)
-            return s.bias - rate * slope.reshape(len(slope), *s.bias.shape[1:]), s.velocity
-        return rules.updated(self, s.bias, s.velocity, s.known[:, -1], self._problem.top_k, n)
+            return s.bias - rate * proposal, s.velocity
+        return (self.ema * s.bias + (1 - self.ema) * proposal if rate > 0 else s.bias), s.velocity
 
     def _penalty(self, s: ReplayState, bias: torch.Tensor) -> torch.Tensor:
         """Return each host's n-th part of `sum_k eps_k (A_k - L)^2 = -sum_k dp_k (A_k - L)` `[rows, layers]`."""
@@ -322,19 +274,28 @@ class RouterReplay(Balancing, SyncAlgorithm):
         error = load - load.mean(dim=-1, keepdim=True)
         return -((bias - s.bias) * error).sum(dim=-1) / self._problem.n
 
-    def _route(
-        self, bias: torch.Tensor, before: torch.Tensor, old: torch.Tensor, batch: Batch, nodes: NDArray[np.int64]
-    ) -> Routed:
-        """Route the hosts' tokens. `before` and `old` are the biases and selections of the last step."""
-        s = self._problem
-        own = np.zeros((len(nodes), s.layers, s.experts), np.int64)
-        sums = np.zeros((len(nodes), len(SUMS), s.layers))
-        proposal = np.zeros((len(nodes), s.layers, s.experts))
-        for row, node in enumerate(nodes):
-            for layer in range(s.layers):
-                part = Part(self, s, batch, int(node), layer, bias[row, layer].numpy())
-                own[row, layer], proposal[row, layer] = part.selected.loads, part.proposal()
-                values = part.sums(self._best)
-                values["benefit"] = values["biased"] - float((bias[row, layer] * old[row, layer]).sum())
-                sums[row, :, layer] = [values.get(name, 0.0) for name in SUMS]
-        return Routed(torch.from_numpy(own), torch.from_numpy(sums).flatten(1), torch.from_numpy(proposal))
+    async def _route(
+        self, batch: Batch, bias: torch.Tensor, velocity: torch.Tensor, last: ReplayState | None, f: Oracle
+    ) -> ReplayState:
+        """Route the hosts' tokens, and return the state that follows `last`, which is None for the first batch."""
+        p: RouterScores = self._problem
+        own, proposal = torch.zeros_like(bias, dtype=torch.int64), torch.zeros_like(bias)
+        sums = bias.new_zeros(len(bias), len(SUMS), p.layers)
+        for row, layer in np.ndindex(len(bias), p.layers):
+            part = Part(self, p, batch, int(f.nodes[row]), layer, bias[row, layer].numpy())
+            own.numpy()[row, layer], proposal.numpy()[row, layer] = part.selected.loads, part.proposal()
+            values = part.sums(self._best)
+            if last is not None:
+                values["benefit"] = values["biased"] - float((bias[row, layer] * last.own[row, layer]).sum())
+            sums.numpy()[row, :, layer] = [values.get(name, 0.0) for name in SUMS]
+        loads = (await Sum(own.flatten(1))).reshape(1, p.layers, p.experts)
+        newest = (own if self.bias_sync == "local" else loads.expand_as(own))[:, None]
+        if last is None:
+            known = newest.repeat(1, self.bias_delay + 1, 1, 1)
+        else:
+            known, before = torch.cat([newest, last.known[:, :-1]], dim=1), last.sums.reshape(sums.shape)
+            sums[:, SUMS.index("benefit")] -= before[:, SUMS.index("score")]
+            sums[:, SUMS.index("penalty")] = self._penalty(last, bias)
+            sums[:, SUMS.index("regret")] += before[:, SUMS.index("regret")]
+        optimum = bias.new_full((1, 1), p.optimum_of(batch) if self._has_optimum else 0.0)
+        return ReplayState(bias, velocity, proposal, own, known, sums.flatten(1), loads, optimum)

@@ -49,10 +49,6 @@ class View:
             pairs = zip(s.held_out, self.first_bias, strict=True)
             loads = np.stack([s.select(scores, p, multiply).loads for scores, p in pairs])
             return theory.load_metrics(loads.astype(float), s.n)["maxvio"]
-        if name == "bias_spread":
-            return float(np.ptp(self.bias, axis=0).max())
-        if name == "bias_range":
-            return float(np.ptp(self.bias, axis=2).max())
         if name == "maxvio_floor":
             return theory.sampling_floor(s.tokens, s.experts, s.top_k)
-        return theory.load_metrics(self.loads, s.n)[name]
+        return theory.balance_metric(name, self.loads, self.first_bias, self.bias)

@@ -42,6 +42,21 @@ def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
     }
 
 
+def names_by_expert(layers: int, experts: int) -> list[str]:
+    """Return the names of the metrics `load.LAYER.EXPERT` and `bias.LAYER.EXPERT`."""
+    return [f"{what}.{layer}.{e}" for layer, e in np.ndindex(layers, experts) for what in ("load", "bias")]
+
+
+def balance_metric(name: str, loads: Floats, bias: Floats, biases: Floats) -> float:
+    """Return a metric of the loads or the bias `[layers, E]`, or of the biases of all hosts `[n, layers, E]`."""
+    what, *place = name.split(".")
+    if place:
+        return float((loads if what == "load" else bias)[tuple(map(int, place))])
+    if name in ("bias_spread", "bias_range"):
+        return float(np.ptp(biases, axis=0 if name == "bias_spread" else 2).max())
+    return load_metrics(loads, len(biases))[name]
+
+
 def starts(experts: int, hosts: int) -> list[int]:
     """Return the first expert of every host that has experts. The experts of host h start at `h E // hosts`."""
     found = [h * experts // hosts for h in range(hosts)]

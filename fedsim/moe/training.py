@@ -182,12 +182,11 @@ class MoETraining(Step, SyncAlgorithm):
                 host.begin(p.sequences(int(node), own[part]))
             losses += await self._micro_batch(hosts, f)
         f.charge(gradients=len(hosts) * self.accumulation, samples=places.numel())
-        common = await Mean(torch.stack([_flat([list(host.weights.values())]) for host in hosts]))
-        experts = torch.stack([_flat([list(e.values()) for layer in host.experts for e in layer]) for host in hosts])
-        experts = experts / p.n
+        common = await Mean(torch.stack([_flat([host.weights]) for host in hosts]))
+        experts = torch.stack([_flat([e for layer in host.experts for e in layer]) for host in hosts]) / p.n
         scale = await self._clipping(common, experts)
-        weights = self._adamw(s.weights, s.m, s.v, common * scale, k, p.shape.common(), 1)
-        own_experts = self._adamw(s.experts, s.m_experts, s.v_experts, experts * scale, k, p.shape.one_expert(), None)
+        weights = self._adamw(s.weights, s.m, s.v, common * scale, k, p.shape.common())
+        own_experts = self._adamw(s.experts, s.m_experts, s.v_experts, experts * scale, k, p.shape.one_expert())
         own = torch.from_numpy(np.stack([host.loads for host in hosts]))
         loads = (await Sum(own.flatten(1))).reshape(1, *own.shape[1:])
         newest = own if self.bias_sync == "local" else loads.expand_as(own)
@@ -214,20 +213,11 @@ class MoETraining(Step, SyncAlgorithm):
         names = ["val_loss", "train_loss", "maxvio_global", *theory.load_metrics(np.ones((1, shape.experts)), 1)]
         names += ["maxvio_floor", "bias_range", "bias_spread", "bytes_per_route", "modelled_seconds"]
         names += ["dropped"] if self.capacity_factor is not None else []
-        chosen: dict[str, Callable[[torch.Tensor], float | None]]
-        chosen = {name: partial(self._metric, name) for name in names}
-        for layer in range(shape.layers):
-            for e in range(shape.experts):
-                chosen[f"load.{layer}.{e}"] = partial(self._each, "loads", layer, e)
-                chosen[f"bias.{layer}.{e}"] = partial(self._each, "first_bias", layer, e)
-        return chosen
+        names += theory.names_by_expert(shape.layers, shape.experts)
+        return {name: partial(self._metric, name) for name in names}
 
     def _metric(self, name: str, mean: torch.Tensor) -> float | None:
         return TrainingView(mean[0].numpy(), self._problem, self).metric(name)
-
-    def _each(self, what: str, layer: int, expert: int, mean: torch.Tensor) -> float | None:
-        view = TrainingView(mean[0].numpy(), self._problem, self)
-        return float(getattr(view, what)[layer, expert]) if what != "loads" or view.loads.any() else None
 
     def _host(self, s: TrainingState, row: int) -> Host:
         p: ByteLanguage = self._problem
@@ -257,9 +247,9 @@ class MoETraining(Step, SyncAlgorithm):
             there, back = ways[layer]
             gradients = [host.returned_gradient(layer) for host in hosts]
             arrived = await Route(torch.cat(gradients), *there)
-            made = [host.back_experts(layer, part) for host, part in zip(hosts, _parts(arrived), strict=True)]
+            made = [host.back_experts(layer, part) for host, part in zip(hosts, arrived.by_row(), strict=True)]
             home = await Route(torch.cat(made), *back)
-            for row, (host, part) in enumerate(zip(hosts, _parts(home), strict=True)):
+            for row, (host, part) in enumerate(zip(hosts, home.by_row(), strict=True)):
                 host.back(layer, part, pull[row, layer], self._losses, share)
         return losses
 
@@ -275,11 +265,11 @@ class MoETraining(Step, SyncAlgorithm):
         arrived = await Route(torch.cat([rows for rows, _ in sends]), *there)
         made = [
             host.play_experts(layer, rows, counts.numpy())
-            for host, rows, counts in zip(hosts, _parts(arrived), _parts(told), strict=True)
+            for host, rows, counts in zip(hosts, arrived.by_row(), told.by_row(), strict=True)
         ]
         back = arrived.source, row.repeat(np.diff(arrived.offsets))
         returned = await Route(torch.cat(made), *back)
-        for host, part in zip(hosts, _parts(returned), strict=True):
+        for host, part in zip(hosts, returned.by_row(), strict=True):
             host.combine(part)
         return there, back
 
@@ -318,31 +308,19 @@ class MoETraining(Step, SyncAlgorithm):
         return 1.0 if self.clip is None or norm <= self.clip else self.clip / norm
 
     def _adamw(
-        self,
-        x: torch.Tensor,
-        m: torch.Tensor,
-        v: torch.Tensor,
-        g: torch.Tensor,
-        k: int,
-        sizes: model.Sizes,
-        times: int | None,
+        self, x: torch.Tensor, m: torch.Tensor, v: torch.Tensor, g: torch.Tensor, k: int, sizes: model.Sizes
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Return the weights and moments after step k (Loshchilov & Hutter, 2019). Weight decay applies to matrices."""
         rate = self.rate_of_learning(k)
         keep = model.decayed(sizes).to(x.dtype)
-        keep = keep.repeat(x.shape[1] // len(keep) if times is None else times)
+        keep = keep.repeat(x.shape[1] // len(keep))
         m = self.beta1 * m + (1 - self.beta1) * g
         v = self.beta2 * v + (1 - self.beta2) * g * g
         step = (m / (1 - self.beta1 ** (k + 1))) / ((v / (1 - self.beta2 ** (k + 1))).sqrt() + self.epsilon)
         return x - rate * (step + self.weight_decay * keep * x), m, v
 
 
-def _flat(groups: list[list[torch.Tensor]]) -> torch.Tensor:
+def _flat(groups: list[model.Weights]) -> torch.Tensor:
     """Return the gradients of all leaves as one vector. Missing gradients are 0."""
-    leaves = [leaf for group in groups for leaf in group]
+    leaves = [leaf for group in groups for leaf in group.values()]
     return torch.cat([(torch.zeros_like(w) if w.grad is None else w.grad).reshape(-1) for w in leaves])
-
-
-def _parts(routed: Any) -> list[torch.Tensor]:
-    """Return the items of each row."""
-    return list(routed.values.split(np.diff(routed.offsets).tolist()))

@@ -64,14 +64,8 @@ class TrainingView:
             return theory.load_metrics(found["loads"].astype(float), problem.n)["maxvio"]
         if name == "maxvio_floor":
             return theory.sampling_floor(rule.tokens(problem), problem.shape.experts, problem.shape.top_k)
-        if name == "bias_range":
-            return float(np.ptp(self.bias, axis=2).max())
-        if name == "bias_spread":
-            return float(np.ptp(self.bias, axis=0).max())
-        return self._of_the_last_step(name) if self.loads.any() else None
-
-    def _of_the_last_step(self, name: str) -> float:
-        problem, rule = self.problem, self.rule
+        if not (name.startswith("bias") or self.loads.any()):
+            return None
         if name == "train_loss":
             return self.train_loss
         if name == "dropped":
@@ -80,7 +74,7 @@ class TrainingView:
             return float(self._crossing().sum() * self._width / problem.shape.layers / rule.accumulation)
         if name == "modelled_seconds":
             return self._seconds()
-        return theory.load_metrics(self.loads, problem.n)[name]
+        return theory.balance_metric(name, self.loads, self.first_bias, self.bias)
 
     @property
     def _width(self) -> int:

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import json
-import math
-import pickle
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -14,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.errors import Diverged, FedsimError, InputError
 from fedsim.parallel.local import LocalTransport
 from fedsim.parallel.transport import Transport, as_bytes
 
@@ -83,8 +81,6 @@ def end(error: BaseException | None) -> None:
 
     Errors in the input, and runs that diverge, are found by every rank, or by rank 0 after the run.
     """
-    from fedsim.errors import Diverged, FedsimError, InputError
-
     global _left
     if _connected is None or _connected.size == 1 or _left:
         return
@@ -110,38 +106,31 @@ def _leave_script() -> None:
 
 
 def compute_on_root(make: Callable[[], dict[str, Any]], transport: Transport) -> dict[str, Any]:
-    """Compute plain values and lists on rank 0, and return them on every rank. Floats are transferred exactly.
+    """Compute a dictionary on rank 0, and return it on every rank.
 
     Raises:
         InputError: rank 0 found an error. Every rank raises the same one.
     """
-    from fedsim.errors import InputError
-
     if transport.size == 1:
         return make()
-    text = None
+    result = None
     if transport.rank == 0:
         try:
-            text = json.dumps({"made": make()})
+            result = make()
         except InputError as error:
-            text = json.dumps({"refused": str(error)})
-    received = transport.broadcast(None if text is None else np.frombuffer(text.encode(), np.uint8))
-    found = json.loads(received.tobytes())
-    if "refused" in found:
-        raise InputError(found["refused"])
-    return found["made"]
+            result = str(error)
+    result = transport.broadcast_object(result)
+    if isinstance(result, str):
+        raise InputError(result)
+    return result
 
 
 def reduce_counts(counts: Mapping[str, int], layout: Layout) -> dict[str, int]:
     """Return the counts over all ranks: sums, but the maximum for `exchanges`, which are steps that cannot overlap."""
     if layout.size == 1:
         return {name: int(count) for name, count in counts.items()}
-    mine = as_bytes(np.array(list(counts.values()), np.int64))
-    parts = [p.view(np.int64) for p in layout.transport.all_gather(mine)]
-    return {
-        name: int(max(p[i] for p in parts) if name == "exchanges" else sum(p[i] for p in parts))
-        for i, name in enumerate(counts)
-    }
+    by_count = np.stack(layout.transport.gather(np.array(list(counts.values()), np.int64)), axis=1).tolist()
+    return {name: (max if name == "exchanges" else sum)(parts) for name, parts in zip(counts, by_count, strict=True)}
 
 
 def broadcast_scalar(value: float, layout: Layout) -> float:
@@ -155,7 +144,7 @@ def largest_scalar(value: float, layout: Layout) -> float:
     """Return the largest of the ranks' numbers on every rank."""
     if layout.size == 1:
         return value
-    return max(float(part.view(np.float64)[0]) for part in layout.transport.all_gather(as_bytes(np.array([value]))))
+    return float(np.max(layout.transport.gather(np.array([value], np.float64))))
 
 
 def gather_rows(array: NDArray, layout: Layout) -> NDArray | None:
@@ -168,12 +157,8 @@ def gather_rows(array: NDArray, layout: Layout) -> NDArray | None:
         return None
     whole = np.empty((layout.n, *array.shape[1:]), array.dtype)
     whole[: layout.rows] = array
-    flat = whole.reshape(layout.n, -1)
-    places = [slice(int(a), int(b)) for a, b in zip(layout.ranges[1:-1], layout.ranges[2:], strict=True)]
-    parts = {r: np.empty(flat[place].nbytes, np.uint8) for r, place in enumerate(places, start=1)}
-    layout.transport.exchange({}, parts)
-    for r, place in enumerate(places, start=1):
-        flat[place] = parts[r].view(array.dtype).reshape(flat[place].shape)
+    parts = np.split(whole, layout.ranges[1:-1])
+    layout.transport.exchange({}, {rank: as_bytes(parts[rank]) for rank in range(1, layout.size)})
     return whole
 
 
@@ -181,15 +166,13 @@ def gather_some(at: NDArray[np.int64], rows: NDArray, layout: Layout) -> tuple[N
     """Gather rows `[all, ...]` at some positions, and return both on rank 0. The other ranks only get the positions."""
     if layout.size == 1:
         return at, rows
-    places = [part.view(np.int64) for part in layout.transport.all_gather(as_bytes(at))]
+    places = layout.transport.gather(at)
     if layout.rank > 0:
         layout.transport.exchange({0: as_bytes(rows)} if len(at) else {}, {})
         return np.concatenate(places), rows
-    each = rows.itemsize * math.prod(rows.shape[1:])
-    parts = {r: np.empty(len(place) * each, np.uint8) for r, place in enumerate(places) if r and len(place)}
-    layout.transport.exchange({}, parts)
-    others = [part.view(rows.dtype).reshape(-1, *rows.shape[1:]) for part in parts.values()]
-    return np.concatenate(places), np.concatenate([rows, *others])
+    parts = [rows, *(np.empty((len(place), *rows.shape[1:]), rows.dtype) for place in places[1:])]
+    layout.transport.exchange({}, {rank: as_bytes(part) for rank, part in enumerate(parts) if rank and len(part)})
+    return np.concatenate(places), np.concatenate(parts)
 
 
 def gather_state(arrays: Mapping[str, NDArray], rows: frozenset[str], layout: Layout) -> dict[str, NDArray] | None:
@@ -205,7 +188,4 @@ def local_shard(arrays: Mapping[str, NDArray], rows: frozenset[str], layout: Lay
 
 def broadcast_arrays(read: Callable[[], dict[str, NDArray] | None], layout: Layout) -> dict[str, NDArray] | None:
     """Return the arrays that rank 0 reads on every rank."""
-    if layout.size == 1:
-        return read()
-    sent = np.frombuffer(pickle.dumps(read(), protocol=5), np.uint8) if layout.rank == 0 else None
-    return pickle.loads(layout.transport.broadcast(sent).data)
+    return layout.transport.broadcast_object(read() if layout.rank == 0 else None)

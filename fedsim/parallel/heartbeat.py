@@ -90,18 +90,17 @@ class Watch:
         """Have rank 0 end the job with this message. Return only if rank 0 cannot be reached."""
         if self._transport.rank == 0:
             self._end_job(message, None)
-        for peer in list(self._peers.values()):
-            with contextlib.suppress(OSError):
-                self._send(peer.connection, FAILED, message.encode()[:MOST])
+        if self._peers:
+            self._tell(FAILED, message.encode()[:MOST])
             # Rank 0 ends this process. If rank 0 has exited, the watch of this process reports it.
             time.sleep(5.0)
 
     def close(self) -> None:
         """Announce the end, so that no rank counts as failed. Stop the thread before the interpreter shuts down."""
         self._done = True
+        self._tell(BYE)
         for peer in list(self._peers.values()):
             with contextlib.suppress(OSError):
-                self._send(peer.connection, BYE)
                 peer.connection.shutdown(socket.SHUT_RD)  # wakes the thread
         self._thread.join(5.0)
 
@@ -118,16 +117,13 @@ class Watch:
     def _watch(self) -> None:
         selector = selectors.DefaultSelector()
         for peer in self._peers.values():
-            peer.connection.setblocking(True)
             peer.connection.settimeout(2.0)
             selector.register(peer.connection, selectors.EVENT_READ, peer)
         next_sign, looked = 0.0, time.monotonic()
         while self._peers and not self._done:
             if time.monotonic() >= next_sign:
                 next_sign = time.monotonic() + self._every
-                for peer in list(self._peers.values()):
-                    with contextlib.suppress(OSError):
-                        self._send(peer.connection, ALIVE, _words(self._transport.request))
+                self._tell(ALIVE, _words(self._transport.request))
             for key, _ in selector.select(self._every / 2):
                 peer = key.data
                 if not self._read(peer) or peer.said_bye:
@@ -143,9 +139,8 @@ class Watch:
             if self._transport.rank == 0:
                 self._judge_all()
             if self._transport.kind == "torch" and os.getppid() != self._parent and not self._done:
-                self.fail(
-                    f"the launcher of rank {self._transport.rank} has exited (killed)"
-                )  # torchrun takes none along
+                # The processes of torchrun do not end with it.
+                self.fail(f"the launcher of rank {self._transport.rank} has exited (killed)")
 
     def _forgive(self, now: float) -> None:
         """Restart all timeouts, because no rank is responsible for the time in which this process was suspended."""
@@ -225,21 +220,22 @@ class Watch:
                 # A stopped process does not react to other signals.
                 os.kill(culprit.process, signal.SIGKILL)
         if self._transport.rank == 0:
-            for peer in list(self._peers.values()):
-                with contextlib.suppress(OSError):
-                    self._send(peer.connection, FAILED)
+            self._tell(FAILED)
             self._transport.abort(full)
         elif culprit is not None:
             print(full, file=sys.stderr, flush=True)
             os._exit(1)
 
-    def _send(self, connection: socket.socket, kind: bytes, text: bytes = b"") -> None:
+    def _tell(self, kind: bytes, text: bytes = b"") -> None:
+        """Send a sign to all peers that can still be reached."""
         with self._lock:
             transport = self._transport
             # Compiling kernels may take minutes without other progress.
             self._compiled += COMPILATION.active
             progress = transport.calls + self._compiled + self._moved()
-            connection.sendall(SIGN.pack(kind, progress, transport.waiting, len(text)) + text)
+            for peer in list(self._peers.values()):
+                with contextlib.suppress(OSError):
+                    peer.connection.sendall(SIGN.pack(kind, progress, transport.waiting, len(text)) + text)
 
 
 class _Peer:

@@ -49,11 +49,9 @@ def own_device(devices: int, transport: Transport, name: Callable[[int], str]) -
         devices: the number of devices that this process sees.
         name: function that returns a name for device number i, unique on this host.
     """
-    host = socket.gethostname().encode()
-    hosts = [part.tobytes() for part in transport.all_gather(np.frombuffer(host, np.uint8))]
-    mine = sum(other == host for other in hosts[: transport.rank]) % devices
-    full = host + b"/" + name(mine).encode()
-    taken = [part.tobytes() for part in transport.all_gather(np.frombuffer(full, np.uint8))]
+    host = socket.gethostname()
+    mine = transport.gather_objects(host)[: transport.rank].count(host) % devices
+    taken = transport.gather_objects((host, name(mine)))
     return mine, len(set(taken)) == len(taken)
 
 

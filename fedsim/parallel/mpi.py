@@ -1,4 +1,4 @@
-"""Processes started by mpirun, mpiexec or srun: buffers over MPI, never pickles."""
+"""Processes started by mpirun, mpiexec or srun, which exchange buffers over MPI."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ def _pieces(buffer: Bytes) -> list[Bytes]:
     return [buffer[begin : begin + PIECE] for begin in range(0, max(1, len(buffer)), PIECE)]
 
 
-def _parts(buffer: Bytes, lengths: list[int]) -> list[Bytes]:
-    """Split a buffer into the parts of the ranks."""
-    return [buffer[a:b] for a, b in pairwise([0, *accumulate(lengths)])]
+def _parts(buffer: Bytes, lengths: list[int]) -> dict[int, Bytes]:
+    """Split a buffer into the parts of the ranks, and leave out empty ones."""
+    return {rank: buffer[a:b] for rank, (a, b) in enumerate(pairwise([0, *accumulate(lengths)])) if b > a}
 
 
 class MpiTransport(Transport):
@@ -58,11 +58,11 @@ class MpiTransport(Transport):
         # This communicator is only used to leave the job, so that no other message interferes after an error.
         self._leaving = self._comm.Dup()
 
-    def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes]) -> Callable[[], None]:
-        """Post all receives, then all sends."""
-        requests = [self._comm.Irecv(piece, source=peer) for peer, b in receives.items() for piece in _pieces(b)]
+    def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes], tag: int = 0) -> Callable[[], None]:
+        """Post all receives, then all sends. Only messages with the same tag match."""
+        requests = [self._comm.Irecv(piece, peer, tag) for peer, b in receives.items() for piece in _pieces(b)]
         for peer, buffer in sends.items():
-            requests += [self._comm.Isend(piece, dest=peer) for piece in _pieces(buffer)]
+            requests += [self._comm.Isend(piece, peer, tag) for piece in _pieces(buffer)]
             self.moved += buffer.nbytes
         return lambda: self._wait(requests)
 
@@ -84,32 +84,13 @@ class MpiTransport(Transport):
         return found
 
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
-        """Send and receive all parts in one collective operation. Large parts are sent separately."""
-        if max(*lengths, *expected) > PIECE // self.size:
-            return self._with_large_parts(sends, lengths, expected)
-        arrived, byte = np.empty(sum(expected), np.uint8), self._mpi.BYTE
-        mine = [sends, lengths, np.cumsum([0, *lengths[:-1]]).tolist(), byte]
-        theirs = [arrived, expected, np.cumsum([0, *expected[:-1]]).tolist(), byte]
-        self._wait([self._comm.Ialltoallv(mine, theirs)])
-        self.moved += sum(lengths) - lengths[self.rank]
-        return arrived
-
-    def _with_large_parts(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
+        """Send every part as a message, because the collective operation of MPI cannot count large ones."""
         arrived = np.empty(sum(expected), np.uint8)
         away, here = _parts(sends, lengths), _parts(arrived, expected)
-        here[self.rank][:] = away[self.rank]
-        (large, out), (filled, into) = self._apart(away), self._apart(here)
-        self.exchange(large, filled)
-        small = [len(part) for part in into]
-        together = self.all_to_all(np.concatenate(out), [len(part) for part in out], small)
-        for part, came in zip(into, _parts(together, small), strict=True):
-            part[:] = came
+        if self.rank in here:
+            here.pop(self.rank)[:] = away.pop(self.rank)
+        self.start(away, here, tag=1)()
         return arrived
-
-    def _apart(self, parts: list[Bytes]) -> tuple[dict[int, Bytes], list[Bytes]]:
-        """Return the parts that are sent separately, and all parts with empty ones for these and for this rank."""
-        alone = {r: part for r, part in enumerate(parts) if len(part) > PIECE // self.size and r != self.rank}
-        return alone, [part[:0] if r in alone or r == self.rank else part for r, part in enumerate(parts)]
 
     def broadcast(self, buffer: Bytes | None) -> Bytes:
         """Send the length, then the buffer."""

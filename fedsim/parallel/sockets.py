@@ -13,8 +13,6 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
-
 from fedsim.parallel.transport import Transport
 
 HELLO = struct.Struct("<32si")  # token, rank
@@ -38,22 +36,20 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     Every process listens, and in each pair the higher rank connects to the lower one. If all of them are on one host,
     they listen on the loopback address only.
     """
-    mine = np.frombuffer(secrets.token_bytes(32), np.uint8) if transport.rank == 0 else None
-    token, host = transport.broadcast(mine).tobytes(), socket.gethostname()
-    is_local = len({part.tobytes() for part in transport.all_gather(np.frombuffer(_network(host), np.uint8))}) == 1
+    token, host = transport.broadcast_object(secrets.token_bytes(32)), socket.gethostname()
+    is_local = len(set(transport.gather_objects(_network(host)))) == 1
     with socket.create_server(("127.0.0.1" if is_local else "", 0), backlog=transport.size) as server:
         addresses = [] if is_local else _addresses(host)
-        note = "\n".join([str(server.getsockname()[1]), str(os.getpid()), host, *addresses]).encode()
-        notes = [part.tobytes().decode().split("\n") for part in transport.all_gather(np.frombuffer(note, np.uint8))]
+        notes = transport.gather_objects((os.getpid(), host, server.getsockname()[1], addresses))
         hello = HELLO.pack(token, transport.rank)
-        found = {rank: _call(notes[rank], hello) for rank in peers if rank < transport.rank}
-        found |= _callers(server, {rank for rank in peers if rank > transport.rank}, token)
+        called = {rank: _call(hello, *notes[rank][1:]) for rank in peers if rank < transport.rank}
+        called |= _callers(server, {rank for rank in peers if rank > transport.rank}, token)
     # No process continues, and becomes silent, while another one still listens.
-    transport.all_gather(np.zeros(1, np.uint8))
-    reached = {rank: connection for rank, connection in found.items() if connection is not None}
+    transport.barrier()
+    reached = {rank: connection for rank, connection in called.items() if connection is not None}
     for connection in reached.values():
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return {rank: Peer(connection, int(notes[rank][1]), notes[rank][2]) for rank, connection in reached.items()}
+    return {rank: Peer(connection, *notes[rank][:2]) for rank, connection in reached.items()}
 
 
 def _network(host: str) -> bytes:
@@ -63,12 +59,11 @@ def _network(host: str) -> bytes:
     return host.encode()
 
 
-def _call(note: list[str], hello: bytes) -> socket.socket | None:
-    """Connect to a process that has announced its port, number, host and addresses. None: it cannot be reached."""
-    port, _, host, *others = note
-    for place in ("127.0.0.1" if host == socket.gethostname() else host, *others):
+def _call(hello: bytes, host: str, port: int, addresses: list[str]) -> socket.socket | None:
+    """Connect to a process by the name of its host, or by one of its addresses. None: it cannot be reached."""
+    for place in ("127.0.0.1" if host == socket.gethostname() else host, *addresses):
         with contextlib.suppress(OSError):
-            connection = socket.create_connection((place, int(port)), timeout=3.0)
+            connection = socket.create_connection((place, port), timeout=3.0)
             connection.sendall(hello)
             return connection
     return None

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import pickle
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -88,6 +89,25 @@ class Transport(Protocol):
         """Return the buffer of rank 0 on every process."""
         ...
 
+    def gather(self, mine: NDArray) -> list[NDArray]:
+        """Return every process's array, in rank order. The arrays may differ in the length of their first axis."""
+        return [part.view(mine.dtype).reshape(-1, *mine.shape[1:]) for part in self.all_gather(as_bytes(mine))]
+
+    def gather_objects(self, mine: object) -> list[Any]:
+        """Return every process's object, in rank order."""
+        return [pickle.loads(part.data) for part in self.all_gather(pickled(mine))] if self.size > 1 else [mine]
+
+    def broadcast_object(self, value: Any) -> Any:
+        """Return the object of rank 0 on every process."""
+        if self.size == 1:
+            return value
+        received = self.broadcast(pickled(value) if self.rank == 0 else None)
+        return value if self.rank == 0 else pickle.loads(received.data)
+
+    def barrier(self) -> None:
+        """Wait until all processes call this."""
+        self.all_gather(np.zeros(1, np.uint8))
+
     def links(self, device: str, alone: bool) -> Links | None:
         """Return links that transfer rows between accelerators without host memory, or None if there are none.
 
@@ -113,6 +133,11 @@ class Transport(Protocol):
 def as_bytes(array: NDArray) -> Bytes:
     """Return a contiguous array's memory as bytes, without a copy."""
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8)
+
+
+def pickled(value: object) -> Bytes:
+    """Return an object as bytes for another process of the job."""
+    return np.frombuffer(pickle.dumps(value, protocol=5), np.uint8)
 
 
 def comes_true(test: Callable[[], bool], seconds: float) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,9 +27,7 @@ def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> 
     Columns: node, number (from 0, per node), round (-1: before round 0), value, and x (a list) for short points, in the
     user's units.
     """
-    parts = [columns]
-    if layout.size > 1:
-        parts = [_read(part) for part in layout.transport.all_gather(_packed(columns))]
+    parts = layout.transport.gather_objects(columns)
     if layout.rank > 0:
         return
     import pyarrow as pa
@@ -58,14 +55,3 @@ def read_queries(folder: Path) -> pd.DataFrame:
     if "x" in log and len(log) and UNITS.encode() not in (table.schema.metadata or {}):
         log["x"] = list(from_unit_box(folder, np.stack(log["x"].to_list())))
     return log
-
-
-def _packed(columns: dict[str, NDArray]) -> NDArray[np.uint8]:
-    file = io.BytesIO()
-    np.savez(file, **columns)  # type: ignore[arg-type]
-    return np.frombuffer(file.getvalue(), np.uint8)
-
-
-def _read(part: NDArray[np.uint8]) -> dict[str, NDArray]:
-    with np.load(io.BytesIO(part.tobytes()), allow_pickle=False) as file:
-        return {name: file[name] for name in file.files}

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedsim.cluster.files import cluster_of
 from fedsim.cluster.sections import Cluster
@@ -17,10 +17,6 @@ from fedsim.components.parse import Lines
 from fedsim.errors import InputError, did_you_mean, printable, quoted
 from fedsim.topology.build import check as check_topology
 from fedsim.topology.sections import Mixing, Rates
-
-if TYPE_CHECKING:
-    pass
-
 
 Path_ = tuple[str, ...]
 GRAPH_SECTIONS: dict[str, type] = {"rates": Rates, "mixing": Mixing}

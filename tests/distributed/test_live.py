@@ -131,33 +131,9 @@ def test_long_messages_lie_in_memory_that_ranks_share_and_replay_to_the_bit(file
     assert found["digest"] == json.loads(done.stdout)["digest"]
 
 
-class Ranks:
-    """A rank among threads: gathers what all of them give."""
-
-    def __init__(self, rank, barrier, given):
-        self.rank, self._barrier, self._given = rank, barrier, given
-
-    def all_gather(self, mine):
-        self._given[self.rank] = mine
-        self._barrier.wait(20)
-        parts = [self._given[rank] for rank in sorted(self._given)]
-        self._barrier.wait(20)
-        return parts
-
-
 def shared_by_two(dim):
     """Return what two ranks share for edges 4 and 9, by rank."""
-    barrier, given, found = threading.Barrier(2), {}, {}
-
-    def play(rank):
-        found[rank] = share(Ranks(rank, barrier, given), {1 - rank: [4, 9]}, dim, np.dtype("f8"))
-
-    threads = [threading.Thread(target=play, args=(rank,)) for rank in (0, 1)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(30)
-    return found
+    return dict(enumerate(in_ranks(2, lambda job: share(job, {1 - job.rank: [4, 9]}, dim, np.dtype("f8")))))
 
 
 def test_each_end_of_an_edge_reads_what_the_other_writes():
@@ -183,7 +159,7 @@ def test_messages_go_over_connections_where_memory_cannot_be_shared(tmp_path, mo
         monkeypatch.setattr(shared.os, "posix_fallocate", lambda *_: (_ for _ in ()).throw(OSError("no space left")))
     if trouble == "another folder":
         take = shared._take
-        monkeypatch.setattr(shared, "_take", lambda file, size, mark: take(file, size, "00" * 32))
+        monkeypatch.setattr(shared, "_take", lambda file, mark, size: take(file, bytes(32), size))
     assert shared_by_two(SHORT // 8 if trouble == "short" else 3001) == {0: {}, 1: {}}
     assert not list(tmp_path.iterdir())
 
@@ -283,47 +259,22 @@ def test_a_run_without_a_trace_is_not_replayed(file):
         replay(file.parent / "out")
 
 
-class Pair:
-    """Two ranks in one process, for a mesh: what one broadcasts or gathers is what the test hands it."""
-
-    kind, size, moved, calls, waiting = "test", 2, 0, 0, False
-
-    def __init__(self, rank, token, notes):
-        self.rank, self._token, self._notes = rank, token, notes
-        self._gathers = 0
-
-    def broadcast(self, buffer):
-        return np.frombuffer(self._token, np.uint8)
-
-    def all_gather(self, mine):
-        self._gathers += 1
-        if self._gathers != 2:  # first, ranks compare their hosts, and at last they only wait for each other
-            return [mine, mine]
-        self._notes[self.rank] = mine
-        while len(self._notes) < 2:
-            pass
-        return [self._notes[0], self._notes[1]]
-
-
 def test_messages_larger_than_any_buffer_cross_without_waiting_for_each_other():
     """Two ranks that send 32 MB at the same moment, twice, both get all of it, in order."""
-    notes, token, dim, got = {}, b"t" * 32, 4_000_000, {0: [], 1: []}
+    dim = 4_000_000
 
-    def play(rank):
-        mesh = Mesh(Pair(rank, token, notes), [1 - rank], dim, np.dtype("f8"))
+    def play(job):
+        mesh, got = Mesh(job, [1 - job.rank], dim, np.dtype("f8")), []
         for number in (0, 1):
-            mesh.send(1 - rank, Frame(OFFER, 7, number, rank, np.full(dim, 10.0 * number + rank)))
-        while len(got[rank]) < 2:
-            got[rank] += [frame for _, frame in mesh.arrived(1.0)]
-        notes[2 + rank] = mesh  # closed when both have everything
+            mesh.send(1 - job.rank, Frame(OFFER, 7, number, job.rank, np.full(dim, 10.0 * number + job.rank)))
+        while len(got) < 2:
+            got += [frame for _, frame in mesh.arrived(1.0)]
+        job.barrier()
+        mesh.close()
+        return got
 
-    threads = [threading.Thread(target=play, args=(rank,)) for rank in (0, 1)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(60)
+    got = in_ranks(2, play)
     for rank in (0, 1):
-        notes[2 + rank].close()
         assert [(f.kind, f.edge, f.number, f.depth) for f in got[rank]] == [(OFFER, 7, k, 1 - rank) for k in (0, 1)]
         assert all((f.m == 10.0 * f.number + 1 - rank).all() for f in got[rank])
 
@@ -340,22 +291,18 @@ def test_ranks_on_one_host_listen_on_the_loopback_address(is_one_host, monkeypat
     assert asked == ["127.0.0.1" if is_one_host else ""] * 2
 
 
-def test_strangers_and_nonsense_are_refused():
+def test_strangers_and_nonsense_are_refused(monkeypatch):
     """A connection without the token is closed; bytes that are no frame end the run."""
-    notes, token, meshes = {}, b"t" * 32, {}
-    threads = [
-        threading.Thread(target=lambda r=r: meshes.update({r: Mesh(Pair(r, token, notes), [1 - r], 3, np.dtype("f8"))}))
-        for r in (0, 1)
-    ]
-    threads[0].start()
-    while 0 not in notes:
-        pass
-    port = int(notes[0].tobytes().split(b"\n")[0])
-    with socket.create_connection(("127.0.0.1", port)) as stranger:
-        stranger.sendall(b"x" * 36)
-        threads[1].start()
-        for thread in threads:
-            thread.join(20)
+    call, strangers = sockets._call, []
+
+    def after_a_stranger(hello, host, port, addresses):
+        strangers.append(socket.create_connection(("127.0.0.1", port)))
+        strangers[0].sendall(b"x" * len(hello))
+        return call(hello, host, port, addresses)
+
+    monkeypatch.setattr(sockets, "_call", after_a_stranger)
+    meshes = in_ranks(2, lambda job: Mesh(job, [1 - job.rank], 3, np.dtype("f8")))
+    with strangers[0] as stranger:
         assert stranger.recv(1) == b""
     meshes[1]._connections[0].sendall(FRAME.pack(b"?", 0, 0, 0))
     with pytest.raises(RunError, match="not a message of a live run"):

@@ -155,10 +155,7 @@ def everywhere(bad: float, node: int, earlier: Callable[[float], int], layout: L
         node: its node.
         earlier: function that returns the number of this rank's events before a time.
     """
-    gather = layout.transport.all_gather
-    found = [part.view(np.float64) for part in gather(as_bytes(np.array([bad, float(node)])))]
-    time, first = min((float(t), int(i)) for t, i in found)
+    time, first = min((float(t), int(i)) for t, i in layout.transport.gather(np.array([bad, float(node)])))
     if not np.isfinite(time):
         return time, first, 0
-    before = [int(part.view(np.int64)[0]) for part in gather(as_bytes(np.array([earlier(time)], np.int64)))]
-    return time, first, sum(before)
+    return time, first, int(np.sum(layout.transport.gather(np.array([earlier(time)], np.int64))))

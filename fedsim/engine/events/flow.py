@@ -100,11 +100,7 @@ class Flow:
 
     @classmethod
     def of(cls, generator: Matrix) -> Flow:
-        """Find the modes of `exp(A t)`: balance, cluster the eigenvalues, take spectral projectors.
-
-        Raw eigenvectors would not do: DADAO's A has a double eigenvalue 0. Where modes miss the accuracy of
-        squaring (nearly defective A), squaring is kept.
-        """
+        """Return the flow of a generator. The docstring of the module explains how its modes are found."""
         return cls._of_bytes(np.ascontiguousarray(generator, dtype=np.float64).tobytes(), len(generator))
 
     @classmethod
@@ -310,11 +306,11 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
         first, second = less - 2.0 * sine * sine * whole, 2.0 * sine * cosine * whole  # exp(.) cos - 1, exp(.) sin
         for _ in range(sizes[2 + group]):
             if imaginary == 0.0:
-                _add(out, at, less, numbers, m, size)
+                add(out, at, less, numbers, m, size)
                 m += size
             else:
-                _add(out, at, first, numbers, m, size)
-                _add(out, at, second, numbers, m + size, size)
+                add(out, at, first, numbers, m, size)
+                add(out, at, second, numbers, m + size, size)
                 m += 2 * size
             whole *= t
             less, first, second = whole, whole * (cosine * cosine - sine * sine), second * t
@@ -323,7 +319,8 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
 
 
 @lean
-def _add(out, at, factor, values, start, size):  # pragma: no cover - compiled
+def add(out, at, factor, values, start, size):  # pragma: no cover - compiled
+    """Add `factor` times `size` values, from place `start` on, to `out[at:]`."""
     for i in range(size):
         out[_u(at) + _u(i)] += factor * values[_u(start) + _u(i)]
 

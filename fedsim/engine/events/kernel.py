@@ -32,8 +32,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
 from fedsim.components.kernels import njit, one_at_a_time
-from fedsim.engine.events.clocks import Batch
-from fedsim.engine.events.flow import CompiledFlow, lean, write_flow
+from fedsim.engine.events.flow import CompiledFlow, add, lean, write_flow
 from fedsim.engine.sampling import KINDS, draw_batch, width
 from fedsim.parallel.machine import COMPILATION
 
@@ -154,7 +153,7 @@ def scratch(v: NDArray) -> Scratch:
     return Scratch(np.zeros(2 * k * k), np.zeros(TILE), own, other, m, m_other, np.zeros(k), x, g)
 
 
-def table(dynamics: Dynamics, flow: Flow, travels: int = 1 << 62) -> Table:
+def table(dynamics: Dynamics, flow: Flow, travels: int) -> Table:
     """Return the arrays of a table of coefficients. Nodes exchange only the first `travels` coordinates."""
     nothing, k = np.zeros(0), dynamics.k
     return Table(
@@ -197,24 +196,17 @@ def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sam
     )
 
 
-def play(gradient: Any, state: State, table: Table, data: Data, room: Scratch, batch: Batch) -> tuple[int, int]:
-    """Run a batch of events in order.
+class Nodes(NamedTuple):
+    """The state of a rank's nodes with a flat `v`, the table of coefficients, and working memory."""
 
-    Returns:
-        The first event with a value that is not finite (or -1), and the number of records of all gradients.
-    """
-    flat = state._replace(v=state.v.reshape(-1))
-    return with_gradient(_play, gradient, flat, table, data, room, batch)
-
-
-def function() -> Any:
-    """Return the compiled function that `play` calls."""
-    return _kernel(_play)
+    state: State
+    table: Table
+    room: Scratch
 
 
 def with_gradient(function: Callable[..., Any], gradient: Any, *arguments: Any) -> Any:
     """Call a function with a compiled gradient and arrays. All gradients share one compiled version."""
-    kernel = _kernel(function)
+    kernel = compiled(function)
     if kernel.signatures:
         try:
             return kernel(gradient, *arguments)
@@ -226,7 +218,8 @@ def with_gradient(function: Callable[..., Any], gradient: Any, *arguments: Any) 
 
 
 @cache
-def _kernel(function: Callable[..., Any]) -> Any:
+def compiled(function: Callable[..., Any]) -> Any:
+    """Return the compiled version of a function that `with_gradient` calls."""
     options: Any = {"cache": True, "error_model": "numpy", "nogil": True, "_nrt": False, "no_cfunc_wrapper": True}
     return njit(**options)(function)
 
@@ -245,12 +238,6 @@ def _compile(kernel: Any, signature: tuple[types.Type, ...]) -> None:
 
 # numba copies these functions into their callers, so it does not compile them separately.
 flat: Any = njit(inline="always")
-
-
-@lean
-def _add(out, to, factor, values, start, size):  # pragma: no cover - compiled
-    for c in range(size):
-        out[_u(to) + _u(c)] += factor * values[_u(start) + _u(c)]
 
 
 @lean
@@ -330,7 +317,7 @@ def _combine(out, to, total, v, at, dim, m, row, pattern, a, size):  # pragma: n
     _three(total, FIRST, v, at + b * dim, m[row + b], at + d * dim, m[row + d], at + e * dim, m[row + e], size)
     for place in range(first + 3, first + count):
         b = pattern.columns[place]
-        _add(total, FIRST, m[row + b], v, at + b * dim, size)
+        add(total, FIRST, m[row + b], v, at + b * dim, size)
     _copy(out, to, total, FIRST, size)
 
 
@@ -343,7 +330,7 @@ def _weighted(out, to, weights, v, at, step, size):  # pragma: no cover - compil
             _one(out, to, v, at + b * step, weights[b], size)
             empty = False
         elif weights[b] != 0.0:
-            _add(out, to, weights[b], v, at + b * step, size)
+            add(out, to, weights[b], v, at + b * step, size)
     if empty:
         _zero(out, to, size)
 
@@ -430,7 +417,7 @@ def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
         _times(other, room.total, v, at_j, dim, flow, k * k, table.pattern, moves_j, size)
         _weighted(m, FIRST, table.message, own, FIRST, TILE, size)
         _weighted(m_other, FIRST, table.message, other, FIRST, TILE, size)
-        _add(m, FIRST, -1.0, m_other, FIRST, size)
+        add(m, FIRST, -1.0, m_other, FIRST, size)
         _keep(m, table.travels - lo, size)
         good &= _finite(m, FIRST, size)
         _store(v, at_i, dim, own, jump, 1.0, m, size)
@@ -443,12 +430,12 @@ def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
 def finish_dual_exchange(state, table, room, i, j, e):  # pragma: no cover - compiled
     """Complete an exchange of the dual gradients `room.g` of i and `room.x` of j. Return whether it is finite."""
     dim, v, jump = len(room.x), state.v, room.jump
-    _add(room.g, FIRST, -1.0, room.x, FIRST, dim)
+    add(room.g, FIRST, -1.0, room.x, FIRST, dim)
     _write_jump(table, jump, e)
     for a in range(len(table.point)):
         if jump[a] != 0.0:
-            _add(v, (i * len(table.point) + a) * dim, jump[a], room.g, FIRST, dim)
-            _add(v, (j * len(table.point) + a) * dim, -jump[a], room.g, FIRST, dim)
+            add(v, (i * len(table.point) + a) * dim, jump[a], room.g, FIRST, dim)
+            add(v, (j * len(table.point) + a) * dim, -jump[a], room.g, FIRST, dim)
     _meet(state.depth, i, j)
     return _finite(room.g, FIRST, dim)
 
@@ -503,15 +490,15 @@ def finish_remote_exchange(
         size = min(TILE, dim - lo)
         if sign > 0.0:
             _copy(m, FIRST, messages, place + lo, size)
-            _add(m, FIRST, -1.0, theirs, at + lo, size)
+            add(m, FIRST, -1.0, theirs, at + lo, size)
         else:
             _copy(m, FIRST, theirs, at + lo, size)
-            _add(m, FIRST, -1.0, messages, place + lo, size)
+            add(m, FIRST, -1.0, messages, place + lo, size)
         _keep(m, table.travels - lo, size)
         good &= _finite(m, FIRST, size)
         for a in range(k):
             if jump[a] != 0.0:
-                _add(state.v, (i * k + a) * dim + lo, sign * jump[a], m, FIRST, size)
+                add(state.v, (i * k + a) * dim + lo, sign * jump[a], m, FIRST, size)
     state.depth[i] = max(state.depth[i], depth) + 1
     return good
 
@@ -525,13 +512,13 @@ def apply(state, table, room, i):  # pragma: no cover - compiled
         size, at = min(TILE, dim - lo), i * k * dim + lo
         for a in range(k):
             if table.residual[a] != 0.0:
-                _add(g, lo, table.residual[a], v, at + a * dim, size)
+                add(g, lo, table.residual[a], v, at + a * dim, size)
         if len(table.gradient_map) > 0:
             _multiply_part(v, at, dim, table.gradient_map, part * k * k, table.full, room.own, room.total, size)
         for a in range(k):
             jump = table.gradient_jump[part * k + a]
             if jump != 0.0:
-                _add(v, at + a * dim, jump, g, lo, size)
+                add(v, at + a * dim, jump, g, lo, size)
         good &= _finite(g, lo, size)
     state.gradients[i] += 1
     return good
@@ -565,7 +552,8 @@ def _records(data, node, count):  # pragma: no cover - compiled
     return max(used, 1), used
 
 
-def _play(gradient, state, table, data, room, batch):  # pragma: no cover - compiled
+def play(gradient, state, table, room, data, batch):  # pragma: no cover - compiled
+    """Run events in order. Return the first one with a value that is not finite (or -1), and the number of records."""
     samples = 0
     for event in range(len(batch.time)):
         i, j, t = batch.a[event], batch.b[event], batch.time[event]

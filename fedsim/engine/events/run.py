@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from functools import cached_property, partial
 from inspect import signature
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -29,7 +30,6 @@ from fedsim.engine.states import refuse_missing_model
 from fedsim.engine.sums import total
 from fedsim.errors import Diverged, InputError
 from fedsim.parallel.collectives import reduce_counts
-from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Sampling, Setting
@@ -100,7 +100,8 @@ class Events(Runner):
             raise InputError(
                 f"Dynamics.edge_scale: got {len(self._table.edge_scale)} values for {len(rates)} edges. Give one each"
             )
-        self._flow = None if self._table is None else Flow.of(self._table.flow)
+        self._is_dual = self._table is not None and self._table.dual
+        self._node_clocks = self._table is None or self._table.node_clocks
         if isinstance(algorithm, EventAlgorithm):
             refuse_missing_model(algorithm.variables, algorithm)
         self._row = np.full(layout.n, REMOTE, np.int64)
@@ -110,8 +111,7 @@ class Events(Runner):
     def _choose(self, wanted: PlayerName) -> None:
         """Choose the player. The choice does not depend on the machine or the number of ranks."""
         sampling.check(self._sampling, self._problem)
-        nodes, kind = self._layout.nodes, self._problem.kind
-        dual = self._table is not None and self._table.dual
+        nodes, kind, dual = self._layout.nodes, self._problem.kind, self._is_dual
         compiles = not dual and self._problem.dtype == torch.float64
         self._compiled = self._problem.compiled(nodes) if compiles else None
         self._gradients = RowGradients(self._problem, nodes, self._sampling, self._seed, self.counts, self._compiled)
@@ -123,6 +123,11 @@ class Events(Runner):
         if self.player == "kernel" and self._compiled is None:
             why = "dual gradients" if dual else f"problem {kind!r}, which has no compiled gradient"
             raise InputError(f"engine.player: kernel does not support {why}. Use waves or auto")
+
+    @cached_property
+    def _flow(self) -> Flow:
+        assert self._table is not None
+        return Flow.of(self._table.flow)
 
     @property
     def now(self) -> float:
@@ -154,8 +159,7 @@ class Events(Runner):
 
     def clocks(self) -> Clocks:
         """Return the clocks of this rank's nodes and edges, at time 0."""
-        ticks = self._table is None or self._table.node_clocks
-        here = np.flatnonzero((self._row[self._ends] >= 0).any(axis=1))
+        here, ticks = np.flatnonzero((self._row[self._ends] >= 0).any(axis=1)), self._node_clocks
         return Clocks(self._seed, self._layout.nodes, here, self._ends, self._rates, self._row, ticks, self._node_rates)
 
     def _start_values(self) -> NDArray:
@@ -206,41 +210,40 @@ class Events(Runner):
             dim, dtype = self._problem.dim, self.state.v.dtype
             return CrossRankExchanges(hand, self._layout, self._ends, dim, dtype).play
         if self.player == "kernel":
-            return plain_first(kernel.function(), self._plain, self._kernel) if self._may_switch else self._kernel()
+            function = kernel.compiled(kernel.play)
+            return plain_first(function, self._plain, self._kernel) if self._may_switch else self._kernel()
         return self._waves().play if self.player == "waves" else self._plain()
 
     def _plain(self) -> Callable[[Batch], int]:
-        rules = self._rules()
-        return lambda batch: plain.play(*rules, batch)
+        return partial(plain.play, *self._rules())
 
     def _rules(self) -> tuple[plain.Rules, RowGradients, kernel.State]:
-        if self._table is None or self._flow is None:
+        if self._table is None:
             assert isinstance(self._algorithm, EventAlgorithm)
             return plain.FunctionRules(self._algorithm, self._travels), self._gradients, self.state
         rules = plain.TableRules(self._table, self._flow, self._gradients, self._travels)
         return rules, self._gradients, self.state
 
-    def _waves(self) -> Waves:
+    def _arrays(self) -> kernel.Nodes:
+        """Return the state and the table for compiled code, with new working memory."""
         assert self._table is not None
-        assert self._flow is not None
-        compiled = Compiled(*self._compiled_data()) if self.player == "kernel" else None
-        crosses = self._layout.size > 1
-        parts = self._table, self._flow, self._gradients, self.state, self.counts, compiled, crosses
-        return Waves(*parts, self._travels)
+        table, flat = kernel.table(self._table, self._flow, self._travels), self.state.v.reshape(-1)
+        return kernel.Nodes(self.state._replace(v=flat), table, kernel.scratch(self.state.v))
 
-    def _compiled_data(self) -> tuple[Any, kernel.Data]:
+    def _waves(self) -> Waves:
+        compiled = self._compiled_gradient() if self.player == "kernel" else None
+        return Waves(self._arrays(), self._is_dual, self._gradients, self.counts, compiled, self._layout.size > 1)
+
+    def _compiled_gradient(self) -> Compiled:
         assert self._compiled is not None
-        records, nodes = self._problem.records, self._layout.nodes
-        return self._compiled.gradient, kernel.data(self._compiled, records, nodes, self._sampling, self._seed)
+        data = kernel.data(self._compiled, self._problem.records, self._layout.nodes, self._sampling, self._seed)
+        return Compiled(self._compiled.gradient, data)
 
     def _kernel(self) -> Callable[[Batch], int]:
-        assert self._table is not None
-        assert self._flow is not None
-        table, room = kernel.table(self._table, self._flow), kernel.scratch(self.state.v)
-        gradient, data = self._compiled_data()
+        arrays, (gradient, data) = self._arrays(), self._compiled_gradient()
 
         def play(batch: Batch) -> int:
-            bad, samples = kernel.play(gradient, self.state, table, data, room, batch)
+            bad, samples = kernel.with_gradient(kernel.play, gradient, *arrays, data, batch)
             played = batch.b if bad < 0 else batch.b[: bad + 1]
             self.counts.gradients += int(np.count_nonzero(played == NO_PEER))
             self.counts.samples += samples
@@ -276,10 +279,9 @@ class Events(Runner):
     def _costs(self, own: Batch, bound: bool = False) -> dict[str, Any]:
         """Return the costs of this rank's events by name of the count, or (`bound`) an upper bound of their sums."""
         steps, pairs = own.b == NO_PEER, own.b != NO_PEER
-        dual = self._table is not None and self._table.dual
         message = self._travels * self.state.v.itemsize
         costs = {name: np.zeros(len(own.time), np.int64) for name in NAMES}
-        costs |= {"gradients": steps.astype(np.int64), "dual_gradients": 2 * dual * pairs}
+        costs |= {"gradients": steps.astype(np.int64), "dual_gradients": 2 * self._is_dual * pairs}
         costs |= {"communications": pairs.astype(np.int64), "messages": 2 * pairs, "bytes": 2 * message * pairs}
         if "samples" in self._budget.bounds:
             rows = own.a[steps]
@@ -334,15 +336,18 @@ class Events(Runner):
         bad = self._player(batch)
         # An exchange is counted on the rank of its first end.
         own = batch.a >= 0 if bad < 0 else batch.a[: bad + 1] >= 0
-        edges = batch.edge[: len(own)][own & (batch.b[: len(own)] != NO_PEER)]
-        exchanges, counts = len(edges), self.counts
-        np.add.at(self._traffic, edges, 2.0 * self._travels * self.state.v.itemsize)
-        counts.communications += exchanges
-        counts.messages += 2 * exchanges
-        counts.bytes += 2 * exchanges * self._travels * self.state.v.itemsize
-        counts.exchanges = int(self.state.depth.max())
+        self._count_exchanges(batch.edge[: len(own)][own & (batch.b[: len(own)] != NO_PEER)])
         self._refuse_divergence(batch, bad)
         self._events += int(np.count_nonzero(own))
+
+    def _count_exchanges(self, edges: Ints) -> None:
+        """Count one exchange for each entry of `edges`."""
+        counts, size = self.counts, self._travels * self.state.v.itemsize
+        np.add.at(self._traffic, edges, 2.0 * size)
+        counts.communications += len(edges)
+        counts.messages += 2 * len(edges)
+        counts.bytes += 2 * len(edges) * size
+        counts.exchanges = int(self.state.depth.max())
 
     def _refuse_divergence(self, batch: Batch, bad: int) -> None:
         """Raise, on every rank, if a value of any rank is not finite."""
@@ -367,7 +372,7 @@ class Events(Runner):
 
     def _answers(self) -> torch.Tensor:
         now = self._now if self._output == "flowed" else None
-        if self._table is None or self._flow is None:
+        if self._table is None:
             return self._function_outputs(now)
         last = self.state.last
         state = self.state if now is not None else self.state._replace(last=np.zeros_like(last))
@@ -391,23 +396,23 @@ class Events(Runner):
 
     def save(self) -> dict[str, np.ndarray]:
         """Return state, clocks and counts of all ranks, to resume the run. All ranks call this."""
+        return {**self._saved_state(), **self._all_edges(self._clocks.save())}
+
+    def _saved_state(self) -> dict[str, np.ndarray]:
         counts = reduce_counts({"events": self._events, **self.counts.as_dict()}, self._layout)
         return {
             **self._buffers(),
             **{name: np.array(array) for name, array in self.state._asdict().items()},
             "now": np.array(self._now),
             "numbers": np.array([*counts.values()], dtype=np.int64),
-            **self._all_edges(self._clocks.save()),
         }
 
     def _all_edges(self, saved: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
         """Return the clocks with the edges of all ranks. Every rank sends those of `_own_edges`."""
-        own = self._own_edges()
-        places = [part.view(np.int64) for part in self._layout.transport.all_gather(as_bytes(own))]
+        own, gather = self._own_edges(), self._layout.transport.gather
+        places = np.concatenate(gather(own))
         for name in ("edge_next", "edge_count"):
-            parts = self._layout.transport.all_gather(as_bytes(saved[name][own]))
-            for place, part in zip(places, parts, strict=True):
-                saved[name][place] = part.view(saved[name].dtype)
+            saved[name][places] = np.concatenate(gather(saved[name][own]))
         return saved
 
     def _own_edges(self) -> Ints:

@@ -10,7 +10,7 @@ and runs every event whose nodes are free. This is what happens to gradients g a
     batch                       the gradient of node 2
 
 Events wait in this way for gradients that torch computes in batches, and for messages of other ranks, which
-`cross_rank_events.py` sends and receives. The results equal those of the plain loop, bit for bit, because the order of
+`cross_rank.py` sends and receives. The results equal those of the plain loop, bit for bit, because the order of
 the events of each node is the same.
 """
 
@@ -26,25 +26,21 @@ from fedsim.components.kernels import njit
 from fedsim.engine.events.clocks import NO_PEER, REMOTE
 from fedsim.engine.events.kernel import (
     Data,
-    State,
+    Nodes,
     apply,
     finish_dual_exchange,
     finish_remote_exchange,
     gossip,
     gradient_event,
     read,
-    scratch,
     start_remote_exchange,
     with_gradient,
 )
-from fedsim.engine.events.kernel import table as arrays_of
 
 if TYPE_CHECKING:
-    from fedsim.api.dynamics import Dynamics
     from fedsim.columns import Counts
     from fedsim.engine.events.clocks import Batch
     from fedsim.engine.events.cross_rank import Inbox
-    from fedsim.engine.events.flow import Flow
     from fedsim.engine.events.gradients import RowGradients
 
 Ints = NDArray[np.int64]
@@ -72,14 +68,6 @@ class Wave(NamedTuple):
     message: NDArray
 
 
-class Nodes(NamedTuple):
-    """The state of a rank's nodes, the table of coefficients, and working memory, for compiled code."""
-
-    state: State
-    table: Any
-    room: Any
-
-
 class Compiled(NamedTuple):
     """A compiled gradient, which passes call immediately, and its data."""
 
@@ -91,34 +79,25 @@ class Waves:
     """Runs a table of coefficients. On several ranks, it is a `fedsim.engine.events.cross_rank.LocalExecutor`.
 
     Args:
+        nodes: the state and the table.
+        dual: whether nodes exchange dual gradients.
         gradients: the problem's gradients, in batches of rows.
-        counts: counts to which the gradients and samples of `compiled` are added.
-        compiled: the problem's compiled gradient, or None to compute `gradients` in batches.
+        counts: counts to which the gradients and samples of `inline` are added.
+        inline: the problem's compiled gradient, or None to compute `gradients` in batches.
         crosses: whether some events have a node on another rank.
-        travels: number of coordinates that nodes exchange. These are the first ones.
     """
 
     def __init__(
-        self,
-        dynamics: Dynamics,
-        flow: Flow,
-        gradients: RowGradients,
-        state: State,
-        counts: Counts,
-        compiled: Compiled | None = None,
-        crosses: bool = False,
-        travels: int = 1 << 62,
+        self, nodes: Nodes, dual: bool, gradients: RowGradients, counts: Counts, inline: Compiled | None, crosses: bool
     ) -> None:
-        rows, _, dim = state.v.shape
-        self._dual, self._gradients, self._state, self._counts = dynamics.dual, gradients, state, counts
-        self._inline = compiled
-        flat, table = state._replace(v=state.v.reshape(-1)), arrays_of(dynamics, flow, travels)
-        self._nodes = Nodes(flat, table, scratch(state.v))
+        state, rows, dim = nodes.state, len(nodes.state.last), len(nodes.room.x)
+        self._nodes, self._dual, self._gradients, self._state, self._counts = nodes, dual, gradients, state, counts
+        self._inline = inline
         self._begun = np.zeros(0, np.int64)
         self._wave = Wave(
             np.zeros(rows, np.int64),
             np.zeros(rows, np.int64),
-            np.zeros((0 if compiled else rows, dim), state.v.dtype),
+            np.zeros((0 if inline else rows, dim), state.v.dtype),
             np.zeros(rows, bool),
             np.zeros(rows, np.int64),
             np.zeros(rows, bool),
@@ -156,7 +135,7 @@ class Waves:
 
     def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
         rows = np.maximum(batch.a[self._begun], batch.b[self._begun])
-        messages = self._wave.message.reshape(-1, self._state.v.shape[2])
+        messages = self._wave.message.reshape(-1, len(self._nodes.room.x))
         return self._begun, messages[rows], self._state.depth[rows]
 
     def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:

@@ -17,7 +17,6 @@ from fedsim.columns import CONDITIONS, COUNTS, Counts
 from fedsim.engine.bounds import exceeded_at_start
 from fedsim.engine.feature import Bound, Feature, Run
 from fedsim.parallel.collectives import reduce_counts
-from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
@@ -65,8 +64,7 @@ class Budget:
         """
         before = reduce_counts(counts.as_dict(), self._layout)
         own = np.stack([time, *(costs[name].astype(np.float64) for name in self.bounds)], axis=1)
-        parts = self._layout.transport.all_gather(as_bytes(own))
-        events = np.concatenate([part.view(np.float64).reshape(-1, own.shape[1]) for part in parts])
+        events = np.concatenate(self._layout.transport.gather(own))
         events = events[np.argsort(events[:, 0], kind="stable")]
         times, ends = events[:, 0], []
         for column, (name, bound) in enumerate(self.bounds.items(), start=1):

@@ -278,8 +278,8 @@ class Guard(Feature):
             return
         promise = {name: field_values(self.privacy)[name] for name in ("unit", "relation", "trust", "delta")}
         header = {**promise, "exposure": self.ledger.exposure.tolist()}
-        found = self.ledger.open(folder, again) if self._layout.rank == 0 else ""
-        text = self._layout.transport.broadcast(np.frombuffer(found.encode(), np.uint8)).tobytes().decode()
+        text = self.ledger.open(folder, again) if self._layout.rank == 0 else ""
+        text = self._layout.transport.broadcast_object(text)
         try:
             if text:
                 self._refuse_another(read(text)[0], header, folder / FILE)

@@ -43,9 +43,11 @@ class LocalLayers(Feature):
         if isinstance(first, Serve):
             return self._served(requests, pass_on)
         if not self._is_supported(first):
+            is_laplacian = isinstance(first, Mix) and first.matrix == "laplacian"
+            what = "uses the graph's Laplacian" if is_laplacian else f"makes a {type(first).__name__} request"
             raise Unsupported(
-                f"problem.local: this algorithm makes a {type(first).__name__} request, which does not support local"
-                " layers. Use decentralized_sgd, gradient_tracking or another algorithm that mixes whole models"
+                f"problem.local: this algorithm {what}, which does not support local layers. Use decentralized_sgd,"
+                " gradient_tracking or another algorithm that mixes whole models"
             )
         answers = pass_on([self._shortened(request) for request in requests])
         return [self._completed(answer, visible(request)) for answer, request in zip(answers, requests, strict=True)]

@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.engine.streams import Streams
-from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
@@ -54,11 +53,9 @@ class Noise:
         return self._from_rank_0(1, count, normal=False)[0]
 
     def _from_rank_0(self, rows: int, count: int, normal: bool) -> NDArray[np.float64]:
-        drawn = None
-        if self._layout.rank == 0:
-            drawn = (system_normal if normal else system_uniform)(rows * count)
-        told = self._layout.transport.broadcast(None if drawn is None else as_bytes(drawn))
-        return told.view(np.float64).reshape(rows, count)
+        draw = system_normal if normal else system_uniform
+        drawn = draw(rows * count) if self._layout.rank == 0 else None
+        return self._layout.transport.broadcast_object(drawn).reshape(rows, count)
 
 
 def system_uniform(count: int) -> NDArray[np.float64]:

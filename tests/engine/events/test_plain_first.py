@@ -48,7 +48,7 @@ def test_simple_code_is_for_kernels_that_are_not_in_the_cache(monkeypatch, tmp_p
         """A function that numba has not compiled in this process."""
 
         signatures: tuple[()] = ()
-        py_func = staticmethod(kernel._play)
+        py_func = staticmethod(kernel.play)
         stats = type("Stats", (), {"cache_path": str(tmp_path)})
 
     def is_simple() -> bool:
@@ -58,7 +58,7 @@ def test_simple_code_is_for_kernels_that_are_not_in_the_cache(monkeypatch, tmp_p
     assert not is_simple()
     monkeypatch.setattr(plain_first, "is_saved", lambda _kernel: False)
     assert is_simple()
-    note = tmp_path / f"_play-{kernel._play.__code__.co_firstlineno}.wanted"
+    note = tmp_path / f"play-{kernel.play.__code__.co_firstlineno}.wanted"
     note.touch()
     assert not is_simple()
     # The source has changed since then.
