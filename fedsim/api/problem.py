@@ -259,6 +259,7 @@ class Problem(ABC):
     common_start: bool = False  # whether `start` is the same on every node
     own_start: bool = False  # whether nodes use `start` as initial model by default
     rows_alone: bool = False  # whether the gradients of a call are computed one row after another
+    is_compiled: bool = False  # whether gradients and losses are fedsim's compiled functions, without side effects
     block_bytes: int = 1 << 20  # best size of one variable of a block, so that the block fits into the cache
     trains: bool = False  # whether `gradient` needs a `Training`, for random numbers or running statistics
     buffers: int = 0  # number of buffers of a model in addition to x; `loss` and metrics take rows `[x | buffers]`

@@ -26,6 +26,7 @@ class Runner(Protocol):
         reason: why the run ends, if that is more than the name of this condition.
         seconds_per_unit: seconds of real time in one unit of time; None: time is simulated.
         start_seconds: real time of the work that `open` has done before the first round.
+        shared_seconds: its share of the time of work for several runs, minus the time of such work that it has done.
         ends_alone: whether the run usually ends before its horizon, so that its remaining time is unknown.
     """
 
@@ -34,6 +35,7 @@ class Runner(Protocol):
     reason: str | None = None
     seconds_per_unit: float | None = None
     start_seconds: float = 0.0
+    shared_seconds: float = 0.0
     ends_alone: bool = False
 
     @property

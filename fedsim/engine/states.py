@@ -153,7 +153,7 @@ def refuse_divergence(states: Sequence[Any], nodes: Sequence[Ints], number: int)
                         f"{type(state).__name__}.{name} has shape {tuple(value.shape)} after round {number}."
                         f" Return one row for each of the {len(own)} nodes of this block"
                     )
-                if value.is_floating_point() and not _finite(value):
+                if value.is_floating_point() and not is_finite(value):
                     bad = ~value.reshape(len(value), -1).isfinite().all(dim=1)
                     whose = f" of node {int(own[int(bad.nonzero()[0, 0])])}" if is_rows else ""
                     raise Diverged(f"{name}{whose} is no longer finite after round {number}: the run diverges")
@@ -165,7 +165,7 @@ def refuse_divergence(states: Sequence[Any], nodes: Sequence[Ints], number: int)
                 )
 
 
-def _finite(value: torch.Tensor) -> bool:
+def is_finite(value: torch.Tensor) -> bool:
     """Return whether all numbers are finite. A sum shows it quickly, unless it overflows."""
     # For the few numbers of a small run, the calls of torch would take as long as a gradient.
     if value.dtype is torch.float64 and value.is_cpu and value.numel() < FEW and not value.requires_grad:
@@ -174,6 +174,19 @@ def _finite(value: torch.Tensor) -> bool:
     else:
         total = value.sum().item()
     return math.isfinite(total) or bool(value.isfinite().all())
+
+
+def are_identical(state: Any, other: Any) -> bool:
+    """Return whether two states are equal, bit for bit."""
+    first, second = (
+        {
+            name: (array.dtype, array.shape, array.tobytes())
+            for name, array in fields_of([s]).items()
+            if not isinstance(array, Kept)
+        }
+        for s in (state, other)
+    )
+    return type(state) is type(other) and first == second
 
 
 def whole(values: Sequence[Any]) -> NDArray | Kept:

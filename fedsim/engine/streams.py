@@ -21,6 +21,7 @@ _M0, _M1 = np.uint64(0xD2511F53), np.uint64(0xCD9E8D57)
 _W0, _W1 = np.uint32(0x9E3779B9), np.uint32(0xBB67AE85)
 _LOW, _32 = np.uint64(0xFFFFFFFF), np.uint64(32)
 _TO_UNIT = 2.0**-53
+START = 0xFFFFFFFF  # the step of random draws before round 0
 
 
 def purpose(name: str) -> int:

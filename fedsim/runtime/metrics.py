@@ -34,7 +34,6 @@ from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.sums import total, total_of_array, total_of_equal
 from fedsim.errors import InputError, did_you_mean, few
 from fedsim.parallel.transport import as_bytes
-from fedsim.problems.analytic.compiled import CompiledProblem
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.minimiser import minimiser
 from fedsim.runtime.metric_times import MetricTimes
@@ -198,11 +197,7 @@ class Observer:
         """Whether the metrics are known to depend on nothing but the nodes' models, so that they can wait."""
         is_plain = self._is_builtin and not (self._models or self._private or self._has_own_metrics)
         has_custom_scores = self._scores is not None and bool(self._scores.custom)
-        return (
-            is_plain
-            and not has_custom_scores
-            and isinstance(vars(self._problem).get("smooth", self._problem), CompiledProblem)
-        )
+        return is_plain and not has_custom_scores and self._problem.is_compiled
 
     def of_group(self, xs: Sequence[torch.Tensor], names: Sequence[str]) -> list[dict[str, float | None]]:
         """Return these metrics for the models of several observations, if `needs_only_models`.

@@ -264,12 +264,13 @@ class _Running:
     def _advance(self, leg: float, stopping: GracefulShutdown, seconds: float) -> str | None:
         """Simulate up to `leg`. If the ranks paused before, return the reason (see `GracefulShutdown`)."""
         runner, layout = self.runner, self.prepared.layout
-        clock, compiled = time.perf_counter(), COMPILATION.seconds
+        clock, compiled = time.perf_counter() + runner.shared_seconds, COMPILATION.seconds
         stopping.seconds_left = seconds - self.wall
         pause = stopping.advance(runner, leg, layout, whole=self.prepared.kind.in_rounds)
         # All processes wait for the slowest one, so the longest compilation time is subtracted.
         compiled = largest_scalar(COMPILATION.seconds - compiled, layout)
-        self.wall = broadcast_scalar(self.wall + max(time.perf_counter() - clock - compiled, 0.0), layout)
+        seconds = time.perf_counter() + runner.shared_seconds - clock - compiled
+        self.wall = broadcast_scalar(self.wall + max(seconds, 0.0), layout)
         runner.write_trace(self.folder)
         return pause
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from fedsim.api.problem import Problem
     from fedsim.cluster.events import GossipTime
     from fedsim.cluster.platform import Platform
+    from fedsim.engine.rounds.stack import Siblings
     from fedsim.engine.runner import Runner
     from fedsim.scenario.scenario import Scenario
     from fedsim.topology.rates.build import Rates
@@ -68,6 +69,7 @@ class Prepared:
     device: Device
     platform: Platform | None = None
     gossip: GossipTime | None = None
+    siblings: Siblings | None = None
 
     def runner(self) -> Runner:
         """Return a new runner at the starting point of the scenario."""

@@ -83,7 +83,7 @@ def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
         links = transport.links(*p.device) or ThroughHost(transport)
     features = list(features_of(p))
     parts = p.algorithm, p.problem, p.layout, matrices, x0, p.scenario.seed, block
-    return Rounds(*parts, stop=p.scenario.stop, links=links, features=features)
+    return Rounds(*parts, stop=p.scenario.stop, links=links, features=features, siblings=p.siblings)
 
 
 def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:

@@ -82,7 +82,7 @@ class Select:
             for key in (key for key in OF_SEARCH if vars(self)[key] != vars(Select)[key]):
                 raise refusal([((key,), "is for a search. Add the number of its cells, such as trials: 36")])
             return
-        if "seconds" in (self.cost, *(self.halving or ()), *(() if self.at == "end" else self.at)):
+        if self.compares_seconds:
             text = "a search that compares real seconds cannot be repeated. Use a count, or cluster_seconds"
             raise refusal([(("trials",), text)])
         if self.halving is None:
@@ -93,6 +93,11 @@ class Select:
         if len(self.halving) != 1 or cost not in COSTS_OF_SELECTION or not amounts or amounts != sorted({*amounts}):
             text = f"got {self.halving}. Give one cost with increasing budgets, such as {{round: [3, 9]}}"
             raise refusal([(("halving",), text)])
+
+    @property
+    def compares_seconds(self) -> bool:
+        """Whether the selection depends on real time."""
+        return "seconds" in (self.cost, *(self.halving or ()), *(() if self.at == "end" else self.at))
 
     @property
     def budgets(self) -> list[tuple[str, float]]:

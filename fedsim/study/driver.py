@@ -35,8 +35,9 @@ from fedsim.study.folder import refuse_results, write_study_digest
 from fedsim.study.pending import State, Until, Waiting, claim, has_ended, simulate_folder, write_pending_run
 from fedsim.study.retime import apart_by_cluster, retimed
 from fedsim.study.search import search
+from fedsim.study.siblings import families
 from fedsim.study.variants import refuse_hopeless
-from fedsim.study.worker_pool import KEPT, play_all, should_parallelise
+from fedsim.study.worker_pool import KEPT, free_cores, play_all, should_parallelise
 
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
@@ -83,10 +84,10 @@ def run_study(
     shared.clear()  # the workers build their own
     tuning = [(run, root / TUNING / run.folder) for run in study.tuning]
     if cell is None:
-        count = _Count(progress, study, root)
-        simulate(tuning or runs, count, in_workers=True, workers=workers)
+        count, is_timed = _Count(progress, study, root), bool(study.select and study.select.compares_seconds)
+        simulate(tuning or runs, count, in_workers=True, workers=workers, is_timed=is_timed)
         if tuning:
-            simulate(_picked(study, root), count, in_workers=True, workers=workers)
+            simulate(_picked(study, root), count, in_workers=True, workers=workers, is_timed=is_timed)
     elif cell < len(tuning):
         simulate([tuning[cell]], report_to(None))
     else:
@@ -140,6 +141,7 @@ def simulate(
     earlier: Mapping[str, Result] | None = None,
     workers: Workers | None = None,
     until: Until | None = None,
+    is_timed: bool = False,
 ) -> list[Exception]:
     """Simulate the runs that have not ended, and wait for those that other commands simulate.
 
@@ -156,6 +158,7 @@ def simulate(
         earlier: see `run_study`.
         workers: see `run_study`.
         until: the budget at which the runs pause.
+        is_timed: whether real times are compared, so that every run must compute its rounds alone.
 
     Returns:
         The errors of runs in this process, except for those that diverged.
@@ -165,7 +168,7 @@ def simulate(
     if earlier:
         cells = [(run, folder) for run, folder in cells if not _follows(run, folder, earlier.get(run.folder))]
     first, others = apart_by_cluster([scenario for scenario, _ in cells])
-    how = ended, progress, in_workers, shared, workers, until
+    how = ended, progress, in_workers, shared, workers, until, is_timed
     errors = _simulate_each([(run, folders[run.folder]) for run in first], *how)
     left = []
     for scenario, twin in others:
@@ -193,6 +196,7 @@ def _simulate_each(
     shared: dict[str, Any],
     workers: Workers | None,
     until: Until | None,
+    is_timed: bool,
 ) -> list[Exception]:
     """Simulate runs in this process, on all ranks of its job, or in parallel; see `simulate`."""
     transport, errors = connected(), list[Exception]()
@@ -216,7 +220,9 @@ def _simulate_each(
         if may_use_workers and (in_workers or should_parallelise(seconds, simulated, len(waiting))):
             for _, folder in waiting:
                 trust(folder)
-            play_all([folder for _, folder in waiting], ended, until)
+            play_all(
+                [folder for _, folder in waiting], ended, until, {} if is_timed else families(waiting, free_cores())
+            )
             break
         if in_workers and len(shared) > KEPT:
             shared.clear()

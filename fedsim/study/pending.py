@@ -9,11 +9,12 @@ from __future__ import annotations
 import os
 import time
 import traceback
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections import OrderedDict
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from enum import IntEnum
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -29,6 +30,7 @@ from fedsim.results.journal import InUse
 from fedsim.results.result import Result
 
 if TYPE_CHECKING:
+    from fedsim.engine.rounds.stack import Siblings
     from fedsim.runtime.play import Progress
     from fedsim.scenario.scenario import Scenario
 
@@ -54,7 +56,7 @@ class Waiting(Generic[T]):
     """Runs that have not ended. If another command has locked a run, it is tried again after all others."""
 
     def __init__(self, runs: Iterable[T]) -> None:
-        self._runs = deque(runs)
+        self._runs = OrderedDict.fromkeys(runs)
         self._held_in_a_row = 0
 
     def __len__(self) -> int:
@@ -63,17 +65,27 @@ class Waiting(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return iter(self._runs)
 
-    def take(self) -> T:
-        """Return the next run. If other commands have locked all remaining runs, pause first."""
+    def __contains__(self, run: T) -> bool:
+        return run in self._runs
+
+    def take(self, preferred: Iterable[T] = (), avoided: Container[T] = ()) -> T:
+        """Return the next run, if possible a preferred one, or else one that is not avoided.
+
+        If other commands have locked all remaining runs, pause first.
+        """
         if self._held_in_a_row >= len(self._runs):
             time.sleep(PAUSE)
             self._held_in_a_row = 0
-        return self._runs.popleft()
+        # After a locked run, the order must be kept, so that all others are tried before the pause.
+        wanted = () if self._held_in_a_row else chain(preferred, (run for run in self._runs if run not in avoided))
+        run = next(run for run in chain(wanted, self._runs) if run in self._runs)
+        del self._runs[run]
+        return run
 
     def note(self, run: T, state: State) -> None:
         """Store the state of a run that was taken."""
         if state is State.HELD:
-            self._runs.append(run)
+            self._runs[run] = None
             self._held_in_a_row += 1
         else:
             self._held_in_a_row = 0
@@ -105,6 +117,9 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     # The default weights depend on all variants of the study. With a problem as object, the scenario lacks them.
     kept["weights"] = facts.get("weights", scenario.weights)
     scenario = replace(scenario, variant=facts["variant"], **kept)
+    if all(facts.get(name) == now for name, now in from_json(to_json(scenario.marks())).items()):
+        return replace(scenario, started_as=facts["scenario_digest"])
+    # A later version may have added defaults, which the folder does not have.
     written = read_yaml(folder / SCENARIO)[0]
     as_written = replace(scenario, sections={name: written.get(name, own) for name, own in scenario.sections.items()})
     if as_written.digest() == facts.get("scenario_digest"):
@@ -194,6 +209,7 @@ def simulate_folder(
     errors: list[Exception] | None = None,
     until: Until | None = None,
     objects: Mapping[str, Any] | None = None,
+    siblings: Siblings | None = None,
 ) -> State:
     """Simulate or continue the run of a folder, unless it has ended or another command has locked it.
 
@@ -208,6 +224,7 @@ def simulate_folder(
         errors: receives the error of a failed run, unless it diverged.
         until: the budget at which the run pauses.
         objects: without `scenario`, the Python objects of the run.
+        siblings: the cells of a sweep with which the run may share its rounds.
     """
     from fedsim.study.single_run import run_one
 
@@ -217,7 +234,7 @@ def simulate_folder(
             return state
         try:
             scenario = scenario or replace(read_pending_run(folder, objects), folder=folder.name)
-            run_one(scenario, folder, shared, progress, again=True, until=until)
+            run_one(scenario, folder, shared, progress, again=True, until=until, siblings=siblings)
         except Stopped:
             raise
         except InUse:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from fedsim.scenario.validate import is_too_large
 from fedsim.study.variants import notes
 
 if TYPE_CHECKING:
+    from fedsim.engine.rounds.stack import Siblings
     from fedsim.results.result import Result
     from fedsim.scenario.scenario import Scenario
 
@@ -26,6 +28,7 @@ def run_one(
     progress: Progress | None = None,
     again: bool = False,
     until: tuple[str, float] | None = None,
+    siblings: Siblings | None = None,
 ) -> Result:
     """Simulate one run.
 
@@ -36,11 +39,12 @@ def run_one(
         progress: called after every observation.
         again: continue from the last checkpoint in the folder, if there is one.
         until: a cost and its amount, at which the run pauses.
+        siblings: the cells of a sweep with which the run may share its rounds.
 
     Raises:
         RunError: the run needs more memory than this machine has, or fails otherwise.
     """
-    prepared, started = prepare(scenario, shared), Started()
+    prepared, started = replace(prepare(scenario, shared), siblings=siblings), Started()
     if again:
         prepared, started = as_started(prepared, folder)
     try:

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -21,7 +22,8 @@ from fedsim.parallel.machine import count_from_environment, prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
 from fedsim.study.forks import Fork, may_fork
-from fedsim.study.pending import State, Until, Waiting, claim, simulate_folder
+from fedsim.study.pending import State, Until, Waiting, claim
+from fedsim.study.siblings import Family
 
 LONG = 20.0
 """Seconds of remaining work from which new processes are worth their start, which takes a few seconds each."""
@@ -30,6 +32,8 @@ KEPT = 8
 
 Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
+Families = Mapping[Path, Sequence[Path]]
+Answer = tuple[Worker, State, bool]  # The last value says whether the worker has a stack for the run's family.
 
 
 def free_cores() -> int:
@@ -43,18 +47,21 @@ def should_parallelise(seconds: float, done: int, waiting: int) -> bool:
     return done > 0 and waiting > 1 and free_cores() > 1 and seconds / done * waiting > LONG
 
 
-def play_all(folders: Sequence[Path], ended: Ended | None = None, until: Until | None = None) -> None:
+def play_all(
+    folders: Sequence[Path], ended: Ended | None = None, until: Until | None = None, families: Families | None = None
+) -> None:
     """Simulate the pending runs in these folders, up to `until`. The `run.json` of each run contains its outcome.
 
     If a worker is killed, for example because memory is short, its run is repeated alone after all others. After
-    SIGTERM or Ctrl-C, all workers save a checkpoint and exit before this function returns.
+    SIGTERM or Ctrl-C, all workers save a checkpoint and exit before this function returns. If a worker has a
+    stack for the rounds of one of the `families`, it gets the other runs of this family next.
 
     Raises:
         Stopped: this process has received SIGTERM.
         RunError: the workers of some runs were killed twice. The other runs have ended.
     """
-    lost = _play_in_parallel(folders, free_cores(), ended, until, final=False)
-    lost = _play_in_parallel(lost, 1, ended, until, final=True)
+    lost = _play_in_parallel(folders, free_cores(), ended, until, families or {}, final=False)
+    lost = _play_in_parallel(lost, 1, ended, until, {}, final=True)
     if lost:
         raise RunError(
             f"{len(lost)} of {len(folders)} runs were killed twice, the second time while no other run was active"
@@ -64,25 +71,33 @@ def play_all(folders: Sequence[Path], ended: Ended | None = None, until: Until |
 
 
 def _play_in_parallel(
-    folders: Sequence[Path], cores: int, ended: Ended | None, until: Until | None, final: bool
+    folders: Sequence[Path], cores: int, ended: Ended | None, until: Until | None, families: Families, final: bool
 ) -> list[Path]:
     """Return the folders whose workers were killed. `ended` is only called for them in the `final` attempt."""
     waiting, free, busy, lost = Waiting(folders), list[Worker](), dict[Worker, Path](), list[Path]()
-    answers: SimpleQueue[tuple[Worker, State]] = SimpleQueue()
+    answers, reserved = SimpleQueue[Answer](), dict[Worker, Sequence[Path]]()
     message = "stopped by a signal, after a checkpoint of every active run"
     with stopped_on_sigterm(message), ExitStack() as stack, _terminate_workers_on_error(busy):
         for _ in range(min(cores, len(folders))):
             free.append(stack.enter_context(_worker()))
         while waiting or busy:
             while waiting and free:
-                worker, folder = free.pop(), waiting.take()
-                busy[worker] = folder
-                threading.Thread(target=_ask, args=(worker, folder, until, answers), daemon=True).start()
+                worker = free.pop()
+                family = reserved.pop(worker, ())
+                of_others = set(chain.from_iterable(reserved.values()))
+                folder = busy[worker] = waiting.take(family, of_others)
+                if folder not in family:
+                    family = [folder, *(other for other in families.get(folder, ()) if other in waiting)]
+                reserved[worker] = family = [folder] if folder in of_others else family
+                question = [str(folder), until, list(map(str, family))]
+                threading.Thread(target=_ask, args=(worker, question, answers), daemon=True).start()
             try:
-                worker, state = answers.get(timeout=1.0)  # Windows handles Ctrl-C between two waits only
+                worker, state, has_stack = answers.get(timeout=1.0)  # Windows handles Ctrl-C between two waits only
             except Empty:
                 continue
             folder = busy.pop(worker)
+            if not has_stack:
+                del reserved[worker]
             if worker.returncode is not None:
                 _note_death(folder, worker)
                 lost.append(folder)
@@ -108,16 +123,18 @@ def _terminate_workers_on_error(busy: Mapping[Worker, Path]) -> Iterator[None]:
 def main() -> None:
     """Run a worker: read folders line by line from standard input, simulate their runs, and print each `State`."""
     answers, shared = answers_alone(), dict[str, Any]()
+    family = Family([], shared)
     prepare()
     for line in _lines_of_parent():
         if len(shared) > KEPT:
             shared.clear()
+        folder, until, folders = json.loads(line)
+        family = family if folders == family.folders else Family(folders, shared)
         try:
-            folder, until = json.loads(line)
-            state = simulate_folder(Path(folder), shared=shared, until=until and tuple(until))
+            state = family.simulate(folder, until and tuple(until))
         except Stopped:
             return
-        answers.write(b"%d\n" % state)
+        answers.write(b"%d %d\n" % (state, family.has_stack))
         answers.flush()
 
 
@@ -168,18 +185,19 @@ def _stop(worker: Worker) -> None:
         worker.stdin.close()
 
 
-def _ask(worker: Worker, folder: Path, until: Until | None, answers: SimpleQueue[tuple[Worker, State]]) -> None:
+def _ask(worker: Worker, question: list[Any], answers: SimpleQueue[Answer]) -> None:
     """Let a worker simulate the run of a folder, and put its answer into the queue. A killed worker does not answer."""
     assert worker.stdin
     assert worker.stdout
     # The worker may have been killed between two runs, or asked to stop.
     with suppress(OSError, ValueError):
-        worker.stdin.write(json.dumps([str(folder), until]).encode() + b"\n")
+        worker.stdin.write(json.dumps(question).encode() + b"\n")
         worker.stdin.flush()
     answer = worker.stdout.readline()
     if not answer:
         worker.wait()
-    answers.put((worker, State(int(answer or State.FREE))))
+    state, has_stack = map(int, answer.split() or (State.FREE, False))
+    answers.put((worker, State(state), bool(has_stack)))
 
 
 if __name__ == "__main__":

@@ -9,8 +9,7 @@ from played_clients import Recorded, play
 
 from fedsim.algorithms.fzoos import FZooS
 from fedsim.algorithms.optimisers import SGD
-from fedsim.engine.rounds.run import START
-from fedsim.engine.streams import RoundDraws, Streams
+from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.errors import Diverged, InputError
 from fedsim.problems.build import build
 from fedsim.runtime.setting import RunSetting

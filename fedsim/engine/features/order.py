@@ -10,7 +10,7 @@ the request before the next feature receives it. The last feature is the first t
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -155,6 +155,11 @@ class Features:
     def get(self, name: str) -> Any:
         """Return the feature of this name; None if the run does not use it."""
         return self._active.get(name)
+
+    @property
+    def names(self) -> Collection[str]:
+        """The names of the features that the run uses."""
+        return self._active.keys()
 
     def _connect(self) -> None:
         """Fill `hooks` with the methods that the features define."""

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 
 @lru_cache(16)
-def _same_size(width: int) -> NDArray[np.int64]:
+def same_size(width: int) -> NDArray[np.int64]:
     """Return the length of equal messages, `[1]`. Features recognise a repeated exchange by this object."""
     return np.array([width])
 
@@ -314,7 +314,7 @@ class LocalNetwork:
         """Count one message for every pair of neighbours and direction."""
         counts, width = self._counts, values[0].nbytes // values[0].shape[0]
         if isinstance(requests[0].v, torch.Tensor):
-            sizes = _same_size(width)
+            sizes = same_size(width)
             counts.bytes += plan.messages * width
         else:
             sizes = lengths(requests)

@@ -10,6 +10,7 @@ Features do everything else in a round (clocks, budgets, noise, buffers, ...), s
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
 from copy import copy
@@ -23,6 +24,7 @@ from numpy.typing import NDArray
 from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.api.problem import Problem
 from fedsim.columns import Counts
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine import states
 from fedsim.engine.bounds import Spent, exceeded_at_start
 from fedsim.engine.client_rows import Kept
@@ -34,16 +36,18 @@ from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.clients import Clients
 from fedsim.engine.rounds.coroutines import drive
 from fedsim.engine.rounds.outputs import Outputs
+from fedsim.engine.rounds.stack import SMALL, TRIAL, Siblings, Stack, play_together
 from fedsim.engine.runner import Runner
 from fedsim.engine.sampling import check
-from fedsim.engine.streams import RoundDraws, Streams
+from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.layout import Layout
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Links
 
-START = 0xFFFFFFFF  # the step of random draws before round 0
+# Features that need nothing of a round but its counts and exchanges, which a stack keeps.
+WITH_STACKS = {"traffic", "budget", "global_generators", "uncounted"}
 
 
 class Rounds(Runner):
@@ -56,6 +60,7 @@ class Rounds(Runner):
         block: rows per block, or "auto". stop: the scenario's conditions, with the bounds of all nodes together.
         links: connections between the devices of all processes; None: the rows are on the CPU.
         features: features that the scenario asks for. Features that the problem or `stop` needs join by themselves.
+        siblings: other cells of a sweep, with which this run may share its rounds (see `stack.py`).
 
     Attributes:
         spent: the bound that ended the run. The state is that of the last round within it. Function values of the next
@@ -74,6 +79,7 @@ class Rounds(Runner):
         stop: Mapping[str, float] | None = None,
         links: Links | None = None,
         features: Iterable[Feature] = (),
+        siblings: Siblings | None = None,
     ) -> None:
         self.counts = Counts()
         self._algorithm = algorithm
@@ -99,6 +105,13 @@ class Rounds(Runner):
         self._states: list[Any] = []
         self._round = 0
         self._until_close: ExitStack | None = None
+        is_small = layout.size == 1 and links is None and not by_cohort and block == "auto" and x0.numel() <= SMALL
+        is_plain = comes_with_fedsim(problem) and problem.is_compiled and WITH_STACKS.issuperset(self._features.names)
+        self._siblings = siblings if is_small and is_plain else None
+        if self._siblings and not self._siblings.stack:
+            rounds = play_together(self._siblings.algorithms, problem, layout, matrices, x0.clone(), seed)
+            self._siblings.stack = Stack(rounds)
+        self._stacked_cells, self._is_checked = 0, False
 
     def feature(self, name: str) -> Any:
         """Return a feature of this run by its name; None if the run does not use it."""
@@ -157,8 +170,9 @@ class Rounds(Runner):
         with self._features.advancing() if self._until_close is None else nullcontext():
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
-        played = self._clients.played if self._clients else (self._states, [f.nodes for f in self._oracles])
-        states.refuse_divergence(*played, self._round)
+        if not self._is_checked:
+            played = self._clients.played if self._clients else (self._states, [f.nodes for f in self._oracles])
+            states.refuse_divergence(*played, self._round)
 
     def _next_round(self) -> None:
         """Run a round. If a bound ends the run before it, restore the old state."""
@@ -170,8 +184,9 @@ class Rounds(Runner):
         # A round is undone if it exceeds a bound, so keep what it changes. States are never modified, only replaced.
         state, counts = (self._states, self.counts.as_dict()) if hooks.check_bounds else ([], {})
         try:
-            with self._features.playing(k):
-                self._play_round(k)
+            if not (self._siblings and k >= TRIAL and self._take_round(k, self._siblings)):
+                with self._features.playing(k):
+                    self._play_round(k)
         except Spent as end:
             self._features.call("discard_steps")
             self._check_bounds(state, counts)
@@ -183,6 +198,30 @@ class Rounds(Runner):
         self._round += 1
         for accept in hooks.end_round:
             accept()
+
+    def _take_round(self, k: int, siblings: Siblings) -> bool:
+        """Take round k from the stack of the siblings. Return False if this run must continue alone."""
+        assert siblings.stack is not None
+        begun, stack, (f,) = time.perf_counter(), siblings.stack, self._oracles
+        played = stack.after(k)
+        if played and not self._stacked_cells:
+            before = stack.after(k - 1)
+            assert before is not None
+            # A resumed run also compares its state, which then has the effect of all earlier rounds.
+            has_same_costs = (before.counts, before.draws) == (vars(self.counts), f.draws)
+            is_same = has_same_costs and states.are_identical(before.states[siblings.cell], self._states[0])
+            played = played if is_same else None
+        if played is None:
+            self._siblings, self._is_checked = None, False
+            return False
+        self._states, f.draws = [played.states[siblings.cell]], played.draws
+        self._stacked_cells, self._is_checked = len(played.states), played.is_finite
+        vars(self.counts).update(played.counts)
+        for note in self._hooks.exchanged:
+            for ends, sizes in played.exchanges:
+                note(ends, sizes)
+        self.shared_seconds += played.seconds - (time.perf_counter() - begun)
+        return True
 
     def _play_round(self, k: int) -> None:
         algorithm = self._algorithm.in_round(k)
@@ -245,7 +284,7 @@ class Rounds(Runner):
         return self.feature("traffic").total()
 
     def facts(self) -> dict[str, Any]:
-        return self._features.merged("facts")
+        return self._features.merged("facts") | ({"stacked_cells": self._stacked_cells} if self._stacked_cells else {})
 
     local_facts = facts
 

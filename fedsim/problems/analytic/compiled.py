@@ -74,6 +74,7 @@ class CompiledProblem(Problem):
     The last `n` entries of `_ints` map a slot to a node number, so that all subsets of nodes can use the same arrays.
     """
 
+    is_compiled = True
     _gradient: Any
     _loss: Any
     _reals: NDArray[np.float64]

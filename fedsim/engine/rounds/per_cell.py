@@ -1,0 +1,84 @@
+"""One algorithm that represents several cells of a sweep, whose parameters differ only in some numbers.
+
+Such a parameter is no tensor, because torch rounds `3 / eta` or `eta ** 2` differently from Python. It only supports
+the operations that give every cell exactly its own result. All others raise a TypeError.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Sequence
+from dataclasses import is_dataclass
+from functools import cached_property, partialmethod
+from typing import Any
+
+import torch
+
+from fedsim.api.frozen import with_fields
+
+
+class PerCell:
+    """A number with a separate value for each cell. In a tensor, each of `n` nodes has one row for every cell."""
+
+    def __init__(self, values: Sequence[float], n: int) -> None:
+        self.values, self._n = values, n
+
+    @cached_property
+    def _column(self) -> torch.Tensor:
+        return torch.tensor(self.values, dtype=torch.float64).repeat(self._n)[:, None]
+
+    def _combined(self, operation: Callable[[Any, Any], Any], is_left: bool, other: Any) -> Any:
+        if isinstance(other, torch.Tensor):
+            # torch divides a number by a tensor with the reciprocal, and has special cases for powers.
+            is_exact = operation is not operator.pow and not (operation is operator.truediv and is_left)
+            if not (is_exact and other.dtype is torch.float64 and other.shape[:-1] == self._column.shape[:1]):
+                return NotImplemented
+            return operation(self._column, other) if is_left else operation(other, self._column)
+        if not isinstance(other, PerCell | int | float):
+            return NotImplemented
+        others = other.values if isinstance(other, PerCell) else [other] * len(self.values)
+        pairs = (self.values, others) if is_left else (others, self.values)
+        return PerCell(list(map(operation, *pairs)), self._n)
+
+    __add__, __radd__ = (partialmethod(_combined, operator.add, True), partialmethod(_combined, operator.add, False))
+    __sub__, __rsub__ = (partialmethod(_combined, operator.sub, True), partialmethod(_combined, operator.sub, False))
+    __mul__, __rmul__ = (partialmethod(_combined, operator.mul, True), partialmethod(_combined, operator.mul, False))
+    __truediv__ = partialmethod(_combined, operator.truediv, True)
+    __rtruediv__ = partialmethod(_combined, operator.truediv, False)
+    __pow__ = partialmethod(_combined, operator.pow, True)
+
+    def __neg__(self) -> PerCell:
+        return PerCell([-value for value in self.values], self._n)
+
+    def __bool__(self) -> bool:
+        if any(self.values) != all(self.values):
+            raise TypeError("the cells would take different branches")
+        return all(self.values)
+
+    def __eq__(self, other: object) -> Any:
+        """Compare every value. The default would silently say that none is equal."""
+        if not isinstance(other, int | float | str):
+            raise TypeError("the cells can only be compared with a constant")
+        return bool(PerCell([value == other for value in self.values], self._n))
+
+    __hash__ = None  # pyright: ignore[reportAssignmentType]
+
+
+def merged(values: Sequence[Any], n: int) -> Any:
+    """Return one algorithm, or one of its parameters, for those of all cells with `n` nodes each.
+
+    Raises:
+        TypeError: they differ in more than numbers, or contain an object that a run could change.
+    """
+    first = values[0]
+    if any(type(value) is not type(first) for value in values):
+        raise TypeError("the cells have parameters of different types")
+    if is_dataclass(first) and not isinstance(first, type):
+        # Schedules have already set the step sizes of this round.
+        names = vars(first).keys() - {"_changing"}
+        return with_fields(first, **{name: merged([vars(value)[name] for value in values], n) for name in names})
+    if isinstance(first, float) and len(set(values)) > 1:
+        return PerCell(values, n)
+    if len(set(values)) > 1:
+        raise TypeError("the cells differ in more than numbers")
+    return first

@@ -1,0 +1,182 @@
+"""Computes the rounds of several small cells of a sweep together, as further rows of one call.
+
+The cells differ only in numbers such as the step size, so they have the same graph, data and random numbers. A round of
+all of them takes about as long as two rounds of one, because the calls take longer than the arithmetic.
+
+Each cell is still an ordinary run with its own folder. It computes its first rounds itself. If the stack has the same
+state after them, bit for bit, the cell takes further rounds from it. If the stack cannot compute a round, because the
+algorithm does something that it does not support, every cell continues alone from there.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+
+from fedsim.api.problem import Minibatch, Problem
+from fedsim.api.requests import Mix
+from fedsim.columns import Counts
+from fedsim.components import generators
+from fedsim.components.registry import comes_with_fedsim
+from fedsim.engine import states
+from fedsim.engine.feature_calls import FeatureCalls
+from fedsim.engine.network.answers import LocalNetwork, same_size
+from fedsim.engine.oracle import BlockOracle
+from fedsim.engine.rounds.coroutines import drive_one
+from fedsim.engine.rounds.per_cell import PerCell, merged
+from fedsim.engine.sampling import draw
+from fedsim.engine.streams import START, RoundDraws, Streams
+from fedsim.files import memory
+
+if TYPE_CHECKING:
+    from fedsim.api.algorithm import Draws, Sampling, SyncAlgorithm
+    from fedsim.parallel.layout import Layout
+
+TRIAL = 3  # rounds that every cell computes itself
+SMALL = 1 << 12  # parameters of all nodes of a cell, above which further rows save too little
+MOST_BYTES = 256 << 20  # of the stored rounds
+VIEW = 600  # bytes that a tensor needs apart from its numbers
+# Counts that are the same for one cell and for all. The others are proportional to the number of cells.
+PER_EXCHANGE = ("communications", "messages", "exchanges")
+
+
+class Played(NamedTuple):
+    """The result of a round.
+
+    Attributes:
+        states: the state of each cell.
+        counts: the costs of one cell so far.
+        draws: the number of minibatches so far.
+        exchanges: the arguments of `Feature.exchanged` for one cell.
+        is_finite: whether all numbers of all states are finite.
+        seconds: the share of one cell in the time of the round.
+    """
+
+    states: list[Any]
+    counts: dict[str, int]
+    draws: int
+    exchanges: list[tuple[Any, Any]]
+    is_finite: bool
+    seconds: float
+
+
+class _StackedNetwork(LocalNetwork):
+    """Mixes the rows of all cells as further columns, which have no effect on each other."""
+
+    def answer(self, requests: list[Any]) -> list[Any]:
+        (request,), n = requests, self._layout.n
+        if type(request) is not Mix or request.copies is not None or request.rows is not None:
+            raise TypeError("the cells can only mix whole rows")
+        mixed = super().answer([Mix(request.v.reshape(n, -1), request.matrix)])[0]
+        return [mixed.view(request.v.shape)]
+
+
+class _StackedOracle(BlockOracle):
+    """Samples the minibatch of a node once for all cells."""
+
+    def sample(self, sampling: Sampling | None, rng: Draws | None = None) -> Minibatch | None:
+        if sampling is None:
+            return None
+        cells = len(self.nodes) // self.n
+        nodes, steps = self.nodes[::cells].copy(), self.next_draws()
+        batch = draw(sampling, self.streams.seed, nodes, steps[::cells], self.problem.records)
+        return Minibatch(batch.indices.repeat(cells, axis=0), batch.weights.repeat(cells, axis=0), steps)
+
+
+class Stack:
+    """The rounds of several cells. They are computed when the first cell needs them, and kept for the others.
+
+    Args:
+        rounds: yields their results, as `play_together` does.
+    """
+
+    def __init__(self, rounds: Iterator[Played]) -> None:
+        self._rounds, self._played = rounds, list[Played]()
+
+    def after(self, k: int) -> Played | None:
+        """Return the result of round k, or None if the cells must compute it themselves."""
+        try:
+            while len(self._played) <= k:
+                self._played.append(next(self._rounds))
+        # If this is an error of the algorithm, every cell raises it again with its own numbers.
+        except Exception:
+            return None
+        return self._played[k]
+
+
+def play_together(
+    algorithms: Callable[[], Sequence[SyncAlgorithm]],
+    problem: Problem,
+    layout: Layout,
+    matrices: dict[str, Any],
+    x0: torch.Tensor,
+    seed: int,
+) -> Iterator[Played]:
+    """Yield the rounds of the cells whose resolved `algorithms` a function returns. See `Rounds` for the arguments."""
+    cells, n, counts, streams = algorithms(), layout.n, Counts(), Streams(seed)
+    f = _StackedOracle(problem, layout.nodes.repeat(len(cells)), streams, counts)
+    network, sent = _StackedNetwork(layout, [slice(0, n)], matrices, counts), []
+    network.hooks = FeatureCalls()
+    network.hooks.exchanged = (lambda ends, sizes: sent.append((ends, same_size(int(sizes[0]) // len(cells)))),)
+    algorithm, is_custom = merged(cells, n), not comes_with_fedsim(cells[0])
+    x0 = x0.repeat_interleave(len(cells), dim=0)
+    state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
+    has_schedules = any(cell._changing for cell in cells)
+    room = min(MOST_BYTES, memory() // (8 * (os.cpu_count() or 1)))
+    for k in itertools.count():
+        begun, before = time.perf_counter(), is_custom and generators.states()
+        algorithm = merged([cell.in_round(k) for cell in cells], n) if has_schedules else algorithm
+        sent.clear()
+        network.at_round(k)
+        state = drive_one(algorithm.round(state, k, f, RoundDraws(streams, f.nodes, k)), network)
+        parts, stored = _by_cell(state, len(cells), n)
+        room -= sum(rows.nbytes + VIEW * len(cells) for rows in stored)
+        # The numbers of global generators would depend on the place of a cell in the stack.
+        if room < 0 or (is_custom and generators.states() != before):
+            return
+        each = {name: count if name in PER_EXCHANGE else count // len(cells) for name, count in vars(counts).items()}
+        is_finite = all(map(states.is_finite, stored))
+        yield Played(parts, each, f.draws, [*sent], is_finite, (time.perf_counter() - begun) / len(cells))
+
+
+def _by_cell(state: Any, cells: int, n: int) -> tuple[list[Any], list[torch.Tensor]]:
+    """Return the state of each cell, and the tensors in them. These are copies, which no later round can change."""
+    by_field, copies = dict[str, Sequence[Any]](), dict[int, tuple[torch.Tensor, Sequence[torch.Tensor]]]()
+    for name, value, is_rows in states.parts_of(state):
+        if isinstance(value, torch.Tensor) and is_rows:
+            if id(value) not in copies:
+                stored = value.unflatten(0, (n, cells)).transpose(0, 1).clone(memory_format=torch.contiguous_format)
+                copies[id(value)] = stored, stored.unbind()
+            by_field[name] = copies[id(value)][1]
+        elif isinstance(value, PerCell):
+            by_field[name] = value.values
+        elif value is None or isinstance(value, int | float):
+            by_field[name] = [value] * cells
+        else:
+            raise TypeError("the cells can only share numbers")
+    parts = [object.__new__(type(state)) for _ in range(cells)]
+    for name, values in by_field.items():
+        for part, own in zip(parts, values, strict=True):
+            object.__setattr__(part, name, own)
+    return parts, [stored for stored, _ in copies.values()]
+
+
+@dataclass
+class Siblings:
+    """Cells that a process simulates one after another, and that may share a stack.
+
+    Attributes:
+        algorithms: returns the resolved algorithm of each cell.
+        cell: the number of the current cell.
+        stack: their rounds. The first run that is suitable creates it.
+    """
+
+    algorithms: Callable[[], Sequence[SyncAlgorithm]]
+    cell: int = 0
+    stack: Stack | None = None

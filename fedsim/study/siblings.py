@@ -1,0 +1,70 @@
+"""Finds the cells of a sweep whose rounds a worker may compute together; see `fedsim.engine.rounds.stack`."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedsim.engine.rounds.stack import Siblings
+from fedsim.runtime.build import prepare
+from fedsim.study.pending import State, Until, read_pending_run, simulate_folder
+
+if TYPE_CHECKING:
+    from fedsim.scenario.scenario import Scenario
+
+MOST = 12  # cells of a stack, beyond which a further one saves little
+
+
+def families(cells: Iterable[tuple[Scenario, Path]], workers: int) -> dict[Path, list[Path]]:
+    """Return the family of each cell: itself and others that differ only in real numbers of the algorithm.
+
+    Families are small enough to leave work for every worker. A run with `stop.seconds` has none, because its time
+    would depend on the others.
+    """
+    similar: dict[str, list[Path]] = defaultdict(list)
+    for run, folder in cells:
+        if "seconds" in (run.stop or {}):
+            continue
+        sections = {**run.sections, "algorithm": _without_reals(run.algorithm)}
+        similar[json.dumps([run.seed, run.data_seed, sections], sort_keys=True, default=str)].append(folder)
+    most, family_of = min(MOST, math.ceil(sum(map(len, similar.values())) / workers)), {}
+    for folders in similar.values():
+        size = math.ceil(len(folders) / math.ceil(len(folders) / most))
+        for begin in range(0, len(folders), size):
+            family = folders[begin : begin + size]
+            family_of |= dict.fromkeys(family, family)
+    return family_of
+
+
+def _without_reals(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _without_reals(inner) for key, inner in value.items()}
+    return "real" if isinstance(value, float) else value
+
+
+class Family:
+    """The cells in these folders, for the worker that simulates them. They are read when one of them needs a stack."""
+
+    def __init__(self, folders: Sequence[str], shared: dict[str, Any]) -> None:
+        self.folders, self._shared, self._scenarios = folders, shared, dict[str, "Scenario"]()
+        self._siblings = Siblings(self._algorithms)
+
+    def _algorithms(self) -> list[Any]:
+        self._scenarios = {name: replace(read_pending_run(Path(name)), folder=Path(name).name) for name in self.folders}
+        return [prepare(scenario, self._shared).algorithm for scenario in self._scenarios.values()]
+
+    @property
+    def has_stack(self) -> bool:
+        """Whether a cell was suitable for a stack, so that this worker should simulate the others, too."""
+        return self._siblings.stack is not None
+
+    def simulate(self, folder: str, until: Until | None) -> State:
+        """Simulate one of the cells; see `simulate_folder`."""
+        self._siblings.cell = self.folders.index(folder)
+        siblings = self._siblings if len(self.folders) > 1 else None
+        return simulate_folder(Path(folder), self._scenarios.get(folder), self._shared, until=until, siblings=siblings)
