@@ -63,6 +63,11 @@ class Family:
         """Whether a cell was suitable for a stack, so that this worker should simulate the others, too."""
         return self._siblings.stack is not None
 
+    def close(self) -> None:
+        """Free the memory of the stack."""
+        if self._siblings.stack:
+            self._siblings.stack.close()
+
     def simulate(self, folder: str, until: Until | None) -> State:
         """Simulate one of the cells; see `simulate_folder`."""
         self._siblings.cell = self.folders.index(folder)

@@ -129,7 +129,9 @@ def main() -> None:
         if len(shared) > KEPT:
             shared.clear()
         folder, until, folders = json.loads(line)
-        family = family if folders == family.folders else Family(folders, shared)
+        if folders != family.folders:
+            family.close()
+            family = Family(folders, shared)
         try:
             state = family.simulate(folder, until and tuple(until))
         except Stopped:

@@ -109,6 +109,10 @@ class Stack:
             return None
         return self._played[k]
 
+    def close(self) -> None:
+        """Free the memory now. Finished runs still refer to this object until Python collects their cycles."""
+        self._rounds, self._played = iter(()), []
+
 
 def play_together(
     algorithms: Callable[[], Sequence[SyncAlgorithm]],
