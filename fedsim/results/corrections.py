@@ -91,6 +91,18 @@ CORRECTIONS: tuple[Correction, ...] = (
         lambda scenario, facts: bool(direction_note(scenario["keep"]["best"])),
         "keep.best kept the model with the lowest value of a score such as test_f1",
     ),
+    Correction(
+        "0.3.0",
+        lambda scenario, facts: (
+            scenario["algorithm"]["kind"] in ("fedasync", "fedbuff") and scenario["checkpoint"]["every"]
+        ),
+        "an asynchronous server with checkpoint.every could end before its horizon and report success",
+    ),
+    Correction(
+        "0.3.0",
+        lambda scenario, facts: scenario["adversary"] and scenario["algorithm"]["robust"]["kind"] == "geometric_median",
+        "the geometric median depended on the length of Byzantine messages",
+    ),
 )
 
 

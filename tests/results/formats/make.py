@@ -52,6 +52,12 @@ RUNS = {
         "privacy": {"delta": 0.01, "relation": "add_remove", "unit": "user", "multipliers": {"model": 1.5}},
         "schedule": {"horizon": 12},
     },
+    "personal": {
+        "topology": {"kind": "server", "n": 6},
+        "problem": {**NETWORK, "partition": {"kind": "node", "held_out": 0.25, "validation": 0.25}},
+        "algorithm": {"kind": "ditto", "participants": 3, **LOCAL_STEPS},
+        "schedule": {"horizon": 12},
+    },
 }
 COMMON = {"record": {"every": 2}, "checkpoint": {"every": 5}}
 STUDY = {
@@ -62,6 +68,13 @@ STUDY = {
     "record": {"every": 2},
 }
 SWEEP = {**STUDY, "name": "sweep", "seeds": 1, "sweep": {"algorithm.eta": [0.01, 0.02]}}
+SEARCH = {
+    **RUNS["rounds"],
+    "name": "search",
+    "record": {"every": 2},
+    "sweep": {"algorithm.eta": {"log_uniform": [0.001, 0.05]}},
+    "select": {"metric": "loss", "seeds": 1, "trials": 4, "halving": {"round": [4]}},
+}
 
 
 def interrupt(run, now, horizon, row):
@@ -100,6 +113,7 @@ def main(root: Path) -> None:
     _kill_in_the_middle(root / "killed")
     fedsim.run(STUDY, folder=root / "study")
     fedsim.sweep(SWEEP, folder=root / "sweep")
+    fedsim.sweep(SEARCH, folder=root / "search")
     (root / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 
 
