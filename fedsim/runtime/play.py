@@ -43,6 +43,7 @@ from fedsim.runtime.drift import drift_note, naming_the_compressor
 from fedsim.runtime.framing import TRAFFIC, Framer
 from fedsim.runtime.metric_times import MetricTimes
 from fedsim.runtime.metrics import Evaluation, Observer
+from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.run_json import final_digest, initial_facts, non_private_facts
 from fedsim.runtime.saved_models import Keeper
 from fedsim.runtime.shutdown import CHECKPOINT, SIGNAL, GracefulShutdown, handle_signals
@@ -225,6 +226,9 @@ class _Running:
                 self._checkpoint()
             row, reason = self._observe(target)
             if reason:
+                # If the start meets a condition, errors of the first round are still reported, as `check` does.
+                if target == 0 and layout.size == 1:
+                    rehearse(self.prepared)
                 return reason
             pauses = until is not None and target < horizon and has_reached(row, layout.n, until)
             if pauses or (saves_end and not saves_first) or target >= self.checkpoints.next:

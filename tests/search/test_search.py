@@ -139,6 +139,13 @@ def test_check_rejects_what_would_fail_in_the_run(reason):
     assert reason in refusal(REJECTED[reason])
 
 
+def test_a_run_whose_start_meets_its_stop_rejects_what_check_rejects(tmp_path):
+    """It simulates no round, but the error of its first round is reported."""
+    sections = REJECTED["problem.local: "] | {"stop": {"consensus": 1e-3}}
+    with pytest.raises(fedsim.FedsimError, match="graph's Laplacian"):
+        fedsim.run(sections, folder=tmp_path)
+
+
 def test_a_budget_below_one_round_is_noted(tmp_path):
     """The run has one row, and says that it has simulated nothing."""
     result = fedsim.run(FINISH["budget below one round"], folder=tmp_path)
