@@ -17,6 +17,7 @@ from fedsim.certify.scenarios import quadratics
 from fedsim.certify.tuning import shortened
 from fedsim.certify.worst import worst
 from fedsim.errors import InputError
+from fedsim.files import writing
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
@@ -127,11 +128,9 @@ def write(answer: Answer, file: Path) -> Path | None:
 
     if answer.instance is None:
         return None
-    try:
-        text = yaml.safe_dump(dict(answer.instance), sort_keys=False, default_flow_style=None, width=120)
+    text = yaml.safe_dump(dict(answer.instance), sort_keys=False, default_flow_style=None, width=120)
+    with writing(file):
         file.write_text(text, encoding="utf-8")
-    except OSError as error:
-        raise InputError(f"certify: {file} cannot be written: {error}") from None
     return file
 
 

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from fedsim.cli.job import leads
+
 MESSAGE = "Compiling numerical code. This takes some seconds, and later runs read it from a cache."
 PATIENCE = 0.5  # seconds of compilation after which the message is shown
 
@@ -44,6 +46,5 @@ def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
 
 def write_to_stderr(message: str) -> None:
     """Write a line for a user without a progress display; in a job of several processes, rank 0 writes it."""
-    transport = sys.modules.get("fedsim.parallel.collectives")
-    if transport is None or transport.leads():
+    if leads():
         print(message, file=sys.stderr, flush=True)

@@ -84,7 +84,8 @@ def certify(
             print(to_json(answer.as_dict(file)))
         else:
             print(f"{answer.case.name}\n" if len(questions) > 1 else "", answer.text(file), sep="")
-            print(*([f"Best {tune}: {best.value(tune):.3g}"] if tune else []), end="\n" if tune else "")
+            if tune:
+                print(f"Best {tune}: {best.value(tune):.3g}")
     if plot:
         from fedsim.certify.pictures import draw
 
@@ -111,19 +112,18 @@ def verify(
     from fedsim.tools import verify as module
 
     def tell(outcome: module.Outcome) -> None:
-        verdict = outcome.difference or ("" if not outcomes_before else "same")
+        verdict = outcome.difference or ("same" if next(numbers) else "")
         digests = " ".join(digest[:16] for digest in list(outcome.digests.values())[:3])
-        outcomes_before.append(outcome)
         print(f"{outcome.entry!s:<10} {outcome.seconds:6.1f} s  {digests:<20} {verdict}", flush=True)
 
-    outcomes_before: list[module.Outcome] = []
+    numbers = count()
     outcomes = module.verify(scenario, on, overrides or (), short, None if as_json else tell)
     summary = module.as_json(outcomes)
     if as_json:
         print(to_json(summary))
     elif summary["same"]:
-        count = len(outcomes[0].digests)
-        print(f"{'one digest' if count == 1 else f'the same {count} digests'} and the same metrics everywhere")
+        runs = len(outcomes[0].digests)
+        print(f"{'one digest' if runs == 1 else f'the same {runs} digests'} and the same metrics everywhere")
     if not summary["same"]:
         raise typer.Exit(1)
 

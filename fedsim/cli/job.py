@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from fedsim.errors import folder_of
-from fedsim.results.folder import to_json
+from fedsim.errors import Diverged, InputError, RunError, folder_of
+from fedsim.results.folder import RUN, continuation, to_json
 
 
 @contextmanager
@@ -18,8 +18,6 @@ def summarised(as_json: bool) -> Iterator[None]:
 
     An interruption is raised again as an error that contains the folder. typer would only return an exit code.
     """
-    from fedsim.errors import InputError, RunError
-    from fedsim.results.folder import RUN
     from fedsim.results.result import STUDY, load
 
     try:
@@ -38,9 +36,6 @@ def summarised(as_json: bool) -> Iterator[None]:
 
 def left_behind(error: BaseException) -> str:
     """Return the folder of a run that failed or was interrupted, and the command that resumes it."""
-    from fedsim.errors import Diverged, InputError
-    from fedsim.results.folder import continuation
-
     folder = folder_of(error)
     if isinstance(error, InputError) or folder is None or not Path(folder).exists():
         return ""

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.arguments import Json
+from fedsim.errors import InputError, did_you_mean
 from fedsim.files import writing
 from fedsim.results.folder import to_json
 
@@ -17,8 +18,6 @@ def init(
     file: Annotated[Path, typer.Argument(help="The file to write.")] = Path("first.yaml"),
 ) -> None:
     """Write a first scenario with comments, as a starting point for your own."""
-    from fedsim.errors import InputError
-
     if file.exists():
         raise InputError(f"{file}: this file already exists. Choose another name")
     text = (Path(__file__).parents[1] / "first_scenario.yaml").read_text(encoding="utf-8")
@@ -37,7 +36,6 @@ def list_(
 ) -> None:
     """List the kinds that a scenario can use in each section."""
     from fedsim.cli.describe import describe, names_of
-    from fedsim.errors import InputError, did_you_mean
 
     names = names_of()
     if section in (None, "cluster"):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fedsim.cli.arguments import Json
+from fedsim.errors import InputError
 from fedsim.files import writing
 
 if TYPE_CHECKING:
@@ -28,7 +29,6 @@ def export(
     """Write the state_dict of a trained network to a file. For other problems, write the vector x."""
     import torch
 
-    from fedsim.errors import InputError
     from fedsim.results.result import load_run
 
     run = load_run(folder)
@@ -71,7 +71,6 @@ def plot(
 ) -> None:
     """Plot metrics against costs, as PNG, SVG and PDF. The default metric is distance if it was recorded, else loss."""
     import fedsim.results.plots
-    from fedsim.errors import InputError
     from fedsim.results.result import load
 
     results = [load(folder) for folder in folders]
@@ -148,14 +147,11 @@ def compare(
 ) -> None:
     """Compare variants by the cost to reach a value, or by the value at a given cost."""
     import fedsim.results.compare
-    from fedsim.errors import InputError
     from fedsim.results.comparison.tables import as_json as to_json_text
     from fedsim.results.comparison.tables import written
 
-    is_aligned, format = (
-        format is None and not (as_json or out or clients) and sys.stdout.isatty(),
-        format or "markdown",
-    )
+    is_aligned = format is None and not (as_json or out or clients) and sys.stdout.isatty()
+    format = format or "markdown"
     if format not in ("markdown", "csv", "latex"):
         raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
     if clients:
@@ -175,13 +171,12 @@ def compare(
         from fedsim.cli.terminal import print_comparison
 
         print_comparison(frame)
-        return
-    if out is None:
+    elif out is None:
         print(text)
-        return
-    with writing(out):
-        out.write_text(f"{text}\n", encoding="utf-8")
-    print(out)
+    else:
+        with writing(out):
+            out.write_text(f"{text}\n", encoding="utf-8")
+        print(out)
 
 
 def report(

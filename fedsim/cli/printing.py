@@ -7,11 +7,16 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from fedsim.cli.job import leads
+from fedsim.errors import InputError
 from fedsim.files import writing
 from fedsim.results.folder import to_json
 
 
 def print_result(result: Any, as_json: bool, pictures: bool) -> None:
+    """Print a result, and draw its figures if `pictures`. In a job, only rank 0 does this."""
+    if not leads():
+        return
     if as_json:
         print(to_json(result.summary()))
         return
@@ -52,7 +57,6 @@ def _print_comparison(result: Any, files: list[Path], is_terminal: bool) -> list
         The files, including that of the table.
     """
     # These import pandas, which a single run does not need.
-    from fedsim.errors import InputError
     from fedsim.results.compare import compare
     from fedsim.results.comparison.choices import main_metric, scarce_cost
     from fedsim.results.comparison.conclusion import conclusion

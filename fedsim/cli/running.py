@@ -12,6 +12,7 @@ import typer
 from fedsim.cli.arguments import Hooks, Json, NoPlot, NoProgress, Overrides, ScenarioFile, ScenarioOrFolder, Short
 from fedsim.cli.job import leads, summarised
 from fedsim.cli.printing import print_result
+from fedsim.errors import InputError, printable
 from fedsim.results.folder import RUN, to_json
 
 
@@ -41,23 +42,20 @@ def run(
             result = fedsim.study.run.run(
                 scenario, overrides=overrides or (), short=short, folder=folder, progress=progress
             )
-    if not leads():
-        return
     print_result(result, as_json, pictures=not no_plot)
 
 
 def _started(folder: Path | None) -> Path | None:
     """Return the folder of a requeued job, or None if its first attempt has left no run there."""
-    from fedsim.errors import InputError
-    from fedsim.parallel.collectives import compute_on_root, connected
     from fedsim.results.result import STUDY
+    from fedsim.study.rank_agreement import on_root
 
-    def look() -> dict[str, bool]:
+    def has_run() -> bool:
         if folder is None:
             raise InputError("this job was requeued, but has no --folder. Submit it again with: resume runs/NAME")
-        return {"has_run": (folder / RUN).exists() or (folder / STUDY).exists()}
+        return (folder / RUN).exists() or (folder / STUDY).exists()
 
-    return folder if compute_on_root(look, connected())["has_run"] else None
+    return folder if on_root(has_run) else None
 
 
 def flower(
@@ -103,8 +101,6 @@ def flower(
         connected()  # Only one process of a job prints errors.
         scenario = scenario_of(app_folder, config or (), clients, seed, processes, client_timeout)
         result = fedsim.study.run.run(scenario, overrides=settings or (), folder=folder, progress=progress)
-    if not leads():
-        return
     print_result(result, as_json, pictures=not no_plot)
 
 
@@ -135,7 +131,6 @@ def sweep(
 ) -> None:
     """Run all variants for every point of a grid or a search, in parallel. Runs that have already finished are kept."""
     from fedsim.cli.progress import cells_shown
-    from fedsim.errors import InputError
 
     if on not in ("local", "slurm"):
         raise InputError(f"--on: got {on}. Use local or slurm; for other executors, call fedsim.sweep in Python")
@@ -172,12 +167,10 @@ def sweep(
                 executor=executor,
                 jobs=jobs,
             )
-    if not leads():
-        return
-    if cell is not None:
+    if cell is None:
+        print_result(result, as_json, pictures=not no_plot)
+    elif leads():
         print(to_json(sweeping.cell_facts(result, cell)) if as_json else sweeping.cell_line(result, cell))
-        return
-    print_result(result, as_json, pictures=not no_plot)
 
 
 def resume(
@@ -196,7 +189,6 @@ def resume(
     """Resume a run or a study from its last checkpoint. The result equals that of an uninterrupted run."""
     import fedsim.study.run
     from fedsim.cli.progress import shown
-    from fedsim.errors import printable
     from fedsim.results.ownership import traps
     from fedsim.runtime.user_hooks import hooks
 
@@ -207,8 +199,6 @@ def resume(
         )
     with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
         result = fedsim.study.run.resume(folder, progress=progress, trust=trust, overrides=horizon or ())
-    if not leads():
-        return
     print_result(result, as_json, pictures=not no_plot)
 
 

@@ -11,6 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from fedsim.errors import printable
+from fedsim.results.comparison.section import split_columns
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -101,16 +102,11 @@ def print_comparison(frame: pd.DataFrame) -> None:
     for section in tables(frame):
         _say(console, [section.title or frame.attrs["question"]], "bold")
         rows = [[row[0], *(_apart(text) for text in row[1:])] for row in section.rows]
-        heads, room = section.heads, console.width - min(max(len(row[0]) for row in (section.heads, *rows)), NAME)
-        parts, used = [[]], 0
-        for k in range(1, len(heads)):
-            width = GAP + max(len(heads[k]), *(len(line) for row in rows for line in row[k]))
-            if parts[-1] and used + width > room:
-                parts, used = [*parts, []], 0
-            parts[-1].append(k)
-            used += width
-        for part in parts:
-            console.print(table([heads[k] for k in (0, *part)], [[row[k] for k in (0, *part)] for row in rows]), "")
+        heads = section.heads
+        lines = [[head, *(line for row in rows for line in row[k])] for k, head in enumerate(heads) if k]
+        widths = [min(max(len(row[0]) for row in (heads, *rows)), NAME), *(GAP + max(map(len, own)) for own in lines)]
+        for part in split_columns(widths, console.width):
+            console.print(table([heads[k] for k in part], [[row[k] for k in part] for row in rows]), "")
     _say(console, frame.attrs.get("notes", []), "dim")
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
 from fedsim.results.comparison.curves import quartiles
+from fedsim.results.comparison.section import split_columns
 
 PAGE = 135  # characters in a row of a table that is as wide as the page
 LONG = 40  # characters up to which a cell is kept on one line
@@ -48,37 +48,26 @@ class Table:
 
     def fitted(self) -> list[Table]:
         """Return tables that fit the width of the page: the table itself, transposed, or split between columns."""
-        if self.prose or self.words or self._width <= PAGE:
+        if self.prose or self.words or sum(self._widths) <= PAGE:
             return [self]
         heads, *body = zip(self.columns, *self.rows, strict=True)
         turned = replace(self, columns=list(heads), rows=[list(row) for row in body])
-        if turned._width <= PAGE:
+        if sum(turned._widths) <= PAGE:
             return [turned]
         whole = turned if len(self.columns) > len(self.rows) + 1 else self
-        return list(whole._cut())
+        parts = [whole._part(columns) for columns in split_columns(whole._widths, PAGE)]
+        return [replace(parts[0], caption=self.caption), *parts[1:]]
 
-    def _cut(self) -> Iterator[Table]:
-        """Yield parts of the table that fit, each with the first column. The last part has the notes."""
-        first, begin = self._widths[0], 1
-        while begin < len(self.columns):
-            end = begin + 1
-            while end < len(self.columns) and first + sum(self._widths[begin : end + 1]) <= PAGE:
-                end += 1
-            parts = [[row[0], *row[begin:end]] for row in (self.columns, *self.rows)]
-            caption = self.caption if begin == 1 else f"{self.caption} (continued)"
-            notes = self.notes if end == len(self.columns) else []
-            yield replace(self, caption=caption, columns=parts[0], rows=parts[1:], notes=notes)
-            begin = end
+    def _part(self, columns: list[int]) -> Table:
+        """Return some columns as the continuation of a table. The last part has the notes."""
+        head, *rows = [[row[k] for k in columns] for row in (self.columns, *self.rows)]
+        return Table(f"{self.caption} (continued)", head, rows, self.notes * (columns[-1] == len(self.columns) - 1))
 
     @cached_property
     def _widths(self) -> list[int]:
         return [
             max(min(len(cell), LONG) for cell in column) + 2 for column in zip(self.columns, *self.rows, strict=True)
         ]
-
-    @property
-    def _width(self) -> int:
-        return sum(self._widths)
 
     def heads_numbers(self, column: int) -> bool:
         """Return whether the heading of a column is aligned right, as all of its cells are."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.errors import few
 from fedsim.report.parts import Table, spread, text_of
 from fedsim.results.comparison.curves import outcomes, variants
+from fedsim.results.comparison.grouping import nested
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -137,14 +138,9 @@ def settings(runs: dict[str, Result]) -> list[Table]:
     return found
 
 
-def _flat(value: dict[str, Any], prefix: str = "") -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    for key, inner in value.items():
-        if not prefix and key in SECTIONS_OF_EACH:
-            continue
-        nested = isinstance(inner, dict) and inner
-        found |= _flat(inner, f"{prefix}{key}.") if nested else {f"{prefix}{key}": inner}
-    return found
+def _flat(settings: dict[str, Any]) -> dict[str, Any]:
+    shown = {name: section for name, section in settings.items() if name not in SECTIONS_OF_EACH}
+    return {key: value for key, value in nested(shown) if not (isinstance(value, dict) and value)}
 
 
 def machine(runs: list[Result]) -> Table | None:

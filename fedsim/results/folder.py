@@ -25,6 +25,8 @@ from fedsim.results.recorder import read_metrics, seal_of
 if TYPE_CHECKING:
     import numpy as np
 
+    from fedsim.scenario.scenario import Scenario
+
 RUN = "run.json"
 SCENARIO = "scenario.yaml"
 CHECKPOINT = "checkpoint"
@@ -56,17 +58,17 @@ class RunFolder:
         """Write the resolved scenario."""
         write_whole(self.path / SCENARIO, text)
 
-    def write_pending(self, scenario: str, facts: dict[str, Any]) -> None:
-        """Write `scenario.yaml` and `run.json` of a run that has not started.
+    def write_pending(self, scenario: Scenario, **facts: Any) -> None:
+        """Write `scenario.yaml` and `run.json` of a run that has not started, so that it can be read and resumed.
 
         A process may be killed between the two files. `scenario.yaml` is therefore complete under its temporary name
         before `run.json` appears, and `finish_pending` only has to rename it.
         """
         with whole(self.path / SCENARIO) as file:
-            file.write(scenario.encode())
+            file.write(scenario.to_yaml().encode())
             file.flush()
             os.fsync(file.fileno())
-            self.write_run(facts)
+            self.write_run({"status": "waiting", **scenario.identity(), **scenario.marks(), **facts})
 
     def finish_pending(self) -> None:
         """Complete the files of `write_pending` if its process was killed before it finished."""

@@ -50,10 +50,9 @@ class Journal:
         self._drops_checkpoints = scenario.checkpoint is None
         self._held = _held(root)
         if not again:  # The folder can now be read and resumed, even if the process is killed.
-            facts = {"status": "waiting", **scenario.identity(), **scenario.marks()}
             try:
                 with self._reporting():
-                    self._files.write_pending(scenario.to_yaml(), facts)
+                    self._files.write_pending(scenario)
             except BaseException:
                 os.close(self._held)
                 raise

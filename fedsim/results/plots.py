@@ -16,7 +16,7 @@ from fedsim.results.comparison.choices import default_costs, default_metric, mai
 from fedsim.results.comparison.conclusion import conclusion
 from fedsim.results.comparison.curves import EDGE, edge_notes, is_positive, observed, ranked, refuse_missing, variants
 from fedsim.results.comparison.grouping import Lines, grouped, reported_axis, value_of
-from fedsim.results.figures.draw import partition_of, plot_partition
+from fedsim.results.figures.draw import draw_partition
 from fedsim.results.figures.figure import (
     FORMATS,
     NARROWEST,
@@ -105,7 +105,7 @@ def plot(
             f"plot: {out}: this format is not supported. Use {', '.join(FORMATS)}, or a name without suffix"
         )
     if metric in ("partition", ["partition"]):
-        drawn = plot_partition(results[0], Path(out) if out else results[0].folder / "plots" / "partition", width)
+        drawn = draw_partition(results[0], Path(out) if out else results[0].folder / "plots" / "partition", width)
         if drawn is None:
             raise InputError(f"plot: {results[0].folder} has no partition of data, or one over too many nodes to draw.")
         return drawn
@@ -146,12 +146,13 @@ def preview(result: Result | StudyResult) -> list[Path]:
     metric = main_metric(result)
     result = best_of(result, metric)
     file = result.folder / "plots" / f"{metric}.png"
+    partition = draw_partition(result, file.with_name("partition.png")) or []
     if len(result.runs) == 1:
-        return [*plot(result, metric=metric, out=file), *partition_of(result)]
+        return [*plot(result, metric=metric, out=file), *partition]
     panels = reported_axis([result]) or _several_clusters(observed(result.runs))
     width = "text" if panels and len(grouped("plot", [result], panels)) > 2 else "column"
     drawn = plot(result, metric=metric, out=file.with_suffix(".pdf"), width=width)
-    return [*save(drawn.figure, file), *drawn, *_rates_at_work(result), *partition_of(result)]
+    return [*save(drawn.figure, file), *drawn, *_rates_at_work(result), *partition]
 
 
 def _rates_at_work(result: Result | StudyResult) -> list[Path]:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import Diverged, InputError
 from fedsim.files import alone
-from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import refuse_mixtures
 from fedsim.results.comparison.choices import default_metric
 from fedsim.results.comparison.curves import broke_off
@@ -33,6 +33,7 @@ from fedsim.scenario.grid import as_written
 from fedsim.scenario.selection import Select
 from fedsim.study.folder import refuse_results, write_study_digest
 from fedsim.study.pending import State, Until, Waiting, claim, has_ended, simulate_folder, write_pending_run
+from fedsim.study.rank_agreement import on_root
 from fedsim.study.retime import apart_by_cluster, retimed
 from fedsim.study.search import search
 from fedsim.study.siblings import families
@@ -77,7 +78,7 @@ def run_study(
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     if study.select and study.select.trials:
         return _search(study, root, _Count(progress, study, root), workers)
-    compute_on_root(lambda: _begin(study, root), connected())
+    on_root(lambda: _begin(study, root))
     runs = [(run, root / run.folder) for run in study.runs]
     if not study.is_sweep:
         return end_study(root, simulate(runs, report_to(progress), progress, shared=shared, earlier=earlier))
@@ -92,24 +93,21 @@ def run_study(
         simulate([tuning[cell]], report_to(None))
     else:
         simulate([(_picked(study, root) if tuning else runs)[cell - len(tuning)]], report_to(None))
-    compute_on_root(lambda: _write_digests(root, tuning), connected())
+    on_root(lambda: _write_digests(root, tuning))
     return StudyResult(root)
 
 
 def _search(study: Study, root: Path, count: _Count, workers: Workers | None) -> StudyResult:
     """Simulate the generations of a search, and then the selected cells."""
 
-    def begin(proposed: Study) -> None:
-        compute_on_root(lambda: _begin(proposed, root), connected())
-
     def advance(runs: Sequence[Scenario], until: Until | None) -> None:
         cells = [(run, root / TUNING / run.folder) for run in runs]
         simulate(cells, count, in_workers=True, workers=workers, until=until)
 
-    study, finalists = search(study, root / TUNING, begin, advance, count)
+    study, finalists = search(study, root / TUNING, lambda proposed: _begin(proposed, root), advance, count)
     simulate(_picked(study, root, finalists), count, in_workers=True, workers=workers)
     tuning = [(run, root / TUNING / run.folder) for run in study.tuning]
-    compute_on_root(lambda: _write_digests(root, tuning), connected())
+    on_root(lambda: _write_digests(root, tuning))
     return StudyResult(root)
 
 
@@ -200,7 +198,7 @@ def _simulate_each(
 ) -> list[Exception]:
     """Simulate runs in this process, on all ranks of its job, or in parallel; see `simulate`."""
     transport, errors = connected(), list[Exception]()
-    known = compute_on_root(lambda: {"ended": [has_ended(folder, until) for _, folder in cells]}, transport)["ended"]
+    known = on_root(lambda: [has_ended(folder, until) for _, folder in cells])
     for (_, folder), is_over in zip(cells, known, strict=True):
         if is_over:
             ended(folder)
@@ -242,12 +240,12 @@ def end_study(root: Path, errors: Sequence[Exception]) -> StudyResult:
         Diverged: the message names the runs that failed. Other errors take precedence, and are raised unchanged.
     """
 
-    def close() -> dict[str, Any]:
+    def close() -> list[str]:
         _write_digests(root, ())
         runs = StudyResult(root).runs
-        return {"failed": [f"{run.folder.name}: {run.facts['error']}" for run in runs if run.status == "failed"]}
+        return [f"{run.folder.name}: {run.facts['error']}" for run in runs if run.status == "failed"]
 
-    failed = compute_on_root(close, connected())["failed"]
+    failed = on_root(close)
     if errors:
         raise errors[0]
     if failed:
@@ -302,7 +300,7 @@ class _Count:
 
     def _note(self, run: Result) -> None:
         """Compare a cell with the best one of its variant, once all its seeds have ended."""
-        if self._select is None and not run.metrics.empty:
+        if self._select is None and run.observations:
             self._select = Select(seeds=1, metric=default_metric([run]))
         runs = self._cells.setdefault(run.variant, [])
         runs.append(run)
@@ -315,7 +313,7 @@ class _Count:
                     self._best[name] = score, run.facts.get("cell", {})
 
 
-def _begin(study: Study, root: Path) -> dict[str, Any]:
+def _begin(study: Study, root: Path) -> None:
     """Create the folder of every run, and then the study's file, so that the file only names existing folders."""
     root.mkdir(parents=True, exist_ok=True)
     with alone(root):
@@ -335,7 +333,6 @@ def _begin(study: Study, root: Path) -> dict[str, Any]:
         else:
             _write_pending_runs(study.runs, root, keep=study.is_sweep)
             _write_study(study, root, study.runs, [])
-    return {}
 
 
 def _write_pending_runs(runs: Sequence[Scenario], root: Path, keep: bool = True) -> None:
@@ -375,7 +372,7 @@ def _picked(study: Study, root: Path, finalists: Sequence[Scenario] | None = Non
         InputError: a tuning cell has not ended.
     """
 
-    def pick() -> dict[str, Any]:
+    def pick() -> list[int]:
         choices = _choices(study, root, finalists)
         cells = {choice.variant: choice.cell for choice in choices}
         numbers = [k for k, run in enumerate(study.runs) if run.cell == cells[run.of or study.name]]
@@ -383,10 +380,9 @@ def _picked(study: Study, root: Path, finalists: Sequence[Scenario] | None = Non
         with alone(root):
             _write_pending_runs(runs, root)
             _write_study(study, root, runs, choices)
-        return {"numbers": numbers}
+        return numbers
 
-    numbers = compute_on_root(pick, connected())["numbers"]
-    return [(study.runs[k], root / study.runs[k].folder) for k in numbers]
+    return [(study.runs[k], root / study.runs[k].folder) for k in on_root(pick)]
 
 
 def _choices(study: Study, root: Path, finalists: Sequence[Scenario] | None) -> list[Choice]:
@@ -409,9 +405,8 @@ def _choices(study: Study, root: Path, finalists: Sequence[Scenario] | None) -> 
     ]
 
 
-def _write_digests(root: Path, tuning: Cells) -> dict[str, Any]:
+def _write_digests(root: Path, tuning: Cells) -> None:
     with alone(root):
         if tuning:
             write_study_digest(StudyResult(root / TUNING))
         write_study_digest(StudyResult(root), [folder for _, folder in tuning])
-    return {}

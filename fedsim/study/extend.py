@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError
-from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.results.corrections import corrections_of
 from fedsim.results.folder import CHECKPOINT, RUN, SCENARIO, RunFolder, from_json, to_json
 from fedsim.results.models import trust
@@ -25,6 +24,7 @@ from fedsim.runtime.parameters import parameters_of
 from fedsim.scenario.fingerprint import fingerprint
 from fedsim.scenario.load import load_study
 from fedsim.study.pending import read_pending_run
+from fedsim.study.rank_agreement import on_root
 from fedsim.study.single_run import run_one
 
 if TYPE_CHECKING:
@@ -102,19 +102,19 @@ def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> No
 
 def extend(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
     """Simulate the rest of a longer run, and replace the finished run in `folder` by it."""
-    folder, transport = folder.resolve(), connected()
+    folder = folder.resolve()
     copy = folder.with_name(folder.name + LONGER)
-    compute_on_root(lambda: _copy(scenario, folder, copy), transport)
+    on_root(lambda: _copy(scenario, folder, copy))
     run_one(scenario, copy, progress=progress, again=True)
-    compute_on_root(lambda: _swap(folder, copy), transport)
+    on_root(lambda: _swap(folder, copy))
     trust(folder)
 
 
-def _copy(scenario: Scenario, folder: Path, copy: Path) -> dict[str, Any]:
+def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
     """Make an interrupted run with the new horizon from the finished run, unless an earlier call has done that."""
     run = Result(folder)
     if (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest():
-        return {}
+        return
     shutil.rmtree(copy, ignore_errors=True)
     # The report shows the shorter run. `run.json` is written last, and marks the copy as complete.
     shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
@@ -130,17 +130,15 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> dict[str, Any]:
         shutil.rmtree(copy / CHECKPOINT, ignore_errors=True)
         print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
     objects = {name: run.facts[name] for name in ("topology", "problem")}
-    files.write_pending(scenario.to_yaml(), {"status": "waiting", **scenario.identity(), **scenario.marks(), **objects})
-    return {}
+    files.write_pending(scenario, **objects)
 
 
-def _swap(folder: Path, copy: Path) -> dict[str, Any]:
+def _swap(folder: Path, copy: Path) -> None:
     short, files = Result(folder), RunFolder(copy)
     origin = {"horizon": short.settings["schedule"]["horizon"], "digest": short.digest}
     files.write_run({**files.read_run(), "extended_from": origin})
     folder.rename(folder.with_name(folder.name + SHORTER))
     finish_swaps(folder)
-    return {}
 
 
 def finish_swaps(folder: Path) -> None:

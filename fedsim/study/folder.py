@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import Diverged, InputError
 from fedsim.files import UNWRITABLE, unwritable
-from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
 from fedsim.results.folder import RUN, SCENARIO, WRITTEN, write_facts
 from fedsim.results.ownership import objects_of, resuming
 from fedsim.results.result import ENDED, STUDY, StudyResult, load
 from fedsim.runtime.digest import combined
+from fedsim.study.rank_agreement import on_root
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
@@ -138,7 +139,7 @@ def readable_everywhere(root: Path, transport: Transport) -> Iterator[Path]:
             for f in root.rglob(name)
         }
 
-    texts = compute_on_root(read, transport)
+    texts = on_root(read)
     if transport.rank == 0:
         yield root
         return

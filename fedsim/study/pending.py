@@ -93,8 +93,7 @@ class Waiting(Generic[T]):
 
 def write_pending_run(scenario: Scenario, folder: Path) -> None:
     """Create the folder of a run before it is simulated, so that an interrupted study can be read and resumed."""
-    facts = {"status": "waiting", **scenario.identity(), **scenario.marks()}
-    RunFolder(folder).write_pending(scenario.to_yaml(), facts)
+    RunFolder(folder).write_pending(scenario)
 
 
 def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:

@@ -1,24 +1,31 @@
-"""Checks that all processes of a job run the same scenario, before they exchange any other message."""
+"""Lets the processes of a job agree: on the scenario before they exchange any other message, and on the folders."""
 
 from __future__ import annotations
 
 import json
 import platform
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
 from fedsim import __version__
 from fedsim.errors import RunError
 from fedsim.files import sha256_of
+from fedsim.parallel.collectives import compute_on_root, connected
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
     from fedsim.scenario.scenario import Scenario
 
 PACKAGES = ("numpy", "torch", "numba")
+T = TypeVar("T")
+
+
+def on_root(compute: Callable[[], T]) -> T:
+    """Return plain values that only rank 0 computes, since the folders may be on its disk. All ranks call this."""
+    return compute_on_root(lambda: {"value": compute()}, connected())["value"]
 
 
 def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedsim.cluster.activity import ROUND
-from fedsim.cluster.clock import NodeClocks, Record
+from fedsim.cluster.clock import NodeClocks, Record, Watch
 from fedsim.files import whole
-from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.results.folder import CHECKPOINT, RUN, SCENARIO, RunFolder
 from fedsim.results.recorder import PARQUET, metrics_hash
 from fedsim.results.result import Result
 from fedsim.runtime.build import platform_of_scenario
 from fedsim.runtime.play import ACTIVITY
+from fedsim.study.rank_agreement import on_root
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -36,16 +36,22 @@ def can_retime(source: Result, scenario: Scenario) -> bool:
     return same and scenario.cluster is not None and not measured
 
 
-def retime(source: Result, scenario: Scenario, folder: Path) -> Result:
-    """Write the results of `scenario`, computed from a run that differs only in its cluster."""
+def replayed_rounds(run: Result, scenario: Scenario, watch: Watch | None = None) -> Iterator[NodeClocks]:
+    """Replay the recorded activity of a run on the cluster of `scenario`, and yield the clocks after each round."""
     topology, platform = platform_of_scenario(scenario)
     assert platform is not None
-    clocks, seconds = NodeClocks(platform, topology.edges, scenario.seed), list[float]()
-    with np.load(source.folder / ACTIVITY, allow_pickle=False) as saved:
-        for step in Record.of(dict(saved)).steps():
-            clocks.play(step)
-            if step.kind == ROUND:
-                seconds.append(clocks.latest)
+    clocks = NodeClocks(platform, topology.edges, scenario.seed)
+    with np.load(run.folder / ACTIVITY, allow_pickle=False) as saved:
+        record = Record.of(dict(saved))
+    for step in record.steps():
+        clocks.play(step, watch)
+        if step.kind == ROUND:
+            yield clocks
+
+
+def retime(source: Result, scenario: Scenario, folder: Path) -> Result:
+    """Write the results of `scenario`, computed from a run that differs only in its cluster."""
+    seconds = [clocks.latest for clocks in replayed_rounds(source, scenario)]
     files = RunFolder(folder)
     for file in source.folder.iterdir():
         if file.is_file() and file.name not in OWN:
@@ -65,9 +71,9 @@ def retime(source: Result, scenario: Scenario, folder: Path) -> Result:
 
 def retimed(scenario: Scenario, source: Result | None, folder: Path) -> Result | None:
     """Compute a run from a finished one on another cluster. Return None if it must be simulated."""
-    if source is None or not compute_on_root(lambda: {"can": can_retime(source, scenario)}, connected())["can"]:
+    if source is None or not on_root(lambda: can_retime(source, scenario)):
         return None
-    compute_on_root(lambda: {"made": str(retime(source, scenario, folder).folder)}, connected())
+    on_root(lambda: str(retime(source, scenario, folder).folder))
     return Result(folder)
 
 

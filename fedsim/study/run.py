@@ -17,7 +17,7 @@ from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Problem, ProblemSpec
 from fedsim.components.threads import using_threads
 from fedsim.errors import InputError
-from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.folder import RUN, SCENARIO, RunFolder
 from fedsim.results.ownership import adopt, guarded, is_own, named_by_user, needed_again, refuse_objects, refuse_traps
@@ -30,7 +30,7 @@ from fedsim.study.driver import end_study, report_to, run_study, simulate
 from fedsim.study.extend import extend, finish_swaps, longer_scenario
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.pending import has_ended, read_pending_run
-from fedsim.study.rank_agreement import refuse_disagreement
+from fedsim.study.rank_agreement import on_root, refuse_disagreement
 from fedsim.study.retime import retimed
 from fedsim.study.single_run import run_one
 from fedsim.study.sweep import continue_sweep, run_sweep
@@ -108,7 +108,7 @@ def _guarded(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextM
         results = load(folder)
         return {"is_own": is_own(results), "bases": sorted({str(run.base) for run in results.runs if changes})}
 
-    facts = compute_on_root(look, connected())
+    facts = on_root(look)
     allowed = [code for base in facts["bases"] for code in named_by_user(changes, Path(base))]
     return guarded(folder, allowed, facts["is_own"])
 
@@ -123,7 +123,7 @@ def _run(
     if study.is_sweep:
         return run_sweep(study, folder, progress)
     text = study.runs[0].to_yaml() if len(study.runs) == 1 else None
-    root = Path(compute_on_root(lambda: {"root": str(usable_folder(folder, study.name, text))}, transport)["root"])
+    root = Path(on_root(lambda: str(usable_folder(folder, study.name, text))))
     with attach_folder_to_errors(root, own=not folder), using_threads(_idle_cores()):
         if len(study.runs) > 1:
             return run_study(study, root, progress, earlier=earlier)
@@ -226,8 +226,7 @@ def resume(
             that the result would differ from that of an uninterrupted run.
     """
     prepare_machine()
-    transport = connected()
-    compute_on_root(lambda: _refuse_unusable(folder, trust), transport)
+    on_root(lambda: _refuse_unusable(folder, trust))
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
     given, own = plain({name: value for name, value in given.items() if value is not None}), plain(variants or {})
     changes = parsed(overrides)
@@ -288,7 +287,7 @@ def _refuse_sweep(found: Result | StudyResult, changes: Mapping[str, Any]) -> No
         )
 
 
-def _refuse_unusable(folder: str | Path, trust: bool) -> dict[str, Any]:
+def _refuse_unusable(folder: str | Path, trust: bool) -> None:
     """Check that a folder can be written to, and that it is trusted if it has `traps`.
 
     If a process was killed while it created the folder, the missing files are added.
@@ -307,4 +306,3 @@ def _refuse_unusable(folder: str | Path, trust: bool) -> dict[str, Any]:
         adopt(folder)
     else:
         refuse_traps(folder, plays=True)
-    return {}

@@ -13,18 +13,19 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError
-from fedsim.parallel.collectives import compute_on_root, connected
 from fedsim.results.comparison.tuning import score_at, score_of
 from fedsim.results.folder import read_facts, to_json, write_facts
 from fedsim.results.result import Result
 from fedsim.scenario.grid import Axes, Cell, Range
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.pending import Until, prune, reopen
+from fedsim.study.rank_agreement import on_root
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -60,7 +61,7 @@ def search(
     Args:
         study: the study, with `select.trials`.
         folder: folder of the tuning runs.
-        begin: creates the folders of a study's tuning runs.
+        begin: creates the folders of a study's tuning runs, on rank 0.
         advance: simulates runs up to a budget, or to their end.
         ended: called with the folder of each run that halving stops.
 
@@ -79,7 +80,7 @@ def search(
             trials[variant] += map(Trial, points)
         cells = {variant: [_cell(t.point, study.axes[variant]) for t in own] for variant, own in trials.items()}
         study = load_study(**study.source, cells=cells)
-        begin(study)
+        on_root(partial(begin, study))
         alive = {
             (variant, k): [run for run in study.tuning if run.of == variant and run.cell == own[k]]
             for variant, own in cells.items()
@@ -88,7 +89,7 @@ def search(
         steps = [*select.budgets, None]
         for step, until in enumerate(steps):
             runs = [run for own in alive.values() for run in own]
-            _on_root(lambda runs=runs, until=until: [reopen(folder / run.folder, until) for run in runs])
+            on_root(lambda runs=runs, until=until: [reopen(folder / run.folder, until) for run in runs])
             advance(runs, until)
             for (variant, k), score in zip(alive, _scores(select, folder, alive, until), strict=True):
                 trials[variant][k].score = (len(steps) - 1 - step, *score)
@@ -103,16 +104,12 @@ def search(
 Alive = Mapping[tuple[str | None, int], list["Scenario"]]  # runs by variant and number of their trial
 
 
-def _on_root(compute: Callable[[], Any]) -> Any:
-    return compute_on_root(lambda: {"value": compute()}, connected())["value"]
-
-
 def _scores(select: Select, folder: Path, alive: Alive, until: Until | None) -> list[Sequence[float]]:
     def score(runs: list[Scenario]) -> Sequence[float]:
         results = [Result(folder / run.folder) for run in runs]
         return score_at(select, results, *until) if until else score_of(select, results)
 
-    return _on_root(lambda: [score(runs) for runs in alive.values()])
+    return on_root(lambda: [score(runs) for runs in alive.values()])
 
 
 def _halved(folder: Path, alive: Alive, trials: Mapping[str | None, list[Trial]], until: Until) -> Alive:
@@ -121,7 +118,7 @@ def _halved(folder: Path, alive: Alive, trials: Mapping[str | None, list[Trial]]
     for variant, own in trials.items():
         ranked = sorted((own[k].score, k) for of, k in alive if of == variant)
         kept |= {(variant, k) for _, k in ranked[: math.ceil(len(ranked) / FACTOR)]}
-    _on_root(lambda: [prune(folder / run.folder, until) for key in alive if key not in kept for run in alive[key]])
+    on_root(lambda: [prune(folder / run.folder, until) for key in alive if key not in kept for run in alive[key]])
     return {key: runs for key, runs in alive.items() if key in kept}
 
 
@@ -148,7 +145,7 @@ def _saved_proposals(folder: Path, select: Select, axes: Axes, trials: Sequence[
             write_facts(file, {"points": proposed})
         return read_facts(file, ("points",))["points"]
 
-    return _on_root(points)
+    return on_root(points)
 
 
 def _proposals(select: Select, axes: Axes, history: Sequence[tuple[Point, int]], count: int) -> list[Point]:

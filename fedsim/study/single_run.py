@@ -53,8 +53,7 @@ def run_one(
         # The machine lacks something that the start needs, such as space in TMPDIR. `resume` starts the run later.
         if prepared.layout.rank == 0 and not (folder / RUN).exists():
             with suppress(OSError):
-                facts = {"status": "waiting", **scenario.identity(), **scenario.marks()}
-                RunFolder(folder).write_pending(scenario.to_yaml(), facts)
+                RunFolder(folder).write_pending(scenario)
         raise
     except (MemoryError, ValueError, RuntimeError) as error:
         if isinstance(error, InputError) or not is_too_large(error):

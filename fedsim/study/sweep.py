@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError
-from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.curves import outcomes
 from fedsim.results.folder import RUN
@@ -21,7 +21,7 @@ from fedsim.scenario.overrides import parsed
 from fedsim.study.driver import numbered, run_study
 from fedsim.study.executors import Executor, Workers
 from fedsim.study.folder import attach_folder_to_errors, refuse_unwritable
-from fedsim.study.rank_agreement import refuse_disagreement
+from fedsim.study.rank_agreement import on_root, refuse_disagreement
 
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
@@ -93,7 +93,7 @@ def run_sweep(
     if cell is not None and workers:
         raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
     root = Path(folder or Path("runs") / study.name)
-    compute_on_root(lambda: _refuse_unusable(root), connected())
+    on_root(lambda: _refuse_unusable(root))
     with _guarded(study, root), attach_folder_to_errors(root, own=not folder):
         return run_study(study, root, progress, cell=cell, workers=workers)
 
@@ -101,20 +101,20 @@ def run_sweep(
 def _guarded(study: Study, root: Path) -> AbstractContextManager[None]:
     """Return a context in which the cells of a copied sweep can only run the code that the study names."""
 
-    def look() -> dict[str, Any]:
+    def is_safe() -> bool:
         # The caller may already guard the folder, from which the study then comes.
         if is_distrusting():
-            return {"is_safe": True}
+            return True
         folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
         copies = [folder for folder in folders if not is_own(load(folder))]
         for folder in copies:
             refuse_traps(folder, plays=True, allowed=allowed)
-        return {"is_safe": not copies}
+        return not copies
 
     runs = (*study.tuning, *study.runs)
     allowed = {code for run in runs for code in named_by_user(run.sections, run.base)}
     allowed |= {code for run in runs[:1] for code in named_by_user(study.source, run.base)}
-    return guarded(root, allowed, compute_on_root(look, connected())["is_safe"])
+    return guarded(root, allowed, on_root(is_safe))
 
 
 def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:
@@ -146,11 +146,10 @@ def cell_line(study: StudyResult, number: int) -> str:
     )
 
 
-def _refuse_unusable(root: Path) -> dict[str, Any]:
+def _refuse_unusable(root: Path) -> None:
     """Check that a folder is writable, and contains no results except for an earlier sweep, which is continued."""
     if (root / RUN).exists() or ((root / STUDY).exists() and "sweep" not in StudyResult(root).facts):
         raise InputError(
             f"{root}: this folder contains results that are not a sweep. Choose another folder, or remove it"
         )
     refuse_unwritable(root)
-    return {}

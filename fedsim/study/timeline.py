@@ -8,18 +8,18 @@ from pathlib import Path
 
 import numpy as np
 
-from fedsim.cluster.activity import ROUND
-from fedsim.cluster.clock import NodeClocks, Record, Watch
+from fedsim.cluster.clock import Watch
 from fedsim.cluster.server import ServerEvents
 from fedsim.errors import InputError
 from fedsim.live.node_events import ANSWER, APPLY, OFFER, READ
 from fedsim.results.figures.figure import COLOURS, FORMATS, Width, inches_of, panels, save
 from fedsim.results.ownership import saved_scenario
 from fedsim.results.result import Result, load_run
-from fedsim.runtime.build import Prepared, platform_of_scenario, prepare
+from fedsim.runtime.build import Prepared, prepare
 from fedsim.runtime.play import ACTIVITY
 from fedsim.runtime.previews.cluster_forecast import without_gradients
 from fedsim.scenario.scenario import Scenario
+from fedsim.study.retime import replayed_rounds
 
 Span = tuple[str, int, float, float]
 """Activity (`computing`, `communicating`, `overlapping`), number of the node, start and end in seconds."""
@@ -69,17 +69,12 @@ def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
             " or centralised"
         )
-    topology, platform = platform_of_scenario(scenario)
-    assert platform is not None
-    clocks, rounds = NodeClocks(platform, topology.edges, scenario.seed), 0
-    spans, watch = _watched()
-    with np.load(run.folder / ACTIVITY, allow_pickle=False) as saved:
-        for step in Record.of(dict(saved)).steps():
-            clocks.play(step, watch)
-            rounds += step.kind == ROUND
-            if (end is None and rounds > ROUNDS) or (end is not None and clocks.now.min() > end):
-                break
-    return spans, clocks.latest if end is None else end
+    (spans, watch), latest = _watched(), 0.0
+    for rounds, clocks in enumerate(replayed_rounds(run, scenario, watch)):
+        latest = clocks.latest
+        if (end is None and rounds == ROUNDS) or (end is not None and clocks.now.min() > end):
+            break
+    return spans, latest if end is None else end
 
 
 def _of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float]:

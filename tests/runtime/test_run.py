@@ -20,7 +20,8 @@ from launching import cli
 import fedsim
 from fedsim.errors import Diverged, InputError
 from fedsim.results.comparison.conclusion import conclusion
-from fedsim.results.figures.draw import draw_partition, partition_of
+from fedsim.results.figures.draw import draw_partition
+from fedsim.results.plots import preview
 from fedsim.results.recorder import Recorder, read_metrics
 from fedsim.scenario.load import load_study
 from fedsim.study.pending import read_pending_run, write_pending_run
@@ -400,11 +401,11 @@ def test_the_partition_is_drawn_beside_the_metrics(tmp_path):
         "schedule": {"horizon": 1},
     }
     with_data = fedsim.run(given, folder=tmp_path / "data")
-    assert [file.name for file in partition_of(with_data)] == ["partition.png"]
-    (drawn,) = draw_partition(with_data.facts["problem"]["partition"], tmp_path / "partition.svg")
+    assert preview(with_data)[-1].name == "partition.png"
+    (drawn,) = draw_partition(with_data, tmp_path / "partition.svg")
     assert "setosa" in drawn.read_text()
     without = fedsim.run({**given, "problem": {"kind": "quadratic"}}, folder=tmp_path / "none")
-    assert partition_of(without) == []
+    assert draw_partition(without, tmp_path / "none.svg") is None
 
 
 def test_variants_that_cost_the_same_are_not_called_cheaper(tmp_path):

@@ -56,7 +56,7 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
         return _reported(lines)
     values = {run.folder: value_of(run, by) for line in lines for run in line.runs}
     if not any(values.values()):
-        known = _keys(run for line in lines for run in line.runs[:1])
+        known = [FOLDER, *dict.fromkeys(key for line in lines for key, _ in nested(line.runs[0].settings))]
         raise InputError(
             f"{command}: no run has the key {by!r}{did_you_mean(by, known)}. Give {FOLDER!r}, or a key of the scenario"
             " such as topology.n."
@@ -113,7 +113,9 @@ def value_of(run: Result, key: str) -> Leaves:
         for part in key.split("."):
             value = value.get(part) if isinstance(value, Mapping) else None
         if value is not None:
-            return dict(_leaves(key.rpartition(".")[2], value))
+            return {
+                name.rpartition(".")[2]: leaf for name, leaf in nested({key: value}) if not isinstance(leaf, Mapping)
+            }
     return {}
 
 
@@ -143,12 +145,12 @@ def _named(lines: Sequence[_Line], groups: Sequence[Sequence[_Line]] = ()) -> Li
     return found
 
 
-def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
-    if not isinstance(value, Mapping):
-        yield name, value
-        return
-    for key, part in value.items():
-        yield from _leaves(str(key), part)
+def nested(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield every dotted key with its value. A section comes before its own keys."""
+    for key, value in section.items():
+        yield f"{above}{key}", value
+        if isinstance(value, Mapping):
+            yield from nested(value, f"{above}{key}.")
 
 
 def _titles(by: str, values: Mapping[Path, Leaves]) -> dict[Path, str]:
@@ -195,15 +197,3 @@ def _without(name: str, said: set[str]) -> str:
     pieces = SEPARATOR.split(name)  # texts, with a separator between two
     kept = [place for place in range(0, len(pieces), 2) if pieces[place] not in said]
     return pieces[kept[0]] + "".join(pieces[k - 1] + pieces[k] for k in kept[1:]) if kept else name
-
-
-def _keys(runs: Iterable[Result]) -> list[str]:
-    """Return every key that one can group by."""
-
-    def below(section: Mapping[str, Any], above: str) -> Iterator[str]:
-        for key, part in section.items():
-            yield f"{above}{key}"
-            if isinstance(part, Mapping):
-                yield from below(part, f"{above}{key}.")
-
-    return [FOLDER, *dict.fromkeys(key for run in runs for key in below(run.settings, ""))]

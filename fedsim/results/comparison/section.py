@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 
@@ -28,3 +29,13 @@ class Section:
             return self.head
         above = [text for text, width in self.spans for _ in range(width)]
         return [self.head[0], *(f"{text}, {head}" for text, head in zip(above, self.head[1:], strict=True))]
+
+
+def split_columns(widths: Sequence[int], room: int) -> list[list[int]]:
+    """Return the columns of each part of a table that is too wide. Every part begins with column 0."""
+    parts = [[0]]
+    for column in range(1, len(widths)):
+        if len(parts[-1]) > 1 and sum(widths[k] for k in (*parts[-1], column)) > room:
+            parts.append([0])
+        parts[-1].append(column)
+    return parts

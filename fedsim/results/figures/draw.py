@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -48,24 +48,13 @@ def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out:
         return save(figure, out)
 
 
-def partition_of(result: Result | StudyResult) -> list[Path]:
-    """Draw the partition of the data of a (study's first) run as `plots/partition.png`, if there is one."""
-    drawn = plot_partition(result, result.folder / "plots" / "partition.png")
-    return [] if drawn is None else drawn
-
-
-def plot_partition(result: Result | StudyResult, out: Path, width: Width | None = None) -> Drawing | None:
-    """Draw the partition of a (study's first) run. Return None if there is none, or if there are too many nodes."""
+def draw_partition(result: Result | StudyResult, out: Path, width: Width | None = None) -> Drawing | None:
+    """Draw the records per node of a first run, stacked by class. Return None if there are none, or too many nodes."""
     facts = result.runs[0].facts.get("problem", {}).get("partition")
-    return draw_partition(facts, out, width) if facts else None
-
-
-def draw_partition(facts: dict[str, Any], out: Path, width: Width | None = None) -> Drawing | None:
-    """Draw the records per node, stacked by class, from the counts in `run.json`. Return None for too many nodes."""
+    if not facts or len(facts["counts"]) > MANY:
+        return None
     # The columns are the node, its number of records, and that of each class.
     table = np.array(facts["counts"], dtype=np.int64)
-    if len(table) > MANY:
-        return None
     classes, paper = facts["header"][2:], width is not None
     table, labels = (table[:, 2:], list(map(str, classes))) if classes else (table[:, 1:2], ["records"])
     shown = [as_label(label) for label in labels] if 1 < len(labels) <= len(CLASS_COLOURS) else []

@@ -187,14 +187,14 @@ class Drawing(list[Path]):
 def save(figure: Figure, out: Path, suffixes: Sequence[str] = (".png", ".svg"), notes: Sequence[str] = ()) -> Drawing:
     """Write the figure as one file if `out` has the suffix of a format, or else in all formats of `suffixes`."""
     from fedsim.results.figures.fonts import use_fonts, without_glyph_warnings
-    from fedsim.results.figures.log_ticks import write_powers
+    from fedsim.results.figures.log_ticks import set_log_ticks
 
     with writing(out.parent):
         out.parent.mkdir(parents=True, exist_ok=True)
     files = [out] if out.suffix in FORMATS else [out.parent / (out.name + suffix) for suffix in suffixes]
     undated = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}  # Without dates, equal results give equal files.
     use_fonts(figure)
-    write_powers(figure)
+    set_log_ticks(figure)
     with without_glyph_warnings():
         if len(files) > 1:
             figure.draw_without_rendering()

@@ -6,21 +6,12 @@ Labels are plain text, because matplotlib needs more time for formulas than for 
 from __future__ import annotations
 
 import math
-import re
 from typing import Any
 
 import numpy as np
-from matplotlib.ticker import Formatter, LogFormatterSciNotation, LogLocator, MaxNLocator, NullFormatter
+from matplotlib.ticker import EngFormatter, Formatter, LogLocator, MaxNLocator, NullFormatter
 
 RAISED = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
-
-
-class Powers(LogFormatterSciNotation):
-    """Writes powers of ten as text, such as `2×10⁻³`, instead of a formula."""
-
-    def __call__(self, x: float, pos: int | None = None) -> str:
-        found = re.fullmatch(r"\$\\mathdefault\{(?:(.+)\\times)?10\^\{(-?\d+)\}\}\$", super().__call__(x, pos))
-        return "" if found is None else f"{found[1] + '×' if found[1] else ''}10{found[2].translate(RAISED)}"
 
 
 class FewDecades(LogLocator):
@@ -52,17 +43,10 @@ class Numbers(Formatter):
         return power if factor == "1" else f"{factor}×{power}"
 
 
-def set_ticks(axis: Any) -> None:
-    """Choose the ticks and labels of the logarithmic `xaxis` or `yaxis` of a panel."""
-    axis.set_major_locator(FewDecades())
-    axis.set_major_formatter(Numbers())
-    axis.set_minor_formatter(NullFormatter())
-
-
-def write_powers(figure: Any) -> None:
-    """Replace the formulas on the logarithmic axes of a figure by plain text."""
-    for axis in (axis for axes in figure.axes for axis in (axes.xaxis, axes.yaxis)):
-        if isinstance(axis.get_major_formatter(), LogFormatterSciNotation):
-            axis.set_major_formatter(Powers())
-        if isinstance(axis.get_minor_formatter(), LogFormatterSciNotation):
-            axis.set_minor_formatter(Powers())
+def set_log_ticks(figure: Any) -> None:
+    """Choose the ticks and labels of all logarithmic axes of a figure."""
+    for axis in (axis for axes in figure.axes for axis in (axes.xaxis, axes.yaxis) if axis.get_scale() == "log"):
+        if not isinstance(axis.get_major_formatter(), EngFormatter):
+            axis.set_major_formatter(Numbers())
+        axis.set_major_locator(FewDecades())
+        axis.set_minor_formatter(NullFormatter())

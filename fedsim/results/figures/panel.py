@@ -66,19 +66,15 @@ class Panel:
         """Draw all lines, and choose the scales of the axes."""
         from matplotlib.ticker import EngFormatter, MaxNLocator
 
-        from fedsim.results.figures.log_ticks import set_ticks
-
         for name, runs in self.lines.items():
             draw_line(axis, observed(runs), self.metric, self.cost, label_of(name, runs), self.looks[name])
         for line in self.references():
             axis.plot(line.costs, line.values, line.style, color=line.colour, linewidth=1.0, label=line.label)
         if self.log_metric:
             axis.set_yscale("log")
-            set_ticks(axis.yaxis)
         if self.log_cost:
             # Clipped, the point at cost 0 would look like a long constant line.
             axis.set_xscale("log", nonpositive="mask")
-            set_ticks(axis.xaxis)
             # Some methods exchange a message before the start. Its tiny cost would take most of the axis.
             firsts = [run.column(self.cost)[1:2] for runs in self.lines.values() for run in observed(runs)]
             if starts := [float(first[0]) for first in firsts if first.any()]:

@@ -252,16 +252,16 @@ def test_counts_can_be_per_node(tmp_path):
 
 
 def test_powers_of_ten_are_text(tmp_path):
-    """Logarithmic axes say `10⁻²` and `3×10⁰` in letters, which can be searched; labels such as `10k` stay."""
+    """Logarithmic axes say `10⁻²` and `4×10⁻⁵` in letters, which can be searched; labels such as `10k` stay."""
     with panels(1, 2, (4, 2)) as (figure, axes):
-        for axis, values in zip(axes[0], ([1e-4, 1], [3, 9]), strict=True):
+        for axis, values in zip(axes[0], ([1e-4, 1], [3e-5, 9e-5]), strict=True):
             axis.plot([0, 1], values)
             axis.set_yscale("log")
         axes[0, 0].plot([1, 1e5], [1, 1])
         axes[0, 0].set_xscale("log")
         axes[0, 0].xaxis.set_major_formatter(EngFormatter(sep=""))
         (file,) = save(figure, tmp_path / "axes.svg")
-    assert {"10⁻²", "3×10⁰", "10k"} <= set(words(file))
+    assert {"10⁻²", "4×10⁻⁵", "10k"} <= set(words(file))
 
 
 @pytest.mark.parametrize(
