@@ -271,7 +271,7 @@ function drawTable() {
     box.style.accentColor = colourOf(variant);
     const cells = columns.slice(1).map(({ of }) => {
       const [, median, quartiles] = of(variant) ?? [null, "–", ""];
-      return make("td", { className: "number" }, median, make("small", {}, quartiles));
+      return make("td", { className: "number" }, median, make("small", {}, quartiles.replaceAll("-", "-\u2060")));
     });
     return make("tr", {}, make("th", { scope: "row" }, make("label", {}, box, variant.name)), ...cells);
   });
