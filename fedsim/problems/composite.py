@@ -9,15 +9,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Annotated, ClassVar
+from typing import Annotated, ClassVar
 
+import torch
 from pydantic import Field
 
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive
+from fedsim.api.rows import row_sums
 from fedsim.errors import InputError
-
-if TYPE_CHECKING:
-    import torch
 
 Bound = Annotated[float, Field(allow_inf_nan=True)]  # an infinite bound means no bound on this side
 
@@ -52,8 +51,6 @@ class Term(ABC):
 
 def soft(v: torch.Tensor, threshold: float) -> torch.Tensor:
     """Return `sign(v) max(|v| - threshold, 0)`. Zeros are +0.0, and nan stays nan."""
-    import torch
-
     shrunk = torch.sign(v) * (v.abs() - threshold)
     return torch.where(v.abs() <= threshold, torch.zeros_like(v), shrunk)
 
@@ -131,8 +128,6 @@ class GroupLasso(Term):
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Reduce the norm of every group by `step weight sqrt(size)`. Groups with a smaller norm become 0."""
-        import torch
-
         out = torch.empty_like(v)
         for columns, root, norm in self._groups(v):
             limit = step * self.weight * root
@@ -168,16 +163,12 @@ class MCP(Term):
         return 1.0 / self.g
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
-        import torch
-
         a = x.abs()
         flat = torch.full_like(a, 0.5 * self.g * self.weight**2)
         return row_sums(torch.where(a <= self.g * self.weight, self.weight * a - a * a / (2 * self.g), flat))
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Return `soft(v, step weight) / (1 - step/g)` for `|v|` up to `g weight`, otherwise v. It needs `step < g`."""
-        import torch
-
         _refuse_step(step, self.g, "mcp", "g")
         inner = soft(v, step * self.weight) / (1.0 - step / self.g)
         return torch.where(v.abs() <= self.g * self.weight, inner, v)
@@ -201,8 +192,6 @@ class SCAD(Term):
         return 1.0 / (self.a - 1.0)
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
-        import torch
-
         w, a, t = self.weight, self.a, x.abs()
         middle = (2 * a * w * t - t * t - w * w) / (2 * (a - 1))
         flat = torch.full_like(t, 0.5 * (a + 1) * w * w)
@@ -210,8 +199,6 @@ class SCAD(Term):
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Apply soft thresholding, a linear function or the identity, depending on |v|. It needs `step < a - 1`."""
-        import torch
-
         w, a = self.weight, self.a
         _refuse_step(step, a - 1.0, "scad", "a - 1")
         middle = ((a - 1) * v - torch.sign(v) * step * a * w) / (a - 1 - step)
@@ -279,8 +266,6 @@ class Ball(Term):
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Return `v min(1, radius / ||v||)`."""
-        import torch
-
         norm = row_sums(v * v).sqrt()
         inside = norm <= self.radius
         factor = torch.where(inside, torch.ones_like(norm), self.radius / torch.where(inside, 1.0, norm))
@@ -299,8 +284,6 @@ class OnTensors(Term):
     """
 
     def __init__(self, term: Term, names: Sequence[str], sizes: Sequence[int]) -> None:
-        import torch
-
         patterns = term.parameters or ("*",)
         for pattern in patterns:
             if not any(fnmatchcase(name, pattern) for name in names):
@@ -332,21 +315,10 @@ def rounding(x: torch.Tensor) -> float:
 
     With this tolerance, the mean of points on the boundary of a constraint is feasible.
     """
-    import torch
-
     return 64 * torch.finfo(x.dtype).eps
 
 
-def row_sums(values: torch.Tensor) -> torch.Tensor:
-    """Return the sum of each row, `[rows]`. The first call imports torch."""
-    from fedsim.api import rows
-
-    return rows.row_sums(values)
-
-
 def _indicator(inside: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
-    import torch
-
     return torch.where(inside, x.new_zeros(len(x)), torch.inf)
 
 

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
+from numpy.typing import NDArray
 
+from fedsim.api.problem import Problem
 from fedsim.api.ranges import Count, Finite, NonNegativeFloat
+from fedsim.problems.formula import Formula
 from fedsim.problems.parameters import Parameters
-
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
-    from fedsim.api.problem import Problem
 
 
 def waves(phase: float, *shape: int) -> NDArray[np.float64]:
@@ -42,10 +40,6 @@ class GameParameters(Parameters):
 
     def problem(self, n: int, seed: int, base: Path) -> Problem:
         """Return the problem for n nodes."""
-        import torch
-
-        from fedsim.problems.formula import Formula
-
         d, l2, w = self.dim, self.l2, torch.from_numpy(waves(self.phase, n, self.dim, self.dim + 2))
         eye = torch.eye(d, dtype=w.dtype)
         a, b, c = eye + w[..., :d] / 2, w[..., d], w[..., d + 1]
@@ -77,10 +71,6 @@ class AllocationParameters(Parameters):
 
     def problem(self, n: int, seed: int, base: Path) -> Problem:
         """Return the problem for n nodes."""
-        import torch
-
-        from fedsim.problems.formula import Formula
-
         w = torch.from_numpy(waves(self.phase, n, self.dim, 2))
         a, demand = 2 + w[..., 0], 1 + w[..., 1]
         price = -demand.sum(0) / (1 / a).sum(0)

@@ -6,18 +6,16 @@ import hashlib
 from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
+import torch
 
 from fedsim.api.problem import Nodes, Problem
 from fedsim.api.rows import alike
+from fedsim.data.partition import report
 from fedsim.data.record_lists import Parts
-
-if TYPE_CHECKING:
-    import torch
-
-    from fedsim.data.table import Data
+from fedsim.data.table import Data
 
 
 class HeldOut(Problem):
@@ -93,8 +91,6 @@ class HeldOut(Problem):
 
     def facts(self) -> dict[str, Any]:
         """Return the data set, sizes, and the table of the partition."""
-        from fedsim.data.partition import report
-
         table, names = report(self.parts, self.data), self.data.node_names
         shared = {"header": list(table.header), "counts": table.counts.tolist(), "sha256": table.sha256}
         return {

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
 
-if TYPE_CHECKING:
-    import torch
-
-    from fedsim.api.problem import Nodes, Problem
+from fedsim.api.problem import Nodes, Problem
 
 TOLERANCE, MOST = 1e-15, 200_000
 
@@ -21,8 +18,6 @@ def minimiser(problem: Problem, nodes: Nodes) -> torch.Tensor | None:
     The iteration stops when x no longer changes in double precision. The result is None if this needs too many steps,
     or if it never happens because the user has specified a too small L.
     """
-    import torch
-
     if problem.L is None or problem.mu is None or not problem.has_gradient:
         return None
     L, mu = float(problem.L[nodes].mean()), float(problem.mu[nodes].mean())

@@ -4,24 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
+import torch
 
 from fedsim.api.problem import Minibatch, Nodes, Problem, Training, goal_of
 from fedsim.api.rows import count_nonzeros
+from fedsim.problems.composite import Nothing, OnTensors, Term
 from fedsim.problems.minimiser import minimiser
-
-if TYPE_CHECKING:
-    import torch
-
-    from fedsim.problems.composite import Term
 
 
 def with_term(problem: Problem, term: Term | None) -> Problem:
     """Return the problem with the composite term, or unchanged if there is none."""
-    from fedsim.problems.composite import Nothing, OnTensors
-
     if term is None or isinstance(term, Nothing):
         return problem
     if term.parameters is not None:

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
 
+from fedsim.api.problem import Problem
 from fedsim.api.ranges import NonNegativeFloat
+from fedsim.data.record_lists import Parts
+from fedsim.data.table import Data
 from fedsim.errors import InputError
+from fedsim.problems.formula import Formula
 from fedsim.problems.parameters import Records
-
-if TYPE_CHECKING:
-    from fedsim.api.problem import Problem
-    from fedsim.data.record_lists import Parts
-    from fedsim.data.table import Data
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,10 +32,6 @@ class TuningParameters(Records):
 
     def from_records(self, data: Data, parts: Parts, seed: int) -> Problem:
         """Return the problem."""
-        import torch
-
-        from fedsim.problems.formula import Formula
-
         if min(map(len, parts)) < 2:
             raise InputError("problem.partition: a node has only one record. Give every node at least two")
         if data.task != "regression":
