@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from fedsim.algorithms.gossip import AcceleratedGossip
+from fedsim.algorithms.gossip import AcceleratedGossip, RandomisedGossip
 from fedsim.api.algorithm import Constant, DynamicsAlgorithm, Sampling, Setting
 from fedsim.api.dynamics import Dynamics
 from fedsim.api.ranges import Fraction
@@ -94,17 +94,7 @@ class GossipSGD(DynamicsAlgorithm):
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return the dynamics of x and, with momentum, of the buffer b."""
-        table = Dynamics(
-            variables=("x",),
-            flow=np.zeros((1, 1)),
-            point=np.ones(1),
-            residual=np.zeros(1),
-            gradient_jump=np.array([-self.step]),
-            message=np.ones(1),
-            gossip_jump=np.array([-0.5]),
-            start=np.array([[1.0, 0, 0]]),
-            output=np.ones(1),
-        )
+        table = replace(RandomisedGossip().dynamics(setting), gradient_jump=np.array([-self.step]), node_clocks=True)
         return with_momentum(table, self.step, self.momentum)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:

@@ -90,9 +90,8 @@ class ADOMPlus(SyncAlgorithm):
         else:
             smallest, largest = setting.laplacian_eigenvalues
             chi = max(1.0, largest / smallest)
-        if (
-            self.multi_consensus and setting.mixing_changes
-        ):  # Mixing several times with the same matching has no further effect.
+        # Mixing several times with the same matching has no further effect.
+        if self.multi_consensus and setting.mixing_changes:
             setting.require(f"{self.called} with multi_consensus", "fixed mixing")
         T = math.ceil(chi * math.log(2) - 1e-12) if self.multi_consensus else 1
         chi = 2.0 if T > 1 else chi

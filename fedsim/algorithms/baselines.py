@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -76,10 +76,6 @@ class LocalOnly(OnGradients):
         """Take the local steps of one round."""
         trained = self.train(s.x, k, f, rng, None, Memory(s.moments, s.steps))
         return LocalState(trained.x, trained.moments, s.steps + trained.steps)
-
-    def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
-        """Return each client's own model."""
-        return s.x
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,15 +8,12 @@ from typing import Any, ClassVar, Literal
 
 import torch
 
-from fedsim.algorithms import optimisers
-from fedsim.algorithms.dproxsgt import nonzeros, step_constants
-from fedsim.algorithms.optimisers import PLAIN, UpdateRule
+from fedsim.algorithms.dproxsgt import WithUpdateRule
 from fedsim.algorithms.steps import clipped, quality_constants
-from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Sampling, Setting, SyncAlgorithm
+from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Setting
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Positive, Share
 from fedsim.api.requests import Mix, Rows
-from fedsim.api.step_sizes import StepSize
 from fedsim.api.traits import Traits
 from fedsim.compression.compressors import Compression, Compressor, Quality, Sign, TopK, compressed
 from fedsim.errors import InputError
@@ -27,14 +24,10 @@ GAMMA = 0.5  # gossip step size for fine compressors
 
 
 @dataclass(frozen=True)
-class Compressed(SyncAlgorithm):
+class Compressed(WithUpdateRule):
     """Base of methods with compressed messages and a gossip step on public copies.
 
     Attributes:
-        eta: step size, a number or a schedule.
-        optimiser: rule for the steps of size `eta`. The default is plain steps. `{kind: sgd}` has the options momentum,
-            nesterov and weight_decay. `{kind: adam}` and `{kind: adamw}` are available, too.
-        batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
         clip: largest norm of a gradient. Longer gradients are scaled down. By default, there is no limit.
         compress: compressor of the messages, such as `{kind: top_k, ratio: 0.1}`. The default keeps the largest 30 % of
             the entries.
@@ -42,9 +35,6 @@ class Compressed(SyncAlgorithm):
 
     needs: ClassVar[tuple[str, ...]] = ("edges", "mixing", "fixed mixing")
 
-    eta: StepSize
-    optimiser: UpdateRule = PLAIN
-    batch: Sampling | None = None
     clip: Positive | None = None
     compress: Compression = TOP
     _sizes: tuple[int, ...] = field(default=(), init=False, repr=False)
@@ -62,8 +52,7 @@ class Compressed(SyncAlgorithm):
 
         With `gamma: auto`, fedsim scales an unbiased compressor to a contraction if it is too coarse for any gamma.
         """
-        fitted = super().resolve(setting).derived(optimiser=optimisers.fitted(self.optimiser, setting.problem))
-        sizes = tuple(setting.tensor_sizes)
+        resolved, sizes = super().resolve(setting), tuple(setting.tensor_sizes)
         values: dict[str, Any] = {}
         unscaled: dict[str, Any] = {}
         scaled = []
@@ -81,7 +70,7 @@ class Compressed(SyncAlgorithm):
         if scaled:
             # Both messages may share one compressor. It stays unscaled for a message whose gamma is set.
             values = unscaled | values
-        return fitted.derived(**values, _sizes=sizes, _scaled=tuple(dict.fromkeys(scaled)))
+        return resolved.derived(**values, _sizes=sizes, _scaled=tuple(dict.fromkeys(scaled)))
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a note for each scaled compressor, and for each gamma that is too large for its compressor."""
@@ -103,7 +92,7 @@ class Compressed(SyncAlgorithm):
         of_y = getattr(self, "compress_y", None)
         kept = quality_constants(self.compress.quality(self._sizes), " of x" if of_y else "")
         kept += quality_constants(of_y.quality(self._sizes), " of y") if of_y else ()
-        return (*step_constants(self.eta, setting), *gammas, *kept)
+        return (*super().constants(setting), *gammas, *kept)
 
     async def _tell(
         self, who: Compressor, v: torch.Tensor, copy: torch.Tensor, rng: Draws, name: str
@@ -236,9 +225,6 @@ class CDProxSGT(Compressed):
         x = half + float(self.gamma_x) * (x_sum - x_hat)
         return CDProxSGTState(x, y, g, x_hat, y_hat, half, moments)
 
-    def state_metrics(self, s: CDProxSGTState, f: Oracle) -> Mapping[str, torch.Tensor]:
-        return nonzeros(s.half, s.x, f)
-
 
 @dataclass
 class ChocoState:
@@ -299,9 +285,6 @@ class ChocoSGD(Compressed):
         half = f.prox(u, self.eta)
         x_hat, x_sum = await self._tell(self.compress, half, s.x_hat, rng, "compress x")
         return ChocoState(half + float(self.gamma) * (x_sum - x_hat), x_hat, half, moments)
-
-    def state_metrics(self, s: ChocoState, f: Oracle) -> Mapping[str, torch.Tensor]:
-        return nonzeros(s.half, s.x, f)
 
 
 @dataclass

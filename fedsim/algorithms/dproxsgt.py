@@ -5,12 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal, Self
 
 import torch
 
-from fedsim.algorithms import optimisers
-from fedsim.algorithms.optimisers import PLAIN, UpdateRule
+from fedsim.algorithms.optimisers import PLAIN, UpdateRule, fitted
 from fedsim.algorithms.steps import clipped
 from fedsim.algorithms.variance_reduction import PLAIN as PLAIN_GRADIENT
 from fedsim.algorithms.variance_reduction import Estimator
@@ -20,6 +19,35 @@ from fedsim.api.requests import Mean, Mix, Rows
 from fedsim.api.rows import count_nonzeros
 from fedsim.api.step_sizes import StepSize
 from fedsim.api.traits import Traits
+
+
+@dataclass(frozen=True)
+class WithUpdateRule(SyncAlgorithm):
+    """Base of methods on graphs that take steps of the size `eta` with an optimiser, often followed by a prox.
+
+    Attributes:
+        eta: step size, a number or a schedule.
+        optimiser: rule for the steps of size `eta`. The default is plain steps. The alternatives are `{kind: sgd}` with
+            the options momentum, nesterov and weight_decay, `{kind: adam}` and `{kind: adamw}`.
+        batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
+    """
+
+    needs: ClassVar[tuple[str, ...]] = ("edges", "mixing")
+
+    eta: StepSize
+    optimiser: UpdateRule = PLAIN
+    batch: Sampling | None = None
+
+    def resolve(self, setting: Setting) -> Self:
+        """Find the tensors that the optimiser treats differently."""
+        return super().resolve(setting).derived(optimiser=fitted(self.optimiser, setting.problem))
+
+    def constants(self, setting: Setting) -> tuple[Constant, ...]:
+        return step_constants(self.eta, setting)
+
+    def state_metrics(self, s: Any, f: Oracle) -> Mapping[str, torch.Tensor]:
+        """Return the numbers of nonzero coordinates, if the state has the models before mixing as `half`."""
+        return nonzeros(s.half, s.x, f) if "half" in vars(s) else {}
 
 
 @dataclass
@@ -44,7 +72,7 @@ class TrackedState:
 
 
 @dataclass(frozen=True)
-class DProxSGT(SyncAlgorithm):
+class DProxSGT(WithUpdateRule):
     """Decentralised proximal gradient tracking with stochastic gradients.
 
     Use it for problems with a non-smooth term, such as an l1 penalty, and for nodes with different data. It minimises
@@ -61,7 +89,6 @@ class DProxSGT(SyncAlgorithm):
     is 0 at all neighbours.
 
     Attributes:
-        eta: step size, a number or a schedule.
         optimiser: rule for the steps of x along y. The default is plain steps. The alternatives are `{kind: sgd}` with
             the options momentum, nesterov and weight_decay, `{kind: adam}` and `{kind: adamw}`.
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records,
@@ -89,28 +116,21 @@ class DProxSGT(SyncAlgorithm):
     kind: ClassVar[str] = "dproxsgt"
     traits: ClassVar[Traits | None] = Traits("2 dim", exact=True, assumes="smooth", changing=True)
     paper: ClassVar[str] = "Yan et al., ICML 2023, Algorithm 1"
-    needs: ClassVar[tuple[str, ...]] = ("edges", "mixing")
     proximal: ClassVar[bool] = True
 
-    eta: StepSize
-    optimiser: UpdateRule = PLAIN
-    batch: Sampling | None = None
     order: Literal["atc", "semi_atc", "diging"] = "atc"
     estimator: Estimator = PLAIN_GRADIENT
     gossip: Count | Auto = 1
     clip: Positive | None = None
     final: Literal["none", "prox"] = "none"
 
-    def resolve(self, setting: Setting) -> DProxSGT:
+    def resolve(self, setting: Setting) -> Self:
         """Replace `gossip: auto` by `ceil(1 / (1 - rho))`."""
-        fitted = super().resolve(setting).derived(optimiser=optimisers.fitted(self.optimiser, setting.problem))
+        resolved = super().resolve(setting)
         if self.gossip != 1:  # mixing twice with the same random matching has no further effect
             setting.require(f"{self.kind} with several mixings per exchange", "fixed mixing")
         rounds = math.ceil(1.0 / setting.mixing_gap - 1e-9) if self.gossip == "auto" else self.gossip
-        return fitted.derived(gossip=rounds, estimator=self.estimator.resolve(setting, self.batch))
-
-    def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        return step_constants(self.eta, setting)
+        return resolved.derived(gossip=rounds, estimator=self.estimator.resolve(setting, self.batch))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackedState:
         """Start trackers and gradients at 0. Nothing is sent, and only an estimator's state needs gradients."""
@@ -150,9 +170,6 @@ class DProxSGT(SyncAlgorithm):
         for _ in range(self.gossip):
             v = await Mix(v)
         return v
-
-    def state_metrics(self, s: TrackedState, f: Oracle) -> Mapping[str, torch.Tensor]:
-        return nonzeros(s.half, s.x, f)
 
     async def final_model(self, s: TrackedState, f: Oracle) -> torch.Tensor:
         """Return x, or the result of a proximal step from the means."""

@@ -97,16 +97,8 @@ class WithServer(SyncAlgorithm):
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a note if the scenario has a graph, because clients of a server do not use it."""
-        unused = (
-            ("clients only communicate with the server, so the edges of the graph are not used",)
-            if len(setting.edges)
-            else ()
-        )
-        return (*super().notes(setting), *unused)
-
-    def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
-        """Return the server's point for every client."""
-        return s.x.expand(len(f.nodes), -1)
+        unused = "clients only communicate with the server, so the edges of the graph are not used"
+        return (*super().notes(setting), unused) if len(setting.edges) else super().notes(setting)
 
     async def begin(self, x0: torch.Tensor, f: Oracle) -> torch.Tensor:
         """Return the server's first point `[1, dim]`: the common start, or the mean of the clients' starts."""

@@ -259,7 +259,23 @@ class FZooS(Federated):
         else:
             own, wide = self._weights(x, s, s.scale, clients)
             new, scale, mean = await self._average(x, own, s, clients, f)
-        return self._next(s, new, own, mean, scale, wide, clients, f)
+        here = torch.full((1, f.n), f.cohort is None)
+        if f.cohort is not None:
+            here[0, torch.from_numpy(f.cohort)] = True
+        raised = clients.per_row(lambda _, h: torch.tensor(h.raised), torch.zeros_like(s.raised))
+        return FZooSState(
+            x=new,
+            seed=s.seed,
+            counts=torch.from_numpy(clients.counts)[None],
+            here=here,
+            points=clients.points,
+            values=clients.values,
+            delta=(mean - own).double(),
+            own=None if s.own is None else own.double(),
+            scale=scale,
+            wide=wide,
+            raised=s.raised + raised,
+        )
 
     async def _catch_up(self, s: FZooSState, f: Oracle) -> None:
         """Count the download of x for participating clients that missed the last round and therefore do not know x."""
@@ -331,7 +347,8 @@ class FZooS(Federated):
         likelihoods = self._likelihoods(clients, x)
         mean = await self.mean(torch.cat([x, additional, likelihoods], dim=1).to(s.x.dtype), f)
         to, others, joint = mean.split([part.shape[1] for part in (x, additional, likelihoods)], dim=1)
-        return await self.guarded(to.clone(), s.x, f), self._scales(joint[0], s, x.shape[1]), others
+        scale = torch.full_like(s.scale, best(joint[0].double(), x.shape[1])) if self.length_scale == "fit" else s.scale
+        return await self.guarded(to.clone(), s.x, f), scale, others
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
         """Return the clients' likelihoods of 16 length scales `[rows, 16]`, or `[rows, 0]` if there is no joint fit."""
@@ -339,10 +356,6 @@ class FZooS(Federated):
         if self.length_scale != "fit":
             return sent
         return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), sent)
-
-    def _scales(self, joint: torch.Tensor, s: FZooSState, dim: int) -> torch.Tensor:
-        """Return the length scales `[rows]`."""
-        return torch.full_like(s.scale, best(joint.double(), dim)) if self.length_scale == "fit" else s.scale
 
     def _ask_around(self, new: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws) -> None:
         """Query the server's point, and points around it within half of the client's mean drift."""
@@ -391,33 +404,3 @@ class FZooS(Federated):
 
     def _history(self, points: torch.Tensor, values: torch.Tensor, count: int) -> History:
         return History(points, values, count, self.window, self.noise, self.noise_level)
-
-    def _next(
-        self,
-        s: FZooSState,
-        new: torch.Tensor,
-        own: torch.Tensor,
-        mean: torch.Tensor,
-        scale: torch.Tensor,
-        wide: torch.Tensor,
-        clients: Clients,
-        f: Oracle,
-    ) -> FZooSState:
-        """Return the next state."""
-        here = torch.full((1, f.n), f.cohort is None)
-        if f.cohort is not None:
-            here[0, torch.from_numpy(f.cohort)] = True
-        raised = clients.per_row(lambda _, h: torch.tensor(h.raised), torch.zeros_like(s.raised))
-        return FZooSState(
-            x=new,
-            seed=s.seed,
-            counts=torch.from_numpy(clients.counts)[None],
-            here=here,
-            points=clients.points,
-            values=clients.values,
-            delta=(mean - own).double(),
-            own=None if s.own is None else own.double(),
-            scale=scale,
-            wide=wide,
-            raised=s.raised + raised,
-        )

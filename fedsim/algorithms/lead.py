@@ -90,9 +90,8 @@ class LEAD(GradientMethod):
         fitted = super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes), _common=setting.common_start)
         omega = self.compress.usual_omega(fitted._sizes)
         if omega is None:
-            return fitted.derived(
-                **{name: value for name, value in PAPER.items() if field_values(self)[name] == "auto"}
-            )
+            automatic = {name: value for name, value in PAPER.items() if field_values(self)[name] == "auto"}
+            return fitted.derived(**automatic)
         if self.gamma == "auto":
             fitted = fitted.derived(gamma=stable_gamma(omega, self.step, setting))
         return fitted if self.alpha != "auto" else fitted.derived(alpha=min(0.5, 1 / (1 + omega)))
@@ -109,14 +108,8 @@ class LEAD(GradientMethod):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step sizes and the quality of the compressor."""
         quality = quality_constants(self.compress.quality(setting.tensor_sizes))
-        steps = [
-            Constant(
-                name,
-                float(field_values(self)[name]),
-                "from the scenario, or the largest value that suits the compressor",
-            )
-            for name in PAPER
-        ]
+        origin = "from the scenario, or the largest value that suits the compressor"
+        steps = [Constant(name, float(field_values(self)[name]), origin) for name in PAPER]
         return *super().constants(setting), *steps, *quality
 
     def notes(self, setting: Setting) -> tuple[str, ...]:

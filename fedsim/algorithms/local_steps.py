@@ -121,9 +121,8 @@ class ProxSkip(BoundedStep):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step sizes and the probability of an exchange."""
         assert self.probability != "auto"
-        return *super().constants(setting), Constant(
-            "p", self.probability, "given, or sqrt(eta mu / (1 - lambda_2(V)))"
-        )
+        probability = Constant("p", self.probability, "given, or sqrt(eta mu / (1 - lambda_2(V)))")
+        return *super().constants(setting), probability
 
     async def round(self, s: DualState, k: int, f: Oracle, rng: Draws) -> DualState:
         """Run one round: one gradient, and in selected rounds one mixing step."""

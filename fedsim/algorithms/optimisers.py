@@ -40,6 +40,10 @@ class _Rule(ABC):
 
     _skipped: Places = field(default=(), init=False, repr=False)
 
+    def constants(self) -> tuple[Constant, ...]:
+        """Return constants that tell which parameters are trained in a special way."""
+        return ()
+
     def __call__(
         self,
         x: torch.Tensor,
@@ -106,10 +110,6 @@ class SGD(_Rule):
     nesterov: bool = False
     weight_decay: NonNegativeFloat = 0.0
 
-    def constants(self) -> tuple[Constant, ...]:
-        """Return nothing, because all parameters are trained in the same way."""
-        return ()
-
     def start(self, x: torch.Tensor) -> Moments:
         """Return a momentum buffer of 0 `[rows, 1, dim]`, or None without momentum."""
         return torch.zeros_like(x)[:, None] if self.momentum else None
@@ -163,10 +163,6 @@ class Adam(_Rule):
     _biases: Places = field(default=(), init=False, repr=False)
     _counts: bool = field(default=False, init=False, repr=False)
 
-    def constants(self) -> tuple[Constant, ...]:
-        """Return nothing, because all parameters are trained in the same way."""
-        return ()
-
     def start(self, x: torch.Tensor) -> Moments:
         """Return the means of gradients and squared gradients, which start at 0, `[rows, 2, dim]`.
 
@@ -180,7 +176,7 @@ class Adam(_Rule):
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
-        step, missing = _warmed_up(step, self.warm_up_steps, k, x), _missing_of(self, k, x)
+        step, missing = _warmed_up(step, self.warm_up_steps, k, x), _bias_corrections(self, k, x)
         after = _rows_for(x, moments[:, 0], reuse)
         new = moments if reuse else moments.new_empty(moments.shape)
         for part in parts(after):
@@ -279,7 +275,7 @@ class Muon(_Rule):
             if self.weight_decay:
                 point = point - step * self.weight_decay * point
             torch.sub(point, 0.2 * max(rows, columns) ** 0.5 * step * change, out=after[:, part])
-        place, missing = dim, _missing_of(self, k, x)
+        place, missing = dim, _bias_corrections(self, k, x)
         for other in self._others(dim):
             for part in parts(x[:, other]):
                 here = slice(other.start + part.start, other.start + part.stop)
@@ -366,21 +362,14 @@ def _warmed_up(step: Step, steps: int, k: Number, like: torch.Tensor) -> Step:
     return step * ((k + 1).double() / steps).clamp(max=1.0).to(like)
 
 
-def _missing(beta: float, k: Number, like: torch.Tensor) -> float | torch.Tensor:
-    """Return the bias correction `1 - beta^(k + 1)`.
-
-    It is computed row by row, because vectorised powers are not identical bit for bit.
-    """
+def _bias_corrections(options: Adam | Muon, k: Number, like: torch.Tensor) -> tuple[Step, Step]:
+    """Return `1 - beta^(k + 1)` for the mean gradient and for the mean squared gradient."""
     if isinstance(k, int):
-        return 1.0 - beta ** (k + 1)
-    return torch.tensor([1.0 - beta ** (count + 1) for count in k[:, 0].tolist()], dtype=torch.float64)[:, None].to(
-        like
-    )
-
-
-def _missing_of(options: Adam | Muon, k: Number, like: torch.Tensor) -> tuple[Step, Step]:
-    """Return the bias corrections of the mean gradient and of the mean squared gradient."""
-    return _missing(options.beta1, k, like), _missing(options.beta2, k, like)
+        return 1.0 - options.beta1 ** (k + 1), 1.0 - options.beta2 ** (k + 1)
+    # Vectorised powers would not be identical bit for bit.
+    rows = [_bias_corrections(options, count, like) for count in k[:, 0].tolist()]
+    both = torch.tensor(rows, dtype=torch.float64).view(-1, 2).to(like)
+    return both[:, :1], both[:, 1:]
 
 
 AnyOptimiser = TypeVar("AnyOptimiser", bound=SGD | Adam | Muon)

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Literal
 
 import torch
 
-from fedsim.api.algorithm import Constant, Oracle, Setting, SyncAlgorithm
+from fedsim.api.algorithm import Constant, Setting, SyncAlgorithm
 from fedsim.api.frozen import field_values
 from fedsim.api.privacy import Planned, refuse_contradictions
 from fedsim.api.requests import Mean
@@ -81,24 +81,17 @@ class PrivateAlgorithm(SyncAlgorithm):
         """Return the server's first point `[1, dim]`: the common start, or the mean of the workers' starts."""
         return x0[:1].clone() if self._common else await Mean(x0)
 
-    def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
-        """Return the server's point for every worker."""
-        return s.x.expand(len(f.nodes), -1)
-
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the weight of one unit, and the noise of every kind of release."""
         weight = Constant("unit weight", setting.unit_weight, f"largest weight of one {self.unit} in the objective")
-        if setting.privacy is None:
+        p = setting.privacy
+        if p is None:
             return (weight,)
         plan = self.plan(setting)
-        z = multipliers(setting.privacy, plan)
-        counts = {kind.name: kind.count for kind in plan}
-        p = setting.privacy
-        how = (
-            "from the scenario"
-            if p.epsilon is None
-            else f"as epsilon = {p.epsilon:g} needs ({p.calibration} calibration)"
-        )
+        z, counts = multipliers(p, plan), {kind.name: kind.count for kind in plan}
+        how = "from the scenario"
+        if p.epsilon is not None:
+            how = f"as epsilon = {p.epsilon:g} needs ({p.calibration} calibration)"
         found = [
             Constant(f"z {name}", value, f"noise over sensitivity of {counts[name]} releases, {how}")
             for name, value in z.items()

@@ -8,8 +8,8 @@ from typing import ClassVar, Literal, Self
 
 import torch
 
-from fedsim.algorithms.dproxsgt import nonzeros, step_constants
-from fedsim.algorithms.optimisers import PLAIN, ModelUpdateRule, UpdateRule, fitted
+from fedsim.algorithms.dproxsgt import WithUpdateRule, nonzeros, step_constants
+from fedsim.algorithms.optimisers import PLAIN, ModelUpdateRule, fitted
 from fedsim.algorithms.steps import clipped
 from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Sampling, Setting, SyncAlgorithm
 from fedsim.api.ranges import Count, Positive, Share
@@ -111,7 +111,7 @@ class HalfState:
 
 
 @dataclass(frozen=True)
-class DecentralizedSGD(SyncAlgorithm):
+class DecentralizedSGD(WithUpdateRule):
     """Decentralised SGD (D-PSGD): nodes take a gradient step, then average their models with their neighbours.
 
     Use it as the standard baseline on a graph. If the problem has a non-smooth term, it takes a proximal step:
@@ -122,10 +122,6 @@ class DecentralizedSGD(SyncAlgorithm):
     eta.
 
     Attributes:
-        eta: step size, a number or a schedule.
-        optimiser: rule for the steps of size `eta`. The default is plain steps. The alternatives are `{kind: sgd}` with
-            the options momentum, nesterov and weight_decay, `{kind: adam}` and `{kind: adamw}`.
-        batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
         clip: largest norm of a gradient. Longer gradients are scaled down. By default, there is no limit.
         order: `step_first` is the formula above. `mix_first` is `x = W x - eta g`, the formula of the paper, which has
             no proximal step.
@@ -137,20 +133,10 @@ class DecentralizedSGD(SyncAlgorithm):
     kind: ClassVar[str] = "decentralized_sgd"
     traits: ClassVar[Traits | None] = Traits("dim", exact=False, assumes="smooth", changing=True)
     paper: ClassVar[str] = "Lian et al., NeurIPS 2017, Algorithm 1"
-    needs: ClassVar[tuple[str, ...]] = ("edges", "mixing")
     proximal: ClassVar[bool] = True
 
-    eta: StepSize
-    optimiser: UpdateRule = PLAIN
-    batch: Sampling | None = None
     clip: Positive | None = None
     order: Literal["step_first", "mix_first"] = "step_first"
-
-    def resolve(self, setting: Setting) -> Self:
-        return super().resolve(setting).derived(optimiser=fitted(self.optimiser, setting.problem))
-
-    def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        return step_constants(self.eta, setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> HalfState:
         return HalfState(x0, x0, self.optimiser.start(x0))
@@ -163,9 +149,6 @@ class DecentralizedSGD(SyncAlgorithm):
         x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last.missing)
         half = f.prox(x, self.eta)
         return HalfState(half if mix_first else await Mix(half), half, moments)
-
-    def state_metrics(self, s: HalfState, f: Oracle) -> Mapping[str, torch.Tensor]:
-        return nonzeros(s.half, s.x, f)
 
 
 @dataclass

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import fields, replace
 from inspect import signature
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -17,7 +17,7 @@ from fedsim.data.files import Arrays, TaskKey
 from fedsim.data.partition import Iid, Node, shared_out
 from fedsim.data.record_lists import Parts
 from fedsim.data.source import LoadContext, Source
-from fedsim.data.table import flat
+from fedsim.data.table import Data, flat
 from fedsim.errors import InputError
 from fedsim.problems.network import ModuleParameters
 from fedsim.problems.parameters import (
@@ -30,9 +30,6 @@ from fedsim.problems.parameters import (
     takes_sizes,
 )
 from fedsim.problems.regularised import with_term
-
-if TYPE_CHECKING:
-    from fedsim.data.table import Data
 
 TASKS: dict[str, TaskKey] = {  # how a problem interprets labels that could be classes or numbers
     **dict.fromkeys(("least_squares", "ridge"), "regression"),

@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, cached_property
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -21,16 +21,13 @@ from fedsim.api.problem import CompiledObjective, Minibatch, Nodes, Predictions,
 from fedsim.components.kernels import njit
 from fedsim.data.record_lists import Parts, RecordLists
 from fedsim.data.records import size_of_numbers
-from fedsim.data.table import part
+from fedsim.data.table import Data, part
 from fedsim.errors import InputError, RunError
 from fedsim.problems.analytic.extreme_constants import MANY, SMALL, eigenvalue_bounds, largest
 from fedsim.problems.analytic.record_sums import dot
+from fedsim.problems.dense_per_record import DenseRecords, Layer, OutputGradient
 from fedsim.problems.held_out import HeldOut
 from fedsim.problems.weights import Weights, intercept_under, scale_of
-
-if TYPE_CHECKING:
-    from fedsim.data.table import Data
-    from fedsim.problems.dense_per_record import DenseRecords, OutputGradient
 
 _reals, _ints = types.Array(types.float64, 1, "C"), types.Array(types.int64, 1, "C")
 _rows, _drawn = types.Array(types.float64, 2, "C"), types.Array(types.int64, 2, "C")
@@ -158,7 +155,7 @@ class RecordsProblem(HeldOut, CompiledProblem):
         else:
             self._reals = np.empty(size_of_numbers(total, d, self.n))
             self._reals[: total * d] = (data.features if in_order else data.features[lists.records]).reshape(-1)
-        self.features = self._reals[: total * d].reshape(total, d)
+        self.features, self.dim = self._reals[: total * d].reshape(total, d), d
         self.labels = self._reals[total * d : total * d + total]
         self.labels[:] = labels if in_order else labels[lists.records]
         if in_order:
@@ -266,8 +263,6 @@ class RecordsProblem(HeldOut, CompiledProblem):
 
     def dense(self, outputs: int, output_gradient: OutputGradient, labels: NDArray[Any]) -> DenseRecords:
         """Return per-record gradients as those of one linear layer without bias."""
-        from fedsim.problems.dense_per_record import DenseRecords, Layer
-
         features, targets = torch.from_numpy(self.features), torch.from_numpy(np.ascontiguousarray(labels))
 
         def records(node: int, chosen: NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:

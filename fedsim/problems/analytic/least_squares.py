@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -17,11 +16,8 @@ from fedsim.errors import InputError, Unsupported
 from fedsim.problems.analytic.compiled import GRADIENT, LOSS, RecordsProblem, finish, penalty, place
 from fedsim.problems.analytic.extreme_constants import largest
 from fedsim.problems.analytic.record_sums import add_records, total_loss
+from fedsim.problems.dense_per_record import DenseRecords, square_slope
 from fedsim.problems.weights import Weights
-
-if TYPE_CHECKING:
-    from fedsim.problems.dense_per_record import DenseRecords
-
 
 RANK = float(np.finfo(np.float64).eps)  # rounding error of a singular value 0, divided by the size of the matrix
 LARGE = 1 << 20  # number of features of all records from which on the normal equations are tried first
@@ -77,7 +73,7 @@ class LeastSquares(RecordsProblem):
         if data.task != "regression":
             raise InputError(f"problem {kind}: data {data.name!r} has classes. Use numbers (task: regression)")
         super().__init__(data, data.labels, parts, l2, weights, penalise_bias)
-        self.kind, self.dim = kind, self.features.shape[1]
+        self.kind = kind
         self._inverse: dict[int, np.ndarray] = {}
 
     @cached_property
@@ -126,8 +122,6 @@ class LeastSquares(RecordsProblem):
 
     def per_record(self) -> DenseRecords:
         """Return per-record gradients: one output."""
-        from fedsim.problems.dense_per_record import square_slope
-
         return self.dense(1, square_slope, self.labels)
 
     def judge(self, x: NDArray[np.float64], data: Data) -> tuple[NDArray[np.float64], None]:
@@ -193,8 +187,6 @@ class LeastSquares(RecordsProblem):
         Raises:
             Unsupported: a node's Hessian is singular, or so ill-conditioned that its inverse would be meaningless.
         """
-        assert self.mu is not None
-        assert self.L is not None
         if not (self.mu > SINGULAR * self.L).all():
             node = int(np.argmin(self.mu / self.L))
             raise Unsupported(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -16,10 +16,8 @@ from fedsim.data.table import Data
 from fedsim.problems.analytic.compiled import GRADIENT, LOSS, RecordsProblem, finish, penalty, place
 from fedsim.problems.analytic.newton import minimise
 from fedsim.problems.analytic.record_sums import add_records, total_loss
+from fedsim.problems.dense_per_record import DenseRecords, logistic_slope
 from fedsim.problems.weights import Weights
-
-if TYPE_CHECKING:
-    from fedsim.problems.dense_per_record import DenseRecords
 
 
 @njit
@@ -81,7 +79,6 @@ class Logistic(RecordsProblem):
         penalise_bias: bool = True,
     ) -> None:
         super().__init__(data, data.signs, parts, l2, weights, penalise_bias)
-        self.dim = self.features.shape[1]
         self.mu = (self.scale * l2 * penalise_bias).astype(np.float64)
         self._found: torch.Tensor | None = None
 
@@ -96,8 +93,6 @@ class Logistic(RecordsProblem):
 
     def per_record(self) -> DenseRecords:
         """Return per-record gradients: one output."""
-        from fedsim.problems.dense_per_record import logistic_slope
-
         return self.dense(1, logistic_slope, self.labels)
 
     def judge(self, x: NDArray[np.float64], data: Data) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -18,10 +17,8 @@ from fedsim.errors import InputError
 from fedsim.problems.analytic.compiled import GRADIENT, LOSS, RecordsProblem, finish, penalty, place
 from fedsim.problems.analytic.newton import minimise
 from fedsim.problems.analytic.record_sums import dot, four_dots
+from fedsim.problems.dense_per_record import DenseRecords, cross_entropy_slope
 from fedsim.problems.weights import Weights
-
-if TYPE_CHECKING:
-    from fedsim.problems.dense_per_record import DenseRecords
 
 
 @njit(inline="always")
@@ -116,8 +113,6 @@ class Multinomial(RecordsProblem):
 
     def per_record(self) -> DenseRecords:
         """Return per-record gradients: one output per class."""
-        from fedsim.problems.dense_per_record import cross_entropy_slope
-
         return self.dense(self.classes, cross_entropy_slope, self.labels.astype(np.int64))
 
     def judge(self, x: NDArray[np.float64], data: Data) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:

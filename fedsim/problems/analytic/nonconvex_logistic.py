@@ -56,7 +56,7 @@ class NonconvexLogistic(RecordsProblem):
         # The compiled functions read the penalty from the entry that contains l2 in other problems.
         super().__init__(data, data.signs, parts, penalty, weights, penalise_bias)
         self.intercept = intercept_under(penalty, penalise_bias, term="the penalty") if self.intercept else ""
-        self.l2, self.penalty, self.dim = 0.0, float(penalty), self.features.shape[1]
+        self.l2, self.penalty = 0.0, float(penalty)
 
     def smoothness(self, eigenvalues: NDArray[np.float64], nodes: Nodes) -> NDArray[np.float64]:
         """Return L of these nodes, if `A_i'A_i / m_i` has these largest eigenvalues."""
