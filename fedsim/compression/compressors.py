@@ -11,13 +11,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
-from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, NamedTuple, Self
+from typing import Annotated, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from pydantic import Field
 
+from fedsim.api.algorithm import Draws
 from fedsim.api.ranges import Count, Share
 from fedsim.api.rows import squared_norms, sums
 from fedsim.components.factory import Registered
@@ -40,10 +41,6 @@ from fedsim.compression.packets import (
 from fedsim.errors import InputError
 
 Ints = NDArray[np.int64]
-
-if TYPE_CHECKING:
-    from fedsim.api.algorithm import Draws
-
 ValueType = Literal["state", "float32", "float16", "bfloat16"]
 ValueOrLevel = Literal["state", "float32", "float16", "bfloat16", "int8", "int4"]
 Scope = Literal["flat", "tensor"]

@@ -330,7 +330,7 @@ class Packed(Decoded):
 
 
 def _sent(part: Part | tuple[Part, torch.Tensor]) -> tuple[torch.Tensor, Ints]:
-    """Return what receivers get of a part of `Packed`, and its bytes in each row."""
+    """Return the values of a part of `Packed` with 0 outside of its mask, and the number of bytes in each row."""
     values, mask = (part, None) if isinstance(part, torch.Tensor | Bits) else part
     if isinstance(values, Bits):
         values, bits = values

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import zipfile
 from abc import abstractmethod
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,7 +17,6 @@ from fedsim.components.compressed import DAMAGED, refuse_large
 from fedsim.data.in_memory import as_data
 from fedsim.data.missing import Missing, complete_records, filled, missing_cells, places_of
 from fedsim.data.readers.arrow import frame_columns
-from fedsim.data.readers.formats import read_by_arrow, table_columns
 from fedsim.data.records import Gap
 from fedsim.data.source import LoadContext, Source
 from fedsim.data.table import Constant, Data, checked, encode, encode_labels, may_be_either
@@ -95,6 +95,8 @@ class Csv(Table):
     header: bool | None = None
 
     def columns(self, path: Path) -> dict[str, NDArray[Any]]:
+        from fedsim.data.readers.formats import table_columns
+
         return table_columns(path, header=self.header, label=str(self.label), drop=tuple(map(str, self.drop)))
 
 
@@ -105,6 +107,8 @@ class Parquet(Table):
     kind: ClassVar[str] = "parquet"
 
     def columns(self, path: Path) -> dict[str, NDArray[Any]]:
+        from fedsim.data.readers.formats import read_by_arrow
+
         return read_by_arrow(path, ".parquet")
 
 
@@ -144,16 +148,7 @@ class Npz(FileSource):
         _check_shapes(X, y, f"data.file: {path}")
         columns = {name: a for name, a in arrays.items() if a.shape == (len(y),)}
         names = (self.features, self.label)
-        return _of_arrays(
-            X,
-            y,
-            path.name,
-            task=self.task,
-            constant=self.constant,
-            names=names,
-            columns=columns,
-            missing=self.missing,
-        )
+        return _of_arrays(X, y, path.name, self.task, self.constant, self.missing, names, columns)
 
     def _inputs_of_networks(self, X: NDArray[Any], y: NDArray[Any], others: dict[str, NDArray[Any]], name: str) -> Data:
         """Return inputs in their original shape, with the columns that a partition can use."""
@@ -166,8 +161,6 @@ class Npz(FileSource):
 
 
 def _npz_arrays(path: Path) -> dict[str, NDArray[Any]]:
-    import zipfile
-
     name = ""
     try:
         with np.load(path, allow_pickle=False) as archive:
@@ -210,7 +203,7 @@ class Arrays(Source):
         if not hasattr(X, "iloc") or _needs_array(X):
             X = np.asarray(X)
             _check_shapes(X, y, "problem.data")
-            return _of_arrays(X, y, "own data", task=task, constant="keep", missing=self.missing)
+            return _of_arrays(X, y, "own data", task, "keep", self.missing)
         _check_shapes(np.empty(X.shape), y, "problem.data")
         columns = frame_columns(X)
         label = str(getattr(self.given[1], "name", None) or "y")
@@ -230,12 +223,11 @@ def _of_arrays(
     X: NDArray[Any],
     y: NDArray[Any],
     name: str,
-    *,
     task: TaskKey,
     constant: Constant,
+    missing: Missing,
     names: tuple[str, str] = ("X", "y"),
     columns: dict[str, NDArray[Any]] | None = None,
-    missing: Missing = "refuse",
 ) -> Data:
     if y.dtype.kind in "US":
         y = y.astype(str).astype(object)

@@ -15,7 +15,6 @@ from pydantic import AllowInfNan
 from fedsim.api.ranges import Positive
 from fedsim.data import catalogue
 from fedsim.data.catalogue import Origin
-from fedsim.data.readers.csv_table import csv_columns
 from fedsim.data.source import LoadContext, Source
 from fedsim.data.table import Constant, Data, Task, checked, encode
 
@@ -156,6 +155,8 @@ class PackagedTable(KnownSource):
     missing: Literal["drop", "mean"] | None = None
 
     def read(self, around: LoadContext) -> Data:
+        from fedsim.data.readers.csv_table import csv_columns
+
         (path,) = catalogue.files(self.kind).values()
         return encode(
             csv_columns(path, header=True),

@@ -26,31 +26,15 @@ def splits_of(data: Any, key: str) -> dict[str, Any]:
     Raises:
         InputError: `train` is missing, or a split has another name.
     """
-    splits = (
-        {OTHER_NAMES.get(str(name), str(name)): one for name, one in data.items()}
-        if isinstance(data, Mapping)
-        else None
-    )
-    if splits is not None and ("train" not in splits or not splits.keys() <= set(SPLITS)):
+    if not isinstance(data, Mapping):
+        return {"train": data}
+    splits = {OTHER_NAMES.get(str(name), str(name)): one for name, one in data.items()}
+    if "train" not in splits or not splits.keys() <= set(SPLITS):
         raise InputError(
             f"{key}: got the splits {few(map(str, data))}. Use train, and optionally test and validation, or pass "
             "single splits as train, test and validation"
         )
-    return {"train": data} if splits is None else splits
-
-
-class Joined:
-    """Several Datasets as one."""
-
-    def __init__(self, parts: Sequence[Any]) -> None:
-        self._parts, self._begins = parts, np.cumsum([0, *map(len, parts)])
-
-    def __len__(self) -> int:
-        return int(self._begins[-1])
-
-    def __getitem__(self, place: int) -> Any:
-        number = int(np.searchsorted(self._begins, place, side="right")) - 1
-        return self._parts[number][place - int(self._begins[number])]
+    return splits
 
 
 def _joined(parts: Sequence[Any]) -> Any:
@@ -68,7 +52,11 @@ def _joined(parts: Sequence[Any]) -> Any:
 
         return pd.concat(parts, ignore_index=True)
     try:
-        return tuple(map(concatenated, zip(*parts, strict=True))) if is_pair(parts[0]) else Joined(parts)
+        return (
+            tuple(map(concatenated, zip(*parts, strict=True)))
+            if is_pair(parts[0])
+            else torch.utils.data.ConcatDataset(parts)
+        )
     except (RuntimeError, ValueError, TypeError, KeyError) as error:
         raise InputError(f"Network.clients: their records differ ({error}). Give all the same shape") from None
 
@@ -126,7 +114,13 @@ class HuggingFace(Source):
     drop: tuple[str, ...] = ()
 
     def read(self, around: LoadContext) -> Data:
-        path, datasets = around.base / Path(self.file).expanduser(), _library()
+        try:
+            import datasets
+        except ImportError:
+            raise InputError(
+                "data: this needs the library datasets. Install it: pip install 'fedsim-opt[datasets]'"
+            ) from None
+        path = around.base / Path(self.file).expanduser()
         try:
             # A cache would be a second copy of the file, in the user's home folder.
             data = datasets.load_from_disk(str(path)) if path.is_dir() else _from_parquet(path)
@@ -140,21 +134,11 @@ class HuggingFace(Source):
 
 def _from_parquet(path: Path) -> Any:
     """Return a Parquet file as a Dataset. The library finds the types of its columns in the file's metadata."""
+    import datasets
     import pyarrow.parquet
 
-    datasets, table = _library(), pyarrow.parquet.read_table(path)
-    data = datasets.Dataset(table)
+    data = datasets.Dataset(pyarrow.parquet.read_table(path))
     for name, kind in data.features.items():
         if isinstance(kind, dict) and kind.keys() == {"bytes", "path"}:
             data = data.cast_column(name, datasets.Image())
     return data
-
-
-def _library() -> Any:
-    try:
-        import datasets
-    except ImportError:
-        raise InputError(
-            "data: this needs the library datasets. Install it: pip install 'fedsim-opt[datasets]'"
-        ) from None
-    return datasets

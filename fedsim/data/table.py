@@ -155,8 +155,13 @@ def encode_labels(
     levels, numbers = (
         categories(label, values, name, "Convert the labels to numbers or text") if text else levels_of(values)
     )
-    if task == "auto":
-        task = _guess_task(text, np.asarray(levels), name, label)
+    if task == "auto" and not text and len(levels) > 2:
+        if may_be_either(np.asarray(levels)):
+            raise InputError(
+                f"data {name!r}: label column {label!r} has {len(levels)} different whole numbers, "
+                "which can be classes or amounts. Set task: classification or task: regression"
+            )
+        task = "regression"
     if task == "regression":
         if text:
             raise InputError(f"data {name!r}: label column {label!r} contains text, and task: regression needs numbers")
@@ -175,17 +180,6 @@ def _are_amounts(values: NDArray[Any]) -> bool:
     """Return whether a sample of the labels already shows that they are not classes. This avoids sorting all labels."""
     levels = np.unique(values)
     return len(levels) > 2 and not may_be_either(levels)
-
-
-def _guess_task(text: bool, levels: NDArray[Any], name: str, label: str) -> str:
-    if text or len(levels) <= 2:
-        return "classification"
-    if may_be_either(levels):
-        raise InputError(
-            f"data {name!r}: label column {label!r} has {len(levels)} different whole numbers, "
-            "which can be classes or amounts. Set task: classification or task: regression"
-        )
-    return "regression"
 
 
 def may_be_either(levels: NDArray[Any]) -> bool:

@@ -5,24 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import copy
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import networkx as nx
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Algorithm, EventAlgorithm, ServerAlgorithm, SyncAlgorithm
 from fedsim.api.frozen import field_values
+from fedsim.api.problem import Problem
 from fedsim.api.requests import Gathered, Request, Routed
 from fedsim.certify.answer import at_once
+from fedsim.engine.events.run import gradients_taken
 from fedsim.engine.features.buffers import BUFFERS
+from fedsim.engine.runner import Runner
+from fedsim.engine.streams import RoundDraws, Streams
 from fedsim.errors import InputError, RunError
 from fedsim.invariants.report import Report, generators, no_own_generators
-
-if TYPE_CHECKING:
-    from fedsim.api.problem import Problem
-    from fedsim.engine.runner import Runner
-    from fedsim.topology.topology import Topology
+from fedsim.topology.topology import Topology
 
 BLOCKS = (1, 2, 3, 7)
 State = dict[str, NDArray]
@@ -39,10 +40,6 @@ class _Play:
     """
 
     def __init__(self, algorithm: Algorithm, problem: Problem, topology: Topology | None, seed: int) -> None:
-        import networkx as nx
-
-        from fedsim.topology.topology import Topology
-
         wheel = Topology.from_networkx(nx.wheel_graph(problem.n) if problem.n > 3 else nx.path_graph(problem.n))
         if algorithm.pools_records:
             # The engine moves the records to one node, and only a run on all nodes shows whether rows are independent.
@@ -156,9 +153,7 @@ def _check_blocks(play: _Play, whole: list[State], report: Report, length: int) 
     for block in BLOCKS:
         how = f"in blocks of {block} rows than in one of all rows{HINT}"
         _same(play, whole, play.states(length, block=block), how)
-    if play.apart:  # some algorithms omit an exchange if all nodes start from the same model
-        with _together(play):
-            _same(play, play.states(length), play.states(length, block=1), f"in blocks of 1 row{HINT}")
+    _same_from_one_point(play, length, f"in blocks of 1 row{HINT}", block=1)
     report.held.append(f"blocks of {', '.join(map(str, BLOCKS))} and all rows give identical results and counts")
     report.held.append("rounds do not change the answers to requests")
 
@@ -166,19 +161,15 @@ def _check_blocks(play: _Play, whole: list[State], report: Report, length: int) 
 def _check_players(play: _Play, whole: list[State], report: Report, length: int) -> None:
     how = "by the plain loop than by the fast player"
     _same(play, whole, play.states(length, player="plain"), how)
-    if play.apart:
-        with _together(play):
-            _same(play, play.states(length), play.states(length, player="plain"), how)
+    _same_from_one_point(play, length, how, player="plain")
     report.held.append("the plain loop and the fast runner give identical results and counts")
 
 
-@contextmanager
-def _together(play: _Play) -> Iterator[None]:
-    """Let all nodes start from the same point."""
-    play.apart = False
-    try:
-        yield
-    finally:
+def _same_from_one_point(play: _Play, length: int, how: str, **engine: Any) -> None:
+    """Repeat a comparison with a common start, from which some algorithms omit an exchange."""
+    if play.apart:
+        play.apart = False
+        _same(play, play.states(length), play.states(length, **engine), how)
         play.apart = True
 
 
@@ -201,17 +192,14 @@ def _check_states(play: _Play, report: Report) -> None:
 def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int) -> None:
     """Check that some rounds give identical results for any block size."""
     play = _Play(algorithm, problem, None, 0)
-    whole = play.states(rounds, transport="local")
+    whole = play.states(rounds)
     for block in BLOCKS[:3]:
         how = f"in blocks of {block} rows than in one of all rows"
-        _same(play, whole, play.states(rounds, transport="local", block=block), how)
+        _same(play, whole, play.states(rounds, block=block), how)
 
 
 def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows: int) -> None:
     """Check that each function of the algorithm gives identical results for any block size."""
-    from fedsim.engine.events.run import gradients_taken
-    from fedsim.engine.streams import RoundDraws, Streams
-
     draws = RoundDraws(Streams(seed), np.arange(rows), 0)
     sizes = torch.from_numpy(_sizes(rows))
 

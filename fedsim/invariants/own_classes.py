@@ -15,13 +15,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from fedsim.api.algorithm import EventAlgorithm, SyncAlgorithm
+from fedsim.api.algorithm import Algorithm, EventAlgorithm, SyncAlgorithm
+from fedsim.api.problem import Problem
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import MissingModel
 
 if TYPE_CHECKING:
-    from fedsim.api.algorithm import Algorithm
-    from fedsim.api.problem import Problem
     from fedsim.runtime.prepared import Prepared
 
 ROWS, POINTS, SEEDS, ROUNDS = 7, 4, 32, 4  # enough to find a last bit that differs in one of a hundred numbers

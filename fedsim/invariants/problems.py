@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.api.algorithm import Sampling
 from fedsim.api.problem import Minibatch, Problem, goal_of, private_dim, refuse_undeclared
 from fedsim.columns import Counts
 from fedsim.engine.features.order import STANDALONE
@@ -26,14 +27,10 @@ POWER_STEPS = 30
 Rows = Callable[[NDArray[np.int64]], torch.Tensor]
 
 
+@no_own_generators()
 def check_problem(problem: Problem, seed: int) -> Report:
     """Check a problem; see `fedsim.testing.check`."""
     refuse_undeclared(problem)
-    with no_own_generators():
-        return _checked(problem, seed)
-
-
-def _checked(problem: Problem, seed: int) -> Report:
     subject = _Subject(problem, seed)
     report = Report(f"problem {problem.kind}: {problem.n} nodes, dim {problem.dim}")
     _refuse_writes(subject)
@@ -91,16 +88,12 @@ class _Subject:
                 f"the gradient has shape {tuple(self.gradients.shape)} and type {self.gradients.dtype};"
                 f" {tuple(self.x.shape)} and {problem.dtype} are needed (n, dim and dtype of the problem)"
             )
-        self.sampled = self._batch() if problem.records.min() > 0 else None
+        has_records = problem.records.min() > 0
+        self.sampled = draw(Sampling(3), self._streams.seed, self.all, 0, problem.records) if has_records else None
         self.has_dual = self._dual_exists()
 
     def _normal(self, what: str) -> torch.Tensor:
         return torch.from_numpy(self._streams.normal(what, self.all, 0, self.problem.dim)).to(self.problem.dtype)
-
-    def _batch(self) -> Minibatch:
-        from fedsim.api.algorithm import Sampling
-
-        return draw(Sampling(3), self._streams.seed, self.all, 0, self.problem.records)
 
     def _oracle(self, nodes: NDArray[np.int64]) -> BlockOracle:
         oracle = BlockOracle(self.problem, nodes.copy(), self._streams, Counts())

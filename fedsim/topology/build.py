@@ -12,6 +12,7 @@ from fedsim.components.factory import make
 from fedsim.components.parse import read_value
 from fedsim.errors import InputError, refusal
 from fedsim.topology.generators import generate, keys_of_kind, maker, parameter_names
+from fedsim.topology.search_path import find
 from fedsim.topology.sections import GraphFile
 from fedsim.topology.topology import Topology
 
@@ -70,8 +71,6 @@ def parse(text: str, base: Path | None = None) -> dict[str, Any]:
     key are assigned in the order of the parameters, as in `torus:4,5`. A path or name can also have keys, as in
     `backbone.gml:component=largest`.
     """
-    from fedsim.topology.search_path import find
-
     file, _, keys = text.rpartition(":") if find(text, base or Path.cwd()) is None else (text, "", "")
     kind, _, inside = text.partition(":")
     if file and find(file, base or Path.cwd()) is not None:

@@ -114,11 +114,7 @@ def matchings(topology: Topology, draws: Draws) -> WeightSequence:
 
     The edges are visited in a random order, and an edge is used if neither of its nodes has a partner yet.
     """
-
-    def at(k: int) -> Weights:
-        return _paired(topology, drawn_matching(topology, draws(k)))
-
-    return WeightSequence(at, None)
+    return WeightSequence(lambda k: _paired(topology, drawn_matching(topology, draws(k))), None)
 
 
 def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.bool_]:

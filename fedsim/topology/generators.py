@@ -21,6 +21,7 @@ from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeInt, Positive
 from fedsim.components import factory
 from fedsim.errors import InputError, did_you_mean, refusal
+from fedsim.topology.search_path import shipped
 from fedsim.topology.topology import Order, Topology
 
 Edges = NDArray[np.int64]
@@ -178,8 +179,6 @@ def maker(kind: str) -> Callable[..., Any]:
     for name in (kind, f"{kind}_graph"):
         if name in _of_networkx():
             return _of_networkx()[name]
-    from fedsim.topology.search_path import shipped
-
     known = f"{', '.join(sorted(SHORT))}, server, and every generator of networkx by its name"
     hint = did_you_mean(kind, [*kinds(), *shipped()])
     raise refusal([(("topology", "kind"), f"unknown kind {kind!r}{hint}; known: {known}")])

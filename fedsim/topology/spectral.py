@@ -194,7 +194,7 @@ def laplacian_eigenvalues(topology: Topology) -> tuple[float, float]:
         eigenvalues = Spectrum(topology, np.ones(topology.m)).eigenvalues
         return float(eigenvalues[1]), float(eigenvalues[-1])
     matrix = laplacian(topology)
-    return _second_smallest(matrix), _largest(matrix)
+    return _second_smallest(matrix), _extreme(lambda x: matrix @ x.ravel(), topology.n, "LA", 1e-8)
 
 
 def mixing_gap(matrix: Sparse, topology: Topology | None = None) -> float:
@@ -298,12 +298,6 @@ def _detours(adjacency: Sparse, ends: NDArray[np.int64]) -> Vector:
     return sums
 
 
-def _start(n: int) -> Vector:
-    """Return a fixed start vector for the Lanczos method, so that results are reproducible."""
-    start = np.random.default_rng(0).standard_normal(n)
-    return start - start.mean()
-
-
 def _extreme(apply: Callable[[Vector], Vector], n: int, which: str, tolerance: float) -> float:
     """Return an extreme eigenvalue of a symmetric operator by the Lanczos method.
 
@@ -313,19 +307,12 @@ def _extreme(apply: Callable[[Vector], Vector], n: int, which: str, tolerance: f
 
     lanczos: Any = linalg.eigsh
     operator: Any = linalg.LinearOperator
-    found = lanczos(
-        operator((n, n), matvec=apply, dtype=float),
-        k=1,
-        which=which,
-        v0=_start(n),
-        return_eigenvectors=False,
-        tol=tolerance,
+    # A fixed start vector makes the result reproducible.
+    start = np.random.default_rng(0).standard_normal(n)
+    matrix = operator((n, n), matvec=apply, dtype=float)
+    return float(
+        lanczos(matrix, k=1, which=which, v0=start - start.mean(), return_eigenvectors=False, tol=tolerance)[0]
     )
-    return float(found[0])
-
-
-def _largest(matrix: Sparse) -> float:
-    return _extreme(lambda x: matrix @ x.ravel(), matrix.shape[0], "LA", 1e-8)
 
 
 def _second_smallest(matrix: Sparse) -> float:

@@ -6,13 +6,17 @@ import io
 import mmap
 import re
 import sys
+import unicodedata
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO
 
 import numpy as np
+import pyarrow
+import pyarrow.compute as pc
+import pyarrow.csv
 from numpy.typing import NDArray
 
 from fedsim.components.compressed import opened
@@ -22,9 +26,6 @@ from fedsim.data.readers.arrow import levels_of_text, named_columns
 from fedsim.data.readers.columns import Columns, Matrix, in_one_pass
 from fedsim.data.readers.csv_layout import MISSING, Layout, layout
 from fedsim.errors import InputError, quoted
-
-if TYPE_CHECKING:
-    import pyarrow
 
 FIRST = 1 << 16
 """Number of bytes that are read to detect the layout. More bytes are read if the lines are long."""
@@ -62,8 +63,6 @@ def csv_columns(
     Raises:
         InputError: the file is not a table, its layout is ambiguous, or two columns have the same name.
     """
-    import pyarrow
-
     name = name or f"data.file: {source}"
     try:
         with opened(source, name) as file, _without_reports_of_decoding():
@@ -113,9 +112,6 @@ def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDA
     Raises:
         ArrowException: a row has a wrong number of cells.
     """
-    import pyarrow
-    import pyarrow.csv
-
     file.seek(0)
     start = file.read(TYPED)
     quoted_cells = _contains(file, form.quote.encode())
@@ -179,9 +175,6 @@ def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[...,
 
     Arrow reads them as floating point, in which different names could become equal.
     """
-    import pyarrow
-    import pyarrow.compute as pc
-
     places = [
         field.name
         for field, column in zip(table.schema, table.columns, strict=True)
@@ -203,8 +196,6 @@ def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[...,
 
 def _source(file: BinaryIO) -> Any:
     """Return the form of the file that pyarrow reads fastest."""
-    import pyarrow
-
     return pyarrow.OSFile(str(file.name)) if isinstance(file, io.BufferedReader) else file
 
 
@@ -221,14 +212,11 @@ def _contains(file: BinaryIO, quote: bytes) -> bool:
 
 def _lasting(kind: pyarrow.DataType) -> pyarrow.DataType:
     """Return the type with which to read a whole column, given its type at the beginning of the file."""
-    import pyarrow
-
     return pyarrow.dictionary(pyarrow.int32(), pyarrow.string()) if pyarrow.types.is_string(kind) else kind
 
 
 def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]]:
     import pandas as pd
-    import pyarrow
 
     file.seek(0)
     frame = pd.read_csv(
@@ -248,15 +236,12 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
 
 def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[str, NDArray[Any]]:
     """Return the columns without the empty rows, and the empty columns without a name, that spreadsheets add."""
-    import pyarrow
-    from pyarrow import types
-
     names, kept = [name.strip() for name in form.names], list[int]()
     for place, column in enumerate(columns):
         if isinstance(column, pyarrow.ChunkedArray):
             if not names[place] and column.null_count == len(column):
                 continue
-            if types.is_string(column.type) or types.is_dictionary(column.type):
+            if pyarrow.types.is_string(column.type) or pyarrow.types.is_dictionary(column.type):
                 columns[place] = _plain(column, form.point)
                 if not names[place] and missing_cells(columns[place]).all():
                     continue
@@ -286,8 +271,6 @@ def _plain(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
 
 
 def _trimmed(text: str) -> str:
-    import unicodedata
-
     return text.strip() if text.isascii() else unicodedata.normalize("NFC", text).strip()
 
 

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow
+import pyarrow.json
 from numpy.typing import NDArray
 
 from fedsim.components.compressed import ENDINGS, opened
@@ -116,8 +118,6 @@ def read_by_arrow(path: Path, ending: str) -> Columns:
     Raises:
         InputError: the file does not have this format.
     """
-    import pyarrow
-
     module = import_module(f"pyarrow.{ARROW[ending]}")
     try:
         if path.suffix.lower() in ENDINGS:
@@ -154,8 +154,6 @@ def _frame(path: Path, where: str, function: str, arguments: dict[str, Any]) -> 
 def _of_json(path: Path, where: str, lines: bool) -> Columns:
     """Return the columns of JSON records: one record per line, a list of records, or a table that pandas has saved."""
     import pandas as pd
-    import pyarrow
-    import pyarrow.json
 
     with opened(path, where) as file:
         try:
@@ -182,12 +180,8 @@ def _of_array(path: Path, where: str) -> Columns:
     try:
         table = np.load(path, allow_pickle=False)
     except (ValueError, OSError, EOFError) as error:
-        hint = (
-            "it contains Python objects. Save numbers, or a pandas frame as Parquet"
-            if "pickle" in str(error)
-            else error
-        )
-        raise InputError(f"{where}: {hint}.") from None
+        objects = "it contains Python objects. Save numbers, or a pandas frame as Parquet"
+        raise InputError(f"{where}: {objects if 'pickle' in str(error) else error}.") from None
     if table.dtype.names:
         columns = {name: table[name] for name in table.dtype.names}
     elif table.ndim == 2:

@@ -6,7 +6,6 @@ each edge has two arcs, one for each node that can start the exchange.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
@@ -47,14 +46,13 @@ class RateSet:
 
     def gauge(self, rates: Vector) -> float:
         """Return the smallest `g` such that `rates` are in `g` times the set."""
-        if self.kind != "node_rate":
-            return float(((self.cover @ rates) / self.caps).max())
-        return float(self.split(rates)[1])
+        arcs = self.split(rates)
+        return float(((self.cover @ arcs) / self.caps).max())
 
-    def split(self, rates: Vector) -> tuple[Vector, float]:
-        """Return the arc rates with the sum `rates` and the smallest gauge, and this gauge."""
+    def split(self, rates: Vector) -> Vector:
+        """Return the arc rates with the sum `rates` and the smallest gauge."""
         if self.kind != "node_rate":
-            return rates, self.gauge(rates)
+            return rates
         if not self.costs.any() or len(rates) > 200_000:
             raise InputError(f"set node_rate: the limit is 200,000 edges, got {len(rates)}; use set node_bandwidth")
         from scipy.optimize import linprog
@@ -69,8 +67,7 @@ class RateSet:
             b_eq=rates,
             method="highs",
         )
-        arcs = np.maximum(found.x[:-1], 0)
-        return arcs, float(((self.cover @ arcs) / self.caps).max())
+        return np.maximum(found.x[:-1], 0)
 
     def normalise(self, rates: Vector) -> Vector:
         """Return the largest multiple of `rates` that is in the set."""
@@ -119,7 +116,7 @@ def rate_set(topology: Topology, kind: SetKind = "total", caps: float | Vector |
     if topology.is_server:
         raise InputError(f"rates of {topology.name!r}: a server has no edges, so no gossip rates")
     costs = np.ones(topology.m) if topology.costs is None else topology.costs
-    cover, merge = COVERS[kind](topology, costs)
+    cover, merge = _matrices(kind, topology, costs)
     return RateSet(kind, costs, _caps(topology, cover.shape[0], caps), cover, merge)
 
 
@@ -135,35 +132,14 @@ def _caps(topology: Topology, count: int, given: float | Vector | None) -> Vecto
     return np.broadcast_to(caps, (count,)).astype(float)
 
 
-Cover = tuple[Sparse, Sparse]
+def _matrices(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse, Sparse]:
+    """Return `cover` and `merge` of a constraint set."""
+    from scipy.sparse import coo_array, csr_array, eye_array, hstack
 
-
-def _total(topology: Topology, costs: Vector) -> Cover:
-    from scipy.sparse import csr_array, eye_array
-
-    return csr_array(costs[None, :]), eye_array(topology.m, format="csr")
-
-
-def _node_rate(topology: Topology, costs: Vector) -> Cover:
-    from scipy.sparse import coo_array, eye_array, hstack
-
-    m = topology.m
-    starts = np.concatenate(topology.edges.T)
-    cover = coo_array((np.concatenate([costs, costs]), (starts, np.arange(2 * m))), shape=(topology.n, 2 * m))
-    return cover.tocsr(), hstack([eye_array(m), eye_array(m)], format="csr")
-
-
-def _node_bandwidth(topology: Topology, costs: Vector) -> Cover:
-    from scipy.sparse import coo_array, eye_array
-
-    m = topology.m
-    ends, arcs = np.concatenate(topology.edges.T), np.concatenate([np.arange(m), np.arange(m)])
-    cover = coo_array((np.concatenate([costs, costs]), (ends, arcs)), shape=(topology.n, m))
-    return cover.tocsr(), eye_array(m, format="csr")
-
-
-COVERS: dict[str, Callable[[Topology, Vector], Cover]] = {
-    "total": _total,
-    "node_rate": _node_rate,
-    "node_bandwidth": _node_bandwidth,
-}
+    same = eye_array(topology.m, format="csr")
+    if kind == "total":
+        return csr_array(costs[None, :]), same
+    merge = hstack([same, same], format="csr") if kind == "node_rate" else same
+    # Both ends of an edge pay for its only arc, or each one for its own arc.
+    where = np.concatenate(topology.edges.T), np.arange(2 * topology.m) % merge.shape[1]
+    return coo_array((np.tile(costs, 2), where), shape=(topology.n, merge.shape[1])).tocsr(), merge

@@ -17,7 +17,8 @@ from fedsim.topology import sections
 from fedsim.topology.rates import cache
 from fedsim.topology.rates.affordable_sets import RateSet, SetKind, rate_set
 from fedsim.topology.rates.files import read_rates
-from fedsim.topology.rates.optimise import STOPPED, Solver, check_solver, optimise
+from fedsim.topology.rates.interior_point import STOPPED
+from fedsim.topology.rates.optimise import Solver, check_solver, optimise
 from fedsim.topology.rates.schemes import SCHEMES
 from fedsim.topology.spectral import Chi, chi
 from fedsim.topology.topology import Topology
@@ -124,7 +125,9 @@ def build_rates(spec: Mapping[str, Any] | sections.Rates, topology: Topology, ba
     chosen = spec if isinstance(spec, sections.Rates) else make(sections.Rates, spec, at=("rates",))
     known = None if chosen.chi1 is None or chosen.chi2 is None else Chi(chosen.chi1, chosen.chi2, exact=False)
     if chosen.file is not None:
-        return _from_file(chosen.file, topology, base or Path.cwd(), known)
+        rates = read_rates(chosen.file, topology, base)
+        costs = np.ones(topology.m) if topology.costs is None else topology.costs
+        return Rates("file", "none", rates, _constants(topology, rates, known), costs, solver=chosen.file)
     caps = np.array(chosen.caps, dtype=np.float64) if isinstance(chosen.caps, list) else chosen.caps
     return gossip_rates(topology, chosen.kind or "uniform", chosen.set, caps, chosen.solver, chosen.prune, known)
 
@@ -192,12 +195,6 @@ def _solved(topology: Topology, affordable: RateSet, solver: Solver, prune: bool
         seconds=float(saved["seconds"]),
         cached=cached,
     )
-
-
-def _from_file(file: str, topology: Topology, base: Path, known: Chi | None) -> Rates:
-    rates = read_rates(file, topology, base)
-    costs = np.ones(topology.m) if topology.costs is None else topology.costs
-    return Rates("file", "none", rates, _constants(topology, rates, known), costs, solver=file)
 
 
 def _constants(topology: Topology, rates: Vector, given: Chi | None) -> Chi:

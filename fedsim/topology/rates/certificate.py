@@ -9,6 +9,8 @@ support function `h` of the set. The bound is valid even if the solver that comp
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -18,6 +20,14 @@ from fedsim.topology.topology import Topology
 
 Vector = NDArray[np.float64]
 Matrix = NDArray[np.float64]
+
+
+class Answer(NamedTuple):
+    """Rates `[m]` in the constraint set, the certified lower bound of `sqrt(2 chi1 chi2)`, and the solver's name."""
+
+    rates: Vector
+    bound: float
+    solver: str
 
 
 def weighted_laplacian(weights: Vector, topology: Topology) -> Matrix:

@@ -19,13 +19,12 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.topology.rates.affordable_sets import RateSet
-from fedsim.topology.rates.certificate import lower_bound, weighted_laplacian
+from fedsim.topology.rates.certificate import Answer, lower_bound, weighted_laplacian
 from fedsim.topology.rates.surrogate import WARM, certified, minimise
 from fedsim.topology.spectral import forms, pseudo_inverse
 from fedsim.topology.topology import Topology
@@ -33,64 +32,46 @@ from fedsim.topology.topology import Topology
 Vector = NDArray[np.float64]
 Matrix = NDArray[np.float64]
 STEPS = 60
+STOPPED = "interior_point, stopped before its end"  # after Ctrl-C, the result is the best rates so far
 LOG = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True)
-class Solution:
-    """Rates `[m]` in the constraint set, the certified lower bound of the optimum, and whether Ctrl-C was pressed."""
-
-    rates: Vector
-    bound: float
-    stopped: bool = False
-
-
-def solve(topology: Topology, rates: RateSet, tolerance: float) -> Solution:
+def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
     """Minimise `sqrt(2 chi1 chi2)` over the constraint set.
 
     The solver stops if the certified relative gap is below `tolerance`, the steps no longer make progress, a matrix
     cannot be factorised because of rounding errors, or the user presses Ctrl-C. The returned bound shows the accuracy.
     Every step is reported in the log.
     """
-    best, bound, stalled, stopped, began = _Best(topology, rates), 0.0, 0, False, time.perf_counter()
+    bound, stalled, name, began = 0.0, 0, "interior_point", time.perf_counter()
     LOG.info("%d nodes, %d edges: looking for a start", topology.n, topology.m)
     try:
         point = _start(topology, rates)
     except KeyboardInterrupt:  # return equal rates, with a bound that shows their accuracy
         edges = rates.merge @ np.ones(rates.arcs)
-        return Solution(edges / rates.gauge(edges), certified(topology, rates, np.ones(rates.arcs), 16.0), True)
+        return Answer(rates.normalise(edges), certified(topology, rates, np.ones(rates.arcs), 16.0), STOPPED)
+    best = rates.merge @ point.l
     try:
-        best.offer(rates.merge @ point.l)
+        least = required(topology, rates, best)
         for step in range(1, STEPS + 1):
             try:
                 moved = point.step()
             except np.linalg.LinAlgError:
                 break
             stalled = stalled + 1 if moved < 1e-3 else 0
-            best.offer(rates.merge @ point.l)
+            edges = rates.merge @ point.l
+            if (value := required(topology, rates, edges)) < least:
+                least, best = value, edges
             LOG.info("step %d, %.0f s: within about %.2g %%", step, time.perf_counter() - began, 100 * point.gap)
             if point.gap < 3 * tolerance or stalled:
                 bound = max(bound, point.bound())
-                if best.value - bound < tolerance * best.value:
+                if least - bound < tolerance * least:
                     break
             if stalled > 2:
                 break
     except KeyboardInterrupt:
-        stopped = True
-    return Solution(best.rates, max(bound, point.bound()), stopped)
-
-
-class _Best:
-    """The best rates so far, according to their exact value."""
-
-    def __init__(self, topology: Topology, rates: RateSet) -> None:
-        self.topology, self.set = topology, rates
-        self.value, self.rates = np.inf, np.ones(topology.m)
-
-    def offer(self, edges: Vector) -> None:
-        value = required(self.topology, self.set, edges)
-        if value < self.value:
-            self.value, self.rates = value, edges / self.set.gauge(edges)
+        name = STOPPED
+    return Answer(rates.normalise(best), max(bound, point.bound()), name)
 
 
 def required(topology: Topology, rates: RateSet, edges: Vector) -> float:
@@ -108,7 +89,7 @@ def required(topology: Topology, rates: RateSet, edges: Vector) -> float:
 
 def _start(topology: Topology, rates: RateSet) -> _Point:
     """Return a strictly feasible start: the result of a few surrogate steps, mixed with equal rates."""
-    arcs = minimise(topology, rates, WARM, steps=30, certify=False).arcs
+    arcs = minimise(topology, rates, WARM, steps=30, certify=False)[0]
     arcs = 0.9 * arcs + 0.1 * arcs.mean()
     edges = rates.merge @ arcs
     laplacian = weighted_laplacian(edges, topology)
@@ -201,7 +182,7 @@ class _Direction:
         self.h = self.kappa - self.S @ (at.p / at.s)
         self.g0 = mu * (forms(at.X, at.topology) + self.S @ (1 / at.s))
         self._solve(self._newton_matrix(K_P))
-        self._rest(XY)
+        self._rest()
 
     def _newton_matrix(self, K_P: Matrix) -> Matrix:
         """Return `H`. It is built in place, so that at most three matrices over pairs of edges are in memory."""
@@ -249,7 +230,7 @@ class _Direction:
         self.l = D * (mu / at.l - cover.T @ dual + merge.T @ lam)
         self.y = dual - at.y
 
-    def _rest(self, XY: Matrix) -> None:
+    def _rest(self) -> None:
         """Compute the directions of the eliminated variables."""
         at, mu, n = self.at, self.mu, self.at.topology.n
         self.S1 = weighted_laplacian(self.w, at.topology) - self.t * (np.eye(n) - 1 / n)

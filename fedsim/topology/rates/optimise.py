@@ -6,7 +6,7 @@ for sparse graphs, and the surrogate is for dense graphs.
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple, get_args
+from typing import Literal, get_args
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from fedsim.errors import InputError, did_you_mean
 from fedsim.topology.rates import interior_point, semidefinite, surrogate
 from fedsim.topology.rates.affordable_sets import RateSet, rate_set
+from fedsim.topology.rates.certificate import Answer
 from fedsim.topology.rates.interior_point import required
 from fedsim.topology.rates.schemes import SCHEMES
 from fedsim.topology.topology import Topology
@@ -26,16 +27,7 @@ PAIRS = 4000  # number of edges up to which the matrices of the interior-point m
 DENSE = 8  # number of edges per node above which the surrogate is faster
 SURE = 3e-4  # certified gap below which the result of cvxpy is accepted
 WORK = 2e11  # limit of surrogate steps times n^3: about 15 minutes on one core, instead of hours for 300 steps
-STOPPED = "stopped before its end"  # after Ctrl-C, the result is the best rates so far, with their certificate
 NODES = 2000  # largest number of nodes for the SDP
-
-
-class Answer(NamedTuple):
-    """Rates `[m]` in the constraint set, the certified lower bound of `sqrt(2 chi1 chi2)`, and the solver's name."""
-
-    rates: Vector
-    bound: float
-    solver: str
 
 
 def check_solver(topology: Topology, solver: str) -> None:
@@ -115,14 +107,12 @@ def _second(topology: Topology, affordable: RateSet, first: Answer) -> Answer:
 
 def _by(solver: str, topology: Topology, affordable: RateSet) -> Answer:
     if solver == "cvxpy":
-        found = semidefinite.solve(topology, affordable)
-        return Answer(found.rates, found.bound, solver)
+        return semidefinite.solve(topology, affordable)
     if solver == "interior_point":
-        found = interior_point.solve(topology, affordable, _tolerance(topology))
-        return Answer(found.rates, found.bound, f"{solver}, {STOPPED}" if found.stopped else solver)
+        return interior_point.solve(topology, affordable, _tolerance(topology))
     steps = max(20, min(300, int(WORK / topology.n**3)))
-    smooth = surrogate.minimise(topology, affordable, steps=steps)
-    return Answer(affordable.normalise(affordable.merge @ smooth.arcs), smooth.bound, solver)
+    arcs, bound = surrogate.minimise(topology, affordable, steps=steps)
+    return Answer(affordable.normalise(affordable.merge @ arcs), bound, solver)
 
 
 def _tolerance(topology: Topology) -> float:
@@ -132,20 +122,18 @@ def _tolerance(topology: Topology) -> float:
     return 1e-3 if topology.m <= 1500 else 4e-3
 
 
-def prune_and_resolve(
-    topology: Topology, affordable: RateSet, solver: Solver, answer: Answer, share: float = 0.15
-) -> Answer:
+def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, answer: Answer) -> Answer:
     """Remove the edges with the smallest rates and solve again, as long as the result improves.
 
     Fewer edges can need fewer exchanges. The SDP is a relaxation: its `chi2` is the maximum over all edges of the
     graph, including those with almost zero rates (Nabli & Oyallon, JMLR 2025, section 4). Removed edges no longer count
     in this maximum.
 
-    Each step removes the given `share` of the edges. If the result does not improve, the share is halved. Edges with
+    Each step removes 15 % of the edges. If the result does not improve, this share is halved. Edges with
     equal rates are removed together, and a maximum spanning tree is always kept. The returned rates `[m]` are 0 for
     removed edges, and the certified lower bound is that for the remaining edges.
     """
-    kept, rates = np.arange(topology.m), answer.rates
+    kept, rates, share = np.arange(topology.m), answer.rates, 0.15
     value = required(topology, affordable, rates)
     while share * len(kept) >= 1:
         fewer = _drop(topology, kept, rates[kept], share)

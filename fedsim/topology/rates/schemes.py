@@ -27,8 +27,4 @@ def degree(topology: Topology) -> Vector:
     return (1 / topology.degrees[topology.edges]).sum(axis=1)
 
 
-SCHEMES: dict[str, Callable[[Topology], Vector]] = {
-    "uniform": uniform,
-    "metropolis": metropolis,
-    "degree": degree,
-}
+SCHEMES: dict[str, Callable[[Topology], Vector]] = {f.__name__: f for f in (uniform, metropolis, degree)}

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import warnings
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.errors import InputError
-from fedsim.topology.rates.affordable_sets import RateSet
-from fedsim.topology.rates.certificate import lower_bound, weighted_laplacian
-from fedsim.topology.rates.interior_point import Solution
+from fedsim.topology.rates.affordable_sets import RateSet, rate_set
+from fedsim.topology.rates.certificate import Answer, lower_bound, weighted_laplacian
 from fedsim.topology.spectral import pseudo_inverse
 from fedsim.topology.topology import Topology
 
@@ -24,7 +23,7 @@ RATES_LIMIT = 60  # largest number of nodes for optimal rates (34 s for 50 nodes
 MIXING_LIMIT = 60  # largest number of nodes for optimal mixing matrices (over 100 s for 100 nodes)
 
 
-def solve(topology: Topology, rates: RateSet) -> Solution:
+def solve(topology: Topology, rates: RateSet) -> Answer:
     """Solve an improved form of the SDP in Nabli & Oyallon (JMLR 2025), Prop. 7, with Clarabel.
 
     It minimises `g` subject to `Lap >= t J`, `[[Lap + 11^T/n, I], [I, W]] >= 0`, `b_e^T W b_e <= t`, and rates in `g`
@@ -46,7 +45,7 @@ def solve(topology: Topology, rates: RateSet) -> Solution:
     inverse = cp.Variable((n, n), symmetric=True)
     spread = np.full((n, n), 1 / n)
     lap = _laplacian(topology, rates.merge @ arcs)
-    resistance = cp.diag(inverse)[tails] + cp.diag(inverse)[heads] - 2 * _entries(inverse, tails, heads)
+    resistance = cp.diag(inverse)[tails] + cp.diag(inverse)[heads] - 2 * cp.vec(inverse, order="C")[tails * n + heads]
     connected = lap - t * (np.eye(n) - spread) >> 0
     near = resistance <= t
     affordable = rates.cover @ arcs <= g * rates.caps
@@ -55,7 +54,7 @@ def solve(topology: Topology, rates: RateSet) -> Solution:
     edges = np.maximum(rates.merge @ np.maximum(_value(arcs), 0), 1e-12 * float(_value(g)))
     pinv = pseudo_inverse(weighted_laplacian(edges, topology))
     bound = lower_bound(topology, rates, _dual(connected), _dual(near), pinv)
-    return Solution(edges / rates.gauge(edges), bound)
+    return Answer(rates.normalise(edges), bound, "cvxpy")
 
 
 def fdla(topology: Topology) -> Vector:
@@ -82,7 +81,7 @@ def _fastest(topology: Topology, nonnegative: bool) -> Vector:
     moved = np.eye(n) - 1 / n - _laplacian(topology, weights)
     constraints: list[cp.Constraint] = [moved << norm * np.eye(n), moved >> -norm * np.eye(n)]
     if nonnegative:
-        touches = np.abs(_incidence(topology))
+        touches = rate_set(topology, "node_bandwidth").cover.sign()
         constraints.append(touches @ weights <= 1)
     _minimise(cp.Problem(cp.Minimize(norm), constraints), topology.name)
     return _value(weights)
@@ -110,15 +109,6 @@ def matching_chances(laplacians: Matrix, budget: float, name: str) -> Vector:
     return np.clip(_value(chances), 0, 1)
 
 
-def _incidence(topology: Topology) -> Any:
-    from scipy.sparse import coo_array
-
-    m, (tails, heads) = topology.m, topology.edges.T
-    signs = np.concatenate([np.ones(m), -np.ones(m)])
-    where = (np.concatenate([tails, heads]), np.concatenate([np.arange(m), np.arange(m)]))
-    return coo_array((signs, where), shape=(topology.n, m)).tocsr()
-
-
 def _laplacian(topology: Topology, weights: cp.Expression) -> cp.Expression:
     """`sum_e w_e b_e b_e^T` as one sparse matrix times the weights."""
     import cvxpy as cp
@@ -130,12 +120,6 @@ def _laplacian(topology: Topology, weights: cp.Expression) -> cp.Expression:
     signs = np.repeat([1.0, 1.0, -1.0, -1.0], topology.m)
     table = csc_array((signs, (places, np.tile(e, 4))), shape=(n * n, topology.m))
     return cp.reshape(table @ weights, (n, n), order="C")
-
-
-def _entries(matrix: cp.Expression, rows: NDArray[np.int64], columns: NDArray[np.int64]) -> cp.Expression:
-    import cvxpy as cp
-
-    return cp.vec(matrix, order="C")[rows * matrix.shape[1] + columns]
 
 
 def _minimise(problem: cp.Problem, name: str) -> None:

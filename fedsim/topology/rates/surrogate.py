@@ -13,8 +13,6 @@ bounds are wrong by 30 %.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import numpy as np
 from numpy.typing import NDArray
 
@@ -29,18 +27,10 @@ FLOOR = 1e-9  # lower bound of an arc's rate, relative to the mean rate
 FULL = (4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0)
 
 
-@dataclass(frozen=True)
-class Smooth:
-    """Arc rates in the constraint set, and the best certified lower bound of all stages."""
-
-    arcs: Vector
-    bound: float
-
-
 def minimise(
     topology: Topology, rates: RateSet, powers: tuple[float, ...] = FULL, steps: int = 300, certify: bool = True
-) -> Smooth:
-    """Minimise the approximation for increasing values of p, and return the final arc rates.
+) -> tuple[Vector, float]:
+    """Minimise the approximation for increasing p. Return the final arc rates, and the best certified lower bound.
 
     Args:
         topology: a connected graph.
@@ -64,7 +54,7 @@ def minimise(
         )
         arcs = np.maximum(found.x / found.x.mean(), FLOOR)
         bound = max(bound, certified(topology, rates, arcs, power)) if certify else bound
-    return Smooth(arcs / ((rates.cover @ arcs) / rates.caps).max(), bound)
+    return arcs / ((rates.cover @ arcs) / rates.caps).max(), bound
 
 
 def _value_and_slope(arcs: Vector, topology: Topology, rates: RateSet, power: float) -> tuple[float, Vector]:

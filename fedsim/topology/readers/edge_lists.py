@@ -22,9 +22,8 @@ from fedsim.topology.readers.whole_numbers import NumberTable, distinct, places,
 from fedsim.topology.topology import as_number, largest_part
 
 BIPARTITE = re.compile(r"^%\s*bip\b")  # bipartite graphs of KONECT, in which both sides are numbered from 1
-PIPES = re.compile(
-    r"(?:#.*\n|\s*\n)*[^\s|,;]+\|[^\s|,;]+(\||\n|$)"
-)  # files of CAIDA, with | as separator; in other files, names may contain this character
+# Files of CAIDA have | as their separator. In other files, names may contain this character.
+PIPES = re.compile(r"(?:#.*\n|\s*\n)*[^\s|,;]+\|[^\s|,;]+(\||\n|$)")
 
 PAIRS = (
     "source target", "src dst", "src dest", "from to", "tail head", "start end", "begin end", "origin destination",
@@ -38,9 +37,8 @@ TWINS = ("12", "01", "ab", "ij", "uv", "xy")  # characters in which the names of
 NODE_WORDS = re.compile(r"nodes?|vert(ex|ices)|ids?|names?|labels?|stations?|[^a-z0-9]+")  # ignored, as in `source_id`
 NODE_TABLE = ("label", "name", "title", "x", "lat", "latitude", "lon", "longitude")  # second column of a node table
 
-NO_NODE = re.compile(
-    rf"\W*|NaN|nan|n/a|N/A|[\[(][^\])]*|{'|'.join(map(re.escape, ERRORS))}"
-)  # cells that cannot be node names: empty cells, arrows, or parts of tuples
+# Cells that cannot be node names: empty cells, arrows, or parts of tuples.
+NO_NODE = re.compile(rf"\W*|NaN|nan|n/a|N/A|[\[(][^\])]*|{'|'.join(map(re.escape, ERRORS))}")
 INDEX = ("", "unnamed: 0", "id", "index", "no", "no.", "nr", "nr.", "#", "edge", "edge_id", "edgeid", "fid", "key")
 
 
@@ -341,7 +339,7 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
 def _relation_between(lists: Sequence[Sequence[str]]) -> bool:
     """Return whether the first and third columns contain the nodes, and the second one the type of relation."""
     first, second, third = ({fields[place] for fields in lists} for place in range(3))
-    if all(fields[2].startswith("{") for fields in lists) or not any(isnan(as_number(name)) for name in third):
+    if all(fields[2].startswith("{") for fields in lists) or _numbers(third):
         return False
     if second & first:
         return False
@@ -404,13 +402,13 @@ def _names_columns(first: list[str], rest: list[list[str]]) -> bool:
         return True
     beside = zip(*(fields[2:] for fields in rest), strict=False)
     for name, values in zip(first[2:], beside, strict=False):
-        if not NO_NODE.fullmatch(name) and not _numbers([name]) and _numbers(values):
+        if not NO_NODE.fullmatch(name) and not _is_number(name) and _numbers(values):
             return True
-    return bool(ends) and not any(_numbers([name]) for name in first[:2]) and _numbers(ends)
+    return bool(ends) and not any(map(_is_number, first[:2])) and _numbers(ends)
 
 
 def _numbers(cells: Iterable[str]) -> bool:
-    return not any(isnan(as_number(cell)) for cell in cells)
+    return all(map(_is_number, cells))
 
 
 def _counts(file: str, first: list[str], rest: list[list[str]]) -> bool:

@@ -13,6 +13,7 @@ from fedsim.components.compressed import ENDINGS, decompressed
 from fedsim.components.parse import read_yaml
 from fedsim.components.text import UTF16, Row, decoded, utf8
 from fedsim.errors import InputError, did_you_mean
+from fedsim.topology.generators import generate
 from fedsim.topology.readers import edge_lists, formats, markup, text_formats
 from fedsim.topology.readers.listed import ListedGraph, as_topology
 from fedsim.topology.search_path import find, folders
@@ -75,11 +76,8 @@ def read(options: GraphFile, base: Path) -> Topology:
 
 def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
     ending = PurePath(file).suffix.lower()
-    start = (
-        utf8(data[:10_000]).lstrip()
-        if not data.startswith(UTF16)
-        else data[:10_000].decode("utf-16", "ignore").encode()
-    )
+    start = data[:10_000]
+    start = start.decode("utf-16", "ignore").encode() if data.startswith(UTF16) else utf8(start).lstrip()
     signed = next((reader for sign, reader in SIGNS if sign.match(start)), None)
     reader = signed or READERS.get(ending, _table)
     if reader in TABLES and b"\0" in start:
@@ -87,7 +85,8 @@ def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
     try:
         return reader(file, data, options)
     except InputError as error:
-        raise InputError(f"{error}{'' if signed or ending in READERS else _unknown(ending)}") from None
+        unknown = f" (unknown ending {ending!r}, read as a table; known are {', '.join(sorted(READERS))})"
+        raise InputError(f"{error}{'' if signed or ending in READERS else unknown}") from None
     except ImportError as error:
         missing = re.search(r"'(\w+)'|`?(openpyxl|pyarrow)", str(error))
         name = error.name or (missing[0].strip("'`") if missing else "another package")
@@ -95,10 +94,6 @@ def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
         raise InputError(f"topology {file!r}: its reader needs {name}: {way}") from None
     except Exception as error:  # readers raise many types of exceptions for damaged files
         raise InputError(f"topology {file!r}: cannot be read as {ending}: {error or repr(error)}") from None
-
-
-def _unknown(ending: str) -> str:
-    return f" (unknown ending {ending!r}, read as a table; known are {', '.join(sorted(READERS))})"
 
 
 def _convert(ending: str) -> str:
@@ -130,20 +125,14 @@ def _yaml(place: Path, name: str, order: Order) -> Topology:
     content = load_yaml(place)
     title = str(content.get("name", name))
     if "kind" in content:
-        from fedsim.topology.generators import generate
-
         section = {k: v for k, v in content.items() if k not in ("description", "source", "kind")}
         return generate(str(content["kind"]), {"order": order, **section, "name": title})
     for key in content:
         if key not in YAML_KEYS:
             raise InputError(f"{place}: unknown key {key!r}{did_you_mean(str(key), YAML_KEYS)}")
-    return _listed(place, content, title, order)
-
-
-def _listed(place: Path, content: dict[str, Any], name: str, order: Order) -> Topology:
     labels, pairs = listed_edges(place, content)
     return Topology.from_edges(
-        name,
+        title,
         len(labels),
         np.asarray(pairs, dtype=np.int64),
         order=content.get("order", order),

@@ -14,6 +14,7 @@ import numpy as np
 from fedsim.components.spreadsheets import first_sheet
 from fedsim.components.text import Row, decoded, separator
 from fedsim.errors import InputError, quoted
+from fedsim.topology.readers.edge_lists import of_table
 from fedsim.topology.readers.listed import ListedGraph
 from fedsim.topology.readers.matrices import of_matrix
 
@@ -172,8 +173,6 @@ def json_graph(file: str, data: bytes) -> ListedGraph:
 
 def _of_rows(file: str, content: list[list[Any]]) -> ListedGraph:
     """Return the graph of a list of lists, which is read like a text table."""
-    from fedsim.topology.readers.edge_lists import of_table
-
     return of_table(file, [(place + 1, [_cell(cell) for cell in row]) for place, row in enumerate(content)])
 
 
@@ -257,14 +256,8 @@ def matrix(file: str, data: bytes) -> ListedGraph:
     The entries are weights. An array of whole numbers with two columns or two rows is read as a list of edges.
     """
     given = array(file, data)
-    shape = getattr(given, "shape", ())
-    if (
-        len(shape) == 2
-        and shape[0] != shape[1]
-        and 2 in shape
-        and isinstance(given, np.ndarray)
-        and given.dtype.kind in "iu"
-    ):
+    shape = given.shape if isinstance(given, np.ndarray) and given.dtype.kind in "iu" else ()
+    if len(shape) == 2 and shape[0] != shape[1] and 2 in shape:
         ends = given if shape[1] == 2 else given.T
         names, edges = np.unique(ends, return_inverse=True)
         count = int(names[-1]) + 1
