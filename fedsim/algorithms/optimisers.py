@@ -12,20 +12,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import torch
 from pydantic import AfterValidator, Field
 
 from fedsim.api.algorithm import Constant
 from fedsim.api.frozen import field_values, with_fields
+from fedsim.api.problem import Problem
 from fedsim.api.ranges import Fraction, NonNegativeFloat, NonNegativeInt, Positive
 from fedsim.api.rows import descended, parts
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
-
-if TYPE_CHECKING:
-    from fedsim.api.problem import Problem
 
 Moments = torch.Tensor | None
 Number = int | torch.Tensor

@@ -359,7 +359,7 @@ class Problem(ABC):
         return False
 
     def answer_kinds(self) -> tuple[str, ...]:
-        """Return what `predictions` contain: `classes`, `scores` of the classes, or `numbers`."""
+        """Return the kinds of answers in `predictions`: `classes`, `scores` (of all classes) and `numbers`."""
         return ()
 
     def predictions(self, x: torch.Tensor, use: str, node: int | None, with_outputs: bool = True) -> Predictions:

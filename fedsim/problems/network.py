@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -20,7 +20,7 @@ from fedsim.data.missing import Missing
 from fedsim.data.partition import Column, Iid, Partition, shared_out
 from fedsim.data.record_lists import Parts
 from fedsim.data.splits import of_clients, splits_of
-from fedsim.data.table import flat
+from fedsim.data.table import Data, flat
 from fedsim.errors import InputError, did_you_mean, quoted
 from fedsim.problems.models.mlp import mlp
 from fedsim.problems.networks import augment as augments
@@ -30,9 +30,6 @@ from fedsim.problems.networks.module import DTYPES, ModuleProblem
 from fedsim.problems.networks.reader import accepted_by
 from fedsim.problems.parameters import NO_ARGUMENTS, ModelKeys, OnRecords, Weights, takes_sizes
 from fedsim.problems.regularised import with_term
-
-if TYPE_CHECKING:
-    from fedsim.data.table import Data
 
 Model = torch.nn.Module | Callable[..., torch.nn.Module] | str
 Augment = str | augments.Augment

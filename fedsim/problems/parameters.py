@@ -5,21 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from inspect import signature
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, WithJsonSchema
 
+from fedsim.api.problem import Problem
 from fedsim.api.ranges import Count, Finite, NonNegativeFloat, Positive, Seed
 from fedsim.components.factory import Registered
 from fedsim.data.partition import Partition
 from fedsim.data.record_lists import Parts
 from fedsim.data.source import Source
+from fedsim.data.table import Data
 from fedsim.problems.composite import Term
 from fedsim.problems.weights import Weights
-
-if TYPE_CHECKING:
-    from fedsim.api.problem import Problem
-    from fedsim.data.table import Data
 
 
 @dataclass(frozen=True, kw_only=True)

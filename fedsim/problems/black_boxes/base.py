@@ -53,6 +53,7 @@ class BlackBox(Problem):
     common_start = True
     failures = Failures()
     reason = ""
+    _start = torch.tensor(0.5, dtype=torch.float64)  # the initial point `[dim]`, or one number for all coordinates
 
     def __init__(self, n: int, dim: int, noise: float = 0.0) -> None:
         self.n, self.dim, self.noise = n, dim, noise
@@ -147,5 +148,5 @@ class BlackBox(Problem):
         return torch.autograd.grad(self.values(at[:, None], nodes).sum(), at)[0]
 
     def start(self, nodes: Nodes) -> torch.Tensor:
-        """Return the centre of the cube on every row. Subclasses may override it."""
-        return torch.full((len(nodes), self.dim), 0.5, dtype=torch.float64)
+        """Return the same point on every row, by default the centre of the cube. Subclasses may override it."""
+        return self._start.expand(len(nodes), self.dim).clone()

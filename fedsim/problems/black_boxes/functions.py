@@ -11,7 +11,6 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 import torch
 
-from fedsim.api.problem import Nodes
 from fedsim.api.ranges import Count, NonNegativeFloat
 from fedsim.data.draws import generator
 from fedsim.errors import InputError
@@ -65,10 +64,6 @@ class SyntheticQuadratic(BlackBox):
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         u = 20.0 * points - 10.0
         return ((self._square[node] * u + self._linear[node]) * u).sum(dim=1).add(1.0) / (10.0 * self.dim)
-
-    def start(self, nodes: Nodes) -> torch.Tensor:
-        """Return the random initial point, uniform in the cube, on every row."""
-        return self._start.expand(len(nodes), -1).clone()
 
     def optimum(self) -> torch.Tensor:
         """Return the minimiser of the mean."""
@@ -182,10 +177,6 @@ class ShiftedFunction(BlackBox):
         for axis in self._axes[node]:
             v = v - 2.0 * (v * axis).sum(dim=1, keepdim=True) * axis
         return self._standard.function(v + self._standard.best)
-
-    def start(self, nodes: Nodes) -> torch.Tensor:
-        """Return a random point, uniform in the cube and the same on every row."""
-        return self._start.expand(len(nodes), -1).clone()
 
     def facts(self) -> dict[str, Any]:
         return {"function": self._p.function, "real_box": list(self._standard.box)}

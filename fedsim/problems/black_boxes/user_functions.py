@@ -156,7 +156,7 @@ class OwnBlackBox(BlackBox):
             )
         self._units = Box(low, high)
         self._feasible = None if p.constraints is None else p.constraints.within(self._units, base)
-        self._begin = self._unit_start(p.start)
+        self._start = torch.from_numpy(self._unit_start(p.start))
         self._pool: ThreadPoolExecutor | None = None
 
     def _corner(self, name: str, given: float | list[float]) -> NDArray[np.float64]:
@@ -224,10 +224,6 @@ class OwnBlackBox(BlackBox):
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         return self.values(points[None], np.array([node]))[0]
-
-    def start(self, nodes: Nodes) -> torch.Tensor:
-        """Return the initial point, by default the centre of the box, on every row."""
-        return torch.from_numpy(np.repeat(self._begin[None], len(nodes), axis=0))
 
     def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return the coordinates of the mean point in the user's units: `x.0`, `x.1`, ..."""

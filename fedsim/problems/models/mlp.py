@@ -27,13 +27,19 @@ def mlp(
     layers: list[torch.nn.Module] = []
     for inner, outer in pairwise([features, *hidden, outputs]):
         layers += [torch.nn.Linear(inner, outer, device="meta", dtype=torch.float64), ACTIVATIONS[activation]()]
+    generator = torch.Generator().manual_seed(seed)
     # `to_empty` would import large parts of torch's compiler.
     for layer in layers[::2]:
+        inputs = layer.get_parameter("weight").shape[1]
         for name, p in list(layer.named_parameters()):
-            setattr(layer, name, torch.nn.Parameter(torch.empty(p.shape, dtype=p.dtype)))
-    model = torch.nn.Sequential(*layers[:-1])
-    (_initialise if initial == "normal" else _initialise_uniform)(model, torch.Generator().manual_seed(seed))
-    return model
+            if initial == "normal":  # weights with the variance 1/inputs, and biases of 0
+                values = torch.randn(p.shape, generator=generator, dtype=p.dtype) * (
+                    inputs**-0.5 if p.ndim > 1 else 0.0
+                )
+            else:  # torch's default
+                values = (2 * torch.rand(p.shape, generator=generator, dtype=p.dtype) - 1) * inputs**-0.5
+            setattr(layer, name, torch.nn.Parameter(values))
+    return torch.nn.Sequential(*layers[:-1])
 
 
 def stack(model: torch.nn.Module) -> tuple[list[Layer], Activation] | None:
@@ -52,21 +58,3 @@ def stack(model: torch.nn.Module) -> tuple[list[Layer], Activation] | None:
     if len(layers) != len(linear):
         return None
     return layers, names[kinds.pop()] if kinds else "none"
-
-
-def _initialise(model: torch.nn.Module, generator: torch.Generator) -> None:
-    """Sample normal weights with the variance 1/inputs. Biases are 0."""
-    with torch.no_grad():
-        for p in model.parameters():
-            scale = p[0].numel() ** -0.5 if p.ndim > 1 else 0.0
-            p.copy_(torch.randn(p.shape, generator=generator, dtype=p.dtype) * scale)
-
-
-def _initialise_uniform(model: torch.nn.Module, generator: torch.Generator) -> None:
-    """Sample weights and biases uniformly between `+- 1/sqrt(inputs)`, which is torch's default."""
-    with torch.no_grad():
-        for layer in model.modules():
-            if isinstance(layer, torch.nn.Linear):
-                for p in (layer.weight, layer.bias):
-                    draw = torch.rand(p.shape, generator=generator, dtype=p.dtype)
-                    p.copy_((2 * draw - 1) * layer.in_features**-0.5)

@@ -141,13 +141,8 @@ def _backward(slopes, w, states, gates, of_inputs, of_products, of_state):  # pr
     of_recurrence = np.empty((batch, hidden), slopes.dtype)
     for t in range(steps - 1, -1, -1):
         for row in range(batch):
-            gate, before = gates[t, row], states[t, row]
-            of_input, of_product, slope, of_before = (
-                of_inputs[t, row],
-                of_products[t, row],
-                slopes[t, row],
-                of_state[row],
-            )
+            gate, before, slope = gates[t, row], states[t, row], slopes[t, row]
+            of_input, of_product, of_before = of_inputs[t, row], of_products[t, row], of_state[row]
             for i in range(hidden):
                 r, z, n, q = gate[i], gate[hidden + i], gate[2 * hidden + i], gate[3 * hidden + i]
                 s = of_before[i] + slope[i]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from fnmatch import fnmatchcase
 from itertools import accumulate, groupby, pairwise
 from typing import Any
@@ -129,11 +129,9 @@ class ModelLayout:
                     "nodes have no separate copies. Write the buffer in every step, for example with torch.where"
                 )
 
-    @contextmanager
-    def evaluating(self) -> Iterator[None]:
+    def evaluating(self) -> AbstractContextManager[None]:
         """Put the loaded module into evaluation mode, without dropout and with running statistics."""
-        with evaluating(self._modules):
-            yield
+        return evaluating(self._modules)
 
     def tensors(self) -> tuple[list[dict[str, Any]], dict[str, torch.Tensor]]:
         """Return the names, shapes, types and positions in a row of all tensors in the module's `state_dict`.
@@ -166,7 +164,7 @@ class ModelLayout:
         names = used or [name for name, _ in model.named_parameters(remove_duplicate=False)]
         last = [name for name in names if self.tensor(name).ndim == 2][-1:]
         outer += [_layer_at(model, name.rpartition(".")[0]) for name in last]
-        excluded = {id(p) for module in outer for p in _parameters_of(module) if p.ndim == 2}
+        excluded = {id(p) for module in outer for p in module.parameters(recurse=False) if p.ndim == 2}
         # peft wraps a layer together with its adapters.
         for module in self._modules:
             if "base_layer" in module._modules and excluded & {id(p) for p in module.parameters()}:
@@ -260,11 +258,6 @@ def evaluating(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
                 module.training = mode
             else:
                 vars(module)["training"] = mode
-
-
-def _parameters_of(module: torch.nn.Module) -> list[torch.nn.Parameter]:
-    """Return the parameters of a module, without those of the modules inside it."""
-    return list(module.parameters(recurse=False))
 
 
 def _places(model: torch.nn.Module, trained: list[torch.nn.Parameter]) -> dict[str, int]:

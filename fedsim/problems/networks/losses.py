@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from copy import copy
 from functools import partial
-from inspect import signature
 from typing import Any, Literal
 
 import torch
 
 from fedsim.data.table import IGNORED, Data
 from fedsim.errors import InputError, did_you_mean
+from fedsim.problems.networks.reader import parameters_of
 
 PerRecord = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 Target = Literal["classes", "numbers", "characters"]
@@ -99,7 +99,7 @@ class Loss:
         elif isinstance(function, torch.nn.Module) and hasattr(function, "reduction"):
             unreduced = copy(function)
             unreduced.reduction = "none"  # type: ignore[assignment]
-        elif not isinstance(function, torch.nn.Module) and "reduction" in _parameters(function):
+        elif not isinstance(function, torch.nn.Module) and "reduction" in parameters_of(function):
             unreduced = partial(function, reduction="none")  # type: ignore[call-arg]
         else:
             unreduced, self._is_of_torch, self.some = function, False, False
@@ -194,7 +194,7 @@ def _named(name: str, data: Data) -> PerRecord:
         refuse_misfit(name, data)
         return LOSSES[name]
     of_torch = getattr(torch.nn.functional, name, None)
-    if of_torch is None or "reduction" not in _parameters(of_torch):
+    if of_torch is None or "reduction" not in parameters_of(of_torch):
         raise InputError(
             f"problem.loss: {name!r} is not known{did_you_mean(name, LOSSES)}. Use "
             f"{', '.join(LOSSES)}, {OF_MODEL}, a loss of torch.nn.functional, or a custom function as "
@@ -205,13 +205,6 @@ def _named(name: str, data: Data) -> PerRecord:
 
 def _has_label(data: Data, label: int) -> bool:
     return data.labels.dtype.kind == "i" and (str(label) in data.classes or bool((data.labels == label).any()))
-
-
-def _parameters(function: Callable[..., Any]) -> Collection[str]:
-    try:
-        return signature(function).parameters
-    except ValueError:  # functions in C have no signature
-        return ()
 
 
 def refuse_width(output: torch.Tensor, label: torch.Tensor, data: Data, model: str, loss: Loss) -> None:
@@ -234,13 +227,8 @@ def refuse_width(output: torch.Tensor, label: torch.Tensor, data: Data, model: s
         )
     # A custom loss may compare embeddings, which have any length.
     is_custom = loss.each is loss.function and loss.function is not cross_entropy
-    if (
-        not is_custom
-        and label.dim() == 1
-        and output.dim() == 2
-        and data.classes
-        and 1 < output.shape[1] != len(data.classes)
-    ):
+    has_classes = not is_custom and label.dim() == 1 and data.classes
+    if has_classes and output.dim() == 2 and 1 < output.shape[1] != len(data.classes):
         raise InputError(
             f"problem.model: {model} returns {output.shape[1]} scores for each record, but data "
             f"{data.name!r} has {len(data.classes)} classes. Change the number of outputs "

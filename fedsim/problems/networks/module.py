@@ -88,6 +88,7 @@ class ModuleProblem(HeldOut):
     common_start = True
     own_start = True
     samples_loss = True
+    amounts: NDArray[np.float64]  # training data of each node: its records, or its labels in units of a record
     sizes: tuple[int, int] | None = None  # numbers of inputs and outputs for which the model was created
 
     def __init__(
@@ -174,11 +175,11 @@ class ModuleProblem(HeldOut):
         """Set the weights of the nodes, and those of their records in a full gradient."""
         self.scale, full = scale_of(self._weights, self.records), _full_weights(self.records)
         self._shares: NDArray[np.float64] | None = None
-        self._amounts = self.records.astype(np.float64)
+        self.amounts = self.records.astype(np.float64)
         if self._objective.some:
             shares = self._objective.amounts(self._b).cpu().numpy()
-            self._amounts = np.array([shares[part].sum() for part in self.parts])
-            self.scale = self._scale_by_labels(self._weights, self._amounts)
+            self.amounts = np.array([shares[part].sum() for part in self.parts])
+            self.scale = self._scale_by_labels(self._weights, self.amounts)
             # On the plain path, the loss itself weights the records of a batch.
             if not self._rows.why_plain:
                 self._shares = shares[self._places.cpu().numpy()]
@@ -243,17 +244,11 @@ class ModuleProblem(HeldOut):
         one._places = _padded(one.parts).to(self._device)
         full = _full_weights(one.records)
         if self._shares is not None:
-            one._shares = np.concatenate([row[:count] for row, count in zip(self._shares, self.records, strict=True)])[
-                None
-            ]
+            shares = [row[:count] for row, count in zip(self._shares, self.records, strict=True)]
+            one._shares = np.concatenate(shares)[None]
             full = self._by_labels(full, one._shares)
         one._full = torch.from_numpy(full).to(self._device, self._dtype)
         return one
-
-    @property
-    def amounts(self) -> NDArray[np.float64]:
-        """Amount of training data of each node, `[n]`: its number of records, or of labels in units of a record."""
-        return self._amounts
 
     def rows_at_once(self) -> int:
         return self._rows.threads() if self.rows_alone else 2
@@ -332,10 +327,8 @@ class ModuleProblem(HeldOut):
     ) -> tuple[torch.Tensor, list[int]]:
         (points, buffers), results = self._apart(x.to(self._device)), []
         for row, node in enumerate(nodes.tolist()):
-            places, tensors = (
-                self._places[node, : records or self.records[node]],
-                [v[row].to(self._device) for v in given],
-            )
+            places = self._places[node, : records or self.records[node]]
+            tensors = [v[row].to(self._device) for v in given]
             results.append(statistic(self._rows, function, points[row], buffers[row], places, tensors))
         return torch.stack([value for value, _ in results]).to(x.device), [count for _, count in results]
 
@@ -525,7 +518,7 @@ class ModuleProblem(HeldOut):
         common = self.data.held_out
         if common is None:
             return self._on(x, [np.concatenate(self.data.own_tests)] * len(x))
-        return self._of_each(x, [(*self._tensors(common), None)] * len(x))
+        return self._of_each(x, [(*self._tensors(common), torch.arange(len(common), device=self._device))] * len(x))
 
     def on_own_tests(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         return self._on(x, [self.data.own_tests[node] for node in nodes])
@@ -564,22 +557,12 @@ class ModuleProblem(HeldOut):
     def _of_each(self, x: torch.Tensor, records: Sequence[Any]) -> torch.Tensor:
         """Return loss and accuracy of each row's model on the records `(a, b, places)` of this row, `[rows, 2]`."""
         rows, buffers = (part.to(self._device) for part in self._apart(x))
-        found = zip(rows, buffers, records, strict=True)
-        return torch.stack([self._measured(row, own, *tests) for row, own, tests in found])
-
-    def _measured(
-        self,
-        x: torch.Tensor,
-        buffers: torch.Tensor,
-        a: torch.Tensor | Items,
-        b: torch.Tensor,
-        places: torch.Tensor | None,
-    ) -> torch.Tensor:
-        """Return mean loss and accuracy on the records (or only those at `places`), float64 `[2]`."""
-        tally = _Tally(self.classes, self._objective)
-        places = torch.arange(len(b), device=self._device) if places is None else places
-        loss = self._rows.measure(x, buffers, (a, b, places), tally)
-        return torch.tensor([loss, tally.right / max(tally.answers, 1)], dtype=torch.float64)
+        results = []
+        for row, own, (a, b, places) in zip(rows, buffers, records, strict=True):
+            tally = _Tally(self.classes, self._objective)
+            loss = self._rows.measure(row, own, (a, b, places), tally)
+            results.append([loss, tally.right / max(tally.answers, 1)])
+        return torch.tensor(results, dtype=torch.float64)
 
     def _tensors(self, data: Data) -> tuple[torch.Tensor | Items, torch.Tensor]:
         """Return the inputs and the labels of the model."""

@@ -121,7 +121,7 @@ def accepted_by(model: torch.nn.Module | type[torch.nn.Module]) -> Accepted:
     A wrapper with `**kwargs`, such as those of peft, also accepts the arguments of the only module inside it.
     """
     is_class = isinstance(model, type)
-    parameters = _parameters_of(model.forward)[is_class:]
+    parameters = list(parameters_of(model.forward).values())[is_class:]
     names = [one.name for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
     is_open = any(one.kind is one.VAR_KEYWORD for one in parameters)
     inside = list(model.children()) if is_open and isinstance(model, torch.nn.Module) else []
@@ -130,8 +130,9 @@ def accepted_by(model: torch.nn.Module | type[torch.nn.Module]) -> Accepted:
     return Accepted(tuple(names), is_open)
 
 
-def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
+def parameters_of(function: Callable[..., Any]) -> Mapping[str, Parameter]:
+    """Return the parameters of a function by name. Functions in C have no signature, and thus none."""
     try:
-        return list(signature(function).parameters.values())
-    except ValueError:  # functions in C have no signature
-        return []
+        return signature(function).parameters
+    except ValueError:
+        return {}

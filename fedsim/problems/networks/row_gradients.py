@@ -454,17 +454,13 @@ class RowGradients:
         for tensor, before in merged:
             tensor.data = before
 
-    def output(self, x: torch.Tensor, a: torch.Tensor) -> torch.Tensor:
-        """Return the output of the model with the parameters `x [dim]` for the records `a`."""
-        return self._read(a, self.layout.named(x))
-
     def record_loss(self, x: torch.Tensor, a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
         """Return the loss of one record `a` with its label `b`."""
-        return self._per_record(self.output(x, a[None]), b[None])[0]
+        return self._per_record(self._read(a[None], self.layout.named(x)), b[None])[0]
 
     def weighted(self, x: torch.Tensor, a: torch.Tensor, b: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
         """Return the weighted loss of one row."""
-        return (weights * self._per_record(self.output(x, a), b)).sum()
+        return (weights * self._per_record(self._read(a, self.layout.named(x)), b)).sum()
 
     @property
     def size(self) -> int:

@@ -139,7 +139,7 @@ def _matrices(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse,
     same = eye_array(topology.m, format="csr")
     if kind == "total":
         return csr_array(costs[None, :]), same
-    merge = hstack([same, same], format="csr") if kind == "node_rate" else same
+    merge: Sparse = hstack([same, same], format="csr") if kind == "node_rate" else same
     # Both ends of an edge pay for its only arc, or each one for its own arc.
     where = np.concatenate(topology.edges.T), np.arange(2 * topology.m) % merge.shape[1]
     return coo_array((np.tile(costs, 2), where), shape=(topology.n, merge.shape[1])).tocsr(), merge
