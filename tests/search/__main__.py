@@ -62,6 +62,10 @@ def main():
                 waiting.append(outcome)
             if len(waiting) == JOB:
                 start_job()
+            if SEEN["run"] % 10 == 1:
+                # Imported and compiled code stays, so the garbage collector need not look through it again and again.
+                gc.collect()
+                gc.freeze()
             if SEEN["run"] % 100 == 0:
                 print(summary(), flush=True)
         if waiting:
@@ -71,7 +75,7 @@ def main():
 
 
 def summary():
-    outcomes = "finished", "rejected", "diverged", "in several processes", "faults"
+    outcomes = "finished", "rejected", "diverged", "stacked", "in several processes", "faults"
     return f"{SEEN['run']} scenarios were run: {', '.join(f'{SEEN[name]} {name}' for name in outcomes)}."
 
 

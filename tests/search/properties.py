@@ -17,8 +17,11 @@ from search.scenarios import HORIZON, Draft, changed
 
 import fedsim
 from fedsim.columns import COUNTS
+from fedsim.engine.rounds.stack import Siblings
+from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 from fedsim.study.check import describe
+from fedsim.study.single_run import run_one
 from fedsim.study.variants import map_variants
 
 SEEN = Counter()  # outcomes of all examples so far
@@ -134,16 +137,30 @@ def interrupted(scenario, folder):
     return place
 
 
+def run_as_cell(scenario, folder):
+    """Run a scenario as the second cell of a sweep over its step size. Small cells compute their rounds together."""
+    (loaded,), shared = load_study(copy.deepcopy(scenario)).runs, {}
+    algorithm = prepare(loaded, shared).algorithm
+    steps = {name: 0.7 * v for name, v in vars(algorithm).items() if name in ("eta", "step") and isinstance(v, float)}
+    siblings = Siblings(lambda: [algorithm.derived(**steps), algorithm])
+    siblings.cell = 1
+    result = run_one(loaded, Path(tempfile.mkdtemp(dir=folder)) / "run", shared, siblings=siblings)
+    if siblings.stack:
+        siblings.stack.close()
+    SEEN["stacked"] += "stacked_cells" in result.facts
+    return result
+
+
 def does_not_depend_on_the_engine(scenario, result, folder):
-    """Blocks, checkpoints, an interruption and the times of observations change no number."""
+    """Blocks, checkpoints, an interruption, a hook, other cells and the times of observations change no number."""
     expected, block = (result.digest, table(result)), 1 if scenario["seed"] % 4 else 3
     resumed = fedsim.resume(interrupted(changed(scenario, {"engine.block": block}), folder))
     assert_same(expected, resumed, f"engine.block={block}, interrupted and resumed")
     assert resumed.facts["stopped_by"] == result.facts["stopped_by"]
     # A condition on a metric is only checked in observations.
     if not {"loss", "consensus"} & scenario.get("stop", {}).keys():
-        scenario = changed(scenario, {"record.intervals": None})
-        assert_same(expected, run(changed(scenario, {"record.every": 5}), folder), "record.every=5", slice(-1, None))
+        rarely = changed(scenario, {"record.intervals": None, "record.every": 5})
+        assert_same(expected, run_as_cell(rarely, folder), "record.every=5, in a sweep", slice(-1, None))
 
 
 def command(*words, cwd):
