@@ -184,8 +184,3 @@ def gather_state(arrays: Mapping[str, NDArray], rows: frozenset[str], layout: La
 def local_shard(arrays: Mapping[str, NDArray], rows: frozenset[str], layout: Layout) -> dict[str, NDArray]:
     """Return the arrays of a complete state with only the rows of this rank."""
     return {name: a[layout.lo : layout.hi] if name in rows else a for name, a in arrays.items()}
-
-
-def broadcast_arrays(read: Callable[[], dict[str, NDArray] | None], layout: Layout) -> dict[str, NDArray] | None:
-    """Return the arrays that rank 0 reads on every rank."""
-    return layout.transport.broadcast_object(read() if layout.rank == 0 else None)

@@ -20,7 +20,6 @@ from fedsim.columns import CLOCKS, COUNTS, ENORMOUS, column_of, has_reached, rec
 from fedsim.errors import Diverged, FedsimError, InputError, RunError, Stopped
 from fedsim.files import memory, whole
 from fedsim.parallel.collectives import (
-    broadcast_arrays,
     broadcast_scalar,
     compute_on_root,
     gather_state,
@@ -99,7 +98,7 @@ def play(
             note_lost_writer(folder, how)
 
     try:
-        saved = broadcast_arrays(lambda: journal.saved if journal else None, layout) if again else None
+        saved = layout.transport.broadcast_object(journal.saved if journal else None) if again else None
         done, wall, traffic = 0, 0.0, saved.pop(TRAFFIC, None) if saved else None
         if saved:
             done, wall = int(saved.pop("journal.rows")), float(saved.pop("journal.wall_seconds"))

@@ -27,7 +27,7 @@ from fedsim.scenario.reported import Part, for_each_value, reported_keys
 from fedsim.scenario.run_folders import with_folders
 from fedsim.scenario.scenario import SECTIONS, Scenario, named_files, own_code
 from fedsim.scenario.sections import PLAIN
-from fedsim.scenario.selection import MOST_RUNS
+from fedsim.scenario.selection import MOST_RUNS, Select, tuning_seeds
 from fedsim.scenario.shared_sections import CheckedSection, SharedSections
 from fedsim.scenario.shipped import located
 from fedsim.scenario.validate import (
@@ -44,7 +44,6 @@ from fedsim.scenario.weighting import default_weights, weighs_samples, with_weig
 
 if TYPE_CHECKING:
     from fedsim.scenario.grid import Axes, Cell
-    from fedsim.scenario.selection import Select
 
 NO_AXES = ("name", "claim", "seed", "seeds", "variants", "sweep", "report", "select", "short")
 OWN_START = ("module", "function", "command")  # problems with their own starting point, which is the default
@@ -132,21 +131,22 @@ def load_study(
     reader = _Reader(title, base, errors, weights, content.get("algorithm"))
     plans = [reader.plan(part) for part in parts]
     _refuse_long_study(plans, errors)
-    grids = []
+    runs, tuning = [], []
     for plan in plans:
         with errors.in_variant((plan.part.method or plan.part.variant) if content.get("variants") else None):
-            grids.append(reader.grid(plan, cells[plan.part.variant] if cells else None))
-    reader.refuse_unfair(grids)
+            reported_runs, tuning_runs = reader.grid(plan, cells[plan.part.variant] if cells else None)
+        runs += reported_runs
+        tuning += tuning_runs
+    _refuse_unfair(plans, errors)
     errors.raise_if_any()
     sweep = any(part.merged.get("sweep") is not None for part in parts)
-    runs, tuning = [r for grid in grids for r in grid.runs], [r for grid in grids for r in grid.tuning]
     return Study(
         title,
         with_folders(runs, title, sweep),
         str(content.get("claim", "")),
         with_folders(tuning, title, sweep),
-        grids[0].select,
-        {grid.variant: grid.axes for grid in grids},
+        plans[0].select,
+        {plan.part.variant: plan.axes for plan in plans},
         {"source": {**content, "name": title}, "overrides": extra, "short": short, "base": str(base)},
         sweep,
         reported,
@@ -185,17 +185,6 @@ class _Plan:
 
 
 @dataclass(frozen=True)
-class _Grid:
-    """The runs of one variant."""
-
-    variant: str | None
-    axes: Axes
-    select: Select | None
-    runs: list[Scenario]
-    tuning: list[Scenario]
-
-
-@dataclass(frozen=True)
 class _Reader:
     """Creates runs from merged sections, and adds errors to `errors`."""
 
@@ -217,11 +206,13 @@ class _Reader:
                 text = "is a range, which needs a search. Set select.trials, or list the values of a grid"
                 errors.add(("sweep", ranges[0]), text)
             axes = {}
-        seeds = _seeds(part.merged, errors)
-        return _Plan(part, errors, axes, select, seeds, self._tuning_seeds(select, seeds))
+        seeds, for_tuning = _seeds(part.merged, errors), []
+        with self.errors.at("select", "seeds"):
+            for_tuning = tuning_seeds(select, seeds) if select else []
+        return _Plan(part, errors, axes, select, seeds, for_tuning)
 
-    def grid(self, plan: _Plan, proposed: Sequence[Cell] | None) -> _Grid:
-        """Return a variant's runs: cells times seeds, and those for tuning."""
+    def grid(self, plan: _Plan, proposed: Sequence[Cell] | None) -> tuple[list[Scenario], list[Scenario]]:
+        """Return a variant's runs (cells times seeds), and those for tuning."""
         part, select, runs, tuning = plan.part, plan.select, [], []
         variant = part.variant
         methods = [method for _, method in cells_of(part.method, {} if select else plan.axes)] if part.value else []
@@ -242,23 +233,7 @@ class _Reader:
             _refuse_late_halving(tuned, select, errors)
             runs += [_seeded(first, merged, seed, variant if select else title) for seed in plan.seeds]
             tuning += [_seeded(tuned, merged, seed, title) for seed in plan.tuning_seeds]
-        return _Grid(variant, plan.axes, select, runs, tuning)
-
-    def refuse_unfair(self, grids: Sequence[_Grid]) -> None:
-        """Check that `select` treats all variants equally."""
-        from fedsim.scenario.selection import refuse_unequal
-
-        select = grids[0].select
-        if any(grid.select != select for grid in grids):
-            self.errors.add(("variants",), "select applies to all variants. Give it once, outside of the variants")
-        if select is None:
-            return
-        if not any(grid.axes for grid in grids):
-            self.errors.add(("select",), "there are no cells to select from. Add a sweep section")
-        try:
-            refuse_unequal(select, {grid.variant: select.cells_of(grid.axes) for grid in grids})
-        except InputError as error:
-            self.errors.add(("select",), str(error))
+        return runs, tuning
 
     def _up_to_budget(self, run: Scenario, select: Select, errors: ValidationErrors) -> dict[str, Any]:
         """Return the sections of a tuning run, which ends at the budget of `select.at`."""
@@ -286,15 +261,6 @@ class _Reader:
 
                 self.nodes[key] = build(run.topology, run.base, run.data_seed, component).n
         return self.nodes[key]
-
-    def _tuning_seeds(self, select: Select | None, seeds: Sequence[int]) -> list[int]:
-        from fedsim.scenario.selection import tuning_seeds
-
-        try:
-            return tuning_seeds(select, seeds) if select else []
-        except InputError as error:
-            self.errors.add(("select", "seeds"), str(error))
-            return []
 
     def _scenario(self, merged: dict[str, Any], seed: int, errors: ValidationErrors) -> Scenario:
         """Check and complete every section of one run, and make it into an object."""
@@ -381,6 +347,22 @@ class _Reader:
         return CheckedSection(values, component, own_code(values, self.base), (*named_files(values, self.base),))
 
 
+def _refuse_unfair(plans: Sequence[_Plan], errors: ValidationErrors) -> None:
+    """Check that `select` treats all variants equally."""
+    select = plans[0].select
+    if any(plan.select != select for plan in plans):
+        errors.add(("variants",), "select applies to all variants. Give it once, outside of the variants")
+    if select is None:
+        return
+    if not any(plan.axes for plan in plans):
+        errors.add(("select",), "there are no cells to select from. Add a sweep section")
+    cells = {plan.part.variant: select.cells_of(plan.axes) for plan in plans}
+    if len(set(cells.values())) > 1 and not select.unequal:
+        each = ", ".join(f"{name}: {count}" for name, count in cells.items())
+        advice = "Give all the same number, or a reason in select.unequal"
+        errors.add(("select",), f"the variants have different numbers of cells ({each}). {advice}")
+
+
 def _refuse_late_halving(run: Scenario, select: Select | None, errors: ValidationErrors) -> None:
     """Add an error if a tuning run ends before the last budget of `halving`, or depends on real time."""
     stop = run.stop or {}
@@ -451,11 +433,9 @@ def _axes(merged: dict[str, Any], errors: ValidationErrors) -> Axes:
     if not isinstance(section, Mapping):
         errors.add(("sweep",), f"got {quoted(section)}. Give dotted keys with lists of values")
         return {}
-    try:
+    axes = {}
+    with errors.at("sweep"):
         axes = axes_of(section)
-    except InputError as error:
-        errors.add(("sweep",), str(error))
-        return {}
     for key in axes:
         if key.partition(".")[0] in NO_AXES:
             errors.add(("sweep", key), "cannot be swept. Use keys of sections; for several seeds, use seeds")
@@ -463,8 +443,6 @@ def _axes(merged: dict[str, Any], errors: ValidationErrors) -> Axes:
 
 
 def _select(merged: dict[str, Any], errors: ValidationErrors) -> Select | None:
-    from fedsim.scenario.selection import Select
-
     section = merged.get("select")
     if section is None:
         return None

@@ -55,23 +55,21 @@ def for_each_value(parts: Sequence[Part], errors: ValidationErrors) -> list[Part
     if any(part.merged.get("report") != section for part in parts):
         errors.add(("variants",), "report is for all variants. Give it once, outside of the variants")
         return list(parts)
-    if not section:
-        return list(parts)
+    with errors.at("report"):
+        axes = _axes(section, len(parts)) if section else {}
+        if axes and _fits(parts, [*axes], errors):
+            return [one for part in parts for one in _each(part, axes, replace(errors, origin=part.origin))]
+    return list(parts)
+
+
+def _axes(section: Any, variants: int) -> dict[str, dict[str, Any]]:
+    """Return the values of each reported key by their titles."""
     if not isinstance(section, Mapping):
-        text = f"got {quoted(section)}. Give keys with lists of values, such as topology.n: [8, 16]"
-        errors.add(("report",), text)
-        return list(parts)
-    try:
-        axes = {str(key): _labelled(str(key), given) for key, given in section.items()}
-    except InputError as error:
-        errors.add(("report",), str(error))
-        return list(parts)
-    if (count := math.prod(map(len, axes.values())) * len(parts)) > MOST_RUNS:
-        errors.add(("report",), f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
-        return list(parts)
-    if not _fits(parts, [*axes], errors):
-        return list(parts)
-    return [one for part in parts for one in _each(part, axes, replace(errors, origin=part.origin))]
+        raise InputError(f"got {quoted(section)}. Give keys with lists of values, such as topology.n: [8, 16]")
+    axes = {str(key): _labelled(str(key), given) for key, given in section.items()}
+    if (count := math.prod(map(len, axes.values())) * variants) > MOST_RUNS:
+        raise InputError(f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
+    return axes
 
 
 def _each(part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors) -> Iterator[Part]:

@@ -183,17 +183,3 @@ def tuning_seeds(select: Select, reporting: Sequence[int]) -> list[int]:
     if not select.seeds or len(set(select.seeds)) < len(select.seeds):
         raise InputError(f"got {select.seeds}. Give at least one seed, and list each seed once")
     return select.seeds
-
-
-def refuse_unequal(select: Select, cells: Mapping[str | None, int]) -> None:
-    """Raise an error if variants have different numbers of cells and the scenario gives no reason.
-
-    Raises:
-        InputError: contains the number of cells of each variant.
-    """
-    if len(set(cells.values())) > 1 and not select.unequal:
-        each = ", ".join(f"{name}: {count}" for name, count in cells.items())
-        raise InputError(
-            f"the variants have different numbers of cells ({each}). Give all the same"
-            " number, or a reason in select.unequal"
-        )

@@ -125,6 +125,14 @@ class ValidationErrors:
                 self.add_text(str(error))
 
     @contextmanager
+    def at(self, *path: str) -> Iterator[None]:
+        """Add an `InputError` that is raised inside as an error of this key, instead of passing it on."""
+        try:
+            yield
+        except InputError as error:
+            self.add(path, str(error))
+
+    @contextmanager
     def in_variant(self, variant: str | None) -> Iterator[None]:
         """Name the variant in errors about unknown keys of overrides, since other variants may have these keys."""
         count = len(self.found)
