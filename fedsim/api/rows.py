@@ -155,13 +155,9 @@ def descended(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool = False
     Args:
         reuse: write the result to x if possible.
     """
-    plain = x.numel() >= LARGE and x.is_cpu and x.dtype == g.dtype and x.shape == g.shape and not x.requires_grad
-    if (
-        not plain
-        or not isinstance(step, int | float)
-        or not (x.is_contiguous() and g.is_contiguous())
-        or g.requires_grad
-    ):
+    is_large = x.numel() >= LARGE and x.is_cpu and isinstance(step, int | float)
+    is_alike = is_large and x.dtype == g.dtype and x.shape == g.shape
+    if not (is_alike and all(part.is_contiguous() and not part.requires_grad for part in (x, g))):
         change = step * g
         return torch.sub(x, change, out=change) if change.shape == x.shape else x - change
     out = x if reuse else torch.empty_like(x)

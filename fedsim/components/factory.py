@@ -36,12 +36,8 @@ if TYPE_CHECKING:
     from pydantic_core import CoreSchema
 
 Key = tuple[str, ...]
-NESTED = (
-    "list_type",
-    "dict_type",
-    "dataclass_type",
-    "model_attributes_type",
-)  # error types for a value that should be a list, dictionary or section
+# Types of errors for a value that should be a list, a dictionary or a section.
+NESTED = ("list_type", "dict_type", "dataclass_type", "model_attributes_type")
 MISSING = "this key is missing"
 FORMER = {  # hints for keys that earlier versions had
     "decay": "; use a schedule as step size instead: eta: {kind: inverse, from: 0.1, offset: 10, power: 0.5}",

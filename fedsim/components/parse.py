@@ -161,13 +161,7 @@ def _read(text: str, name: str, lines: Lines) -> Any:
         raise InputError(f"{name}:{_line_of_error(error, text)}: not readable as YAML: {_words(error)}") from None
     except RecursionError:
         raise InputError(f"{name}: nested too deeply") from None
-    except (
-        ValueError,
-        TypeError,
-        KeyError,
-        AttributeError,
-        OverflowError,
-    ) as error:  # The value does not match its YAML tag.
+    except (ValueError, TypeError, KeyError, AttributeError, OverflowError) as error:  # The value has a wrong tag.
         raise InputError(f"{name}: not readable as YAML: {error}") from None
 
 

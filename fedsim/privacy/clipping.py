@@ -10,17 +10,13 @@ much weight.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
+from fedsim.api.per_record import RecordGradients, Signals
 from fedsim.api.privacy import Clip
-
-if TYPE_CHECKING:
-    import numpy as np
-    from numpy.typing import NDArray
-
-    from fedsim.api.per_record import RecordGradients, Signals
 
 FLOAT32_MARGIN = 1 - 1e-5
 """Factor that reduces the clipping radius in float32, because rounding can make norms too small."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError
-from fedsim.privacy.ledger import FILE, Entry, Ledger, read, whole
+from fedsim.privacy.ledger import FILE, Ledger, read, whole
 from fedsim.privacy.sampled import total_epsilon
 
 SAME = ("unit", "relation", "delta")
@@ -46,10 +47,13 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
     if not found:
         return None
     head = found[0][0]
-    events: dict[tuple[float, float], int] = {}
+    events = Counter[tuple[float, float]]()
     for header, entries in found:
-        for z, rate, count in _worst(header, entries):
-            events[z, rate] = events.get((z, rate), 0) + count
+        ledger = Ledger(header["delta"], header["relation"], header["exposure"])
+        ledger.write(entries)
+        # The most exposed workers can differ between runs, so the sum is an upper bound.
+        for z, rate, count in ledger.bound():
+            events[z, rate] += count
     together = tuple((z, rate, count) for (z, rate), count in sorted(events.items()))
     spent = total_epsilon(together, head["delta"], head["relation"])
     return {
@@ -62,13 +66,3 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
         "epsilon": spent if len(found) == len(folders) else math.inf,
         "note": "all runs used the same data: together they spend this, at the same delta",
     }
-
-
-def _worst(header: dict[str, Any], entries: Sequence[Entry]) -> list[tuple[float, float, int]]:
-    """Return the events of a unit that is part of all releases, with the largest exposure of the run.
-
-    This is an upper bound, because workers can differ between runs.
-    """
-    ledger = Ledger(header["delta"], header["relation"], header["exposure"])
-    ledger.write(entries)
-    return ledger.bound()

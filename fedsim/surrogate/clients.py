@@ -46,11 +46,8 @@ class Clients:
         self.points = points.new_zeros((len(f.nodes), room, points.shape[2]))
         self.values = values.new_zeros((len(f.nodes), room))
         for row, node in enumerate(f.nodes):
-            end, size = int(counts[node]), int(kept[node])
-            self.points[row, :size], self.values[row, :size] = (
-                points[row, end - size : end],
-                values[row, end - size : end],
-            )
+            size, newest = kept[node], slice(counts[node] - kept[node], counts[node])
+            self.points[row, :size], self.values[row, :size] = points[row, newest], values[row, newest]
         self.histories = [make(self.points[row], self.values[row], int(kept[node])) for row, node in enumerate(f.nodes)]
 
     def ask(self, points: torch.Tensor) -> None:

@@ -75,20 +75,18 @@ class History:
 
     def gradient(self, x: torch.Tensor) -> torch.Tensor:
         """Return the gradient of the posterior mean at `x [dim]`, in the values' units. It is 0 if all are equal."""
-        chosen = self.nearest(x, self._window)
-        values, low, spread = self._normalised(chosen)
+        chosen, values, spread = self._scaled(x, self._window)
         if spread == 0.0:
             return torch.zeros_like(x)
         posterior = self._conditioned(chosen, x, spread)
-        return posterior.gradient(posterior.weights((values - low) / spread)) * spread
+        return posterior.gradient(posterior.weights(values)) * spread
 
     def trace(self, x: torch.Tensor, candidates: torch.Tensor) -> torch.Tensor:
         """Return the uncertainty of the gradient at `candidates [m, dim]`, for the surrogate around x, `[m]`.
 
         It is in the units of the normalised values, because only candidates of the same window are compared.
         """
-        chosen = self.nearest(x, self._window)
-        _, _, spread = self._normalised(chosen)
+        chosen, _, spread = self._scaled(x, self._window)
         return self._conditioned(chosen, x, spread or 1.0).trace(candidates - x)
 
     def mean_square_distance(self, x: torch.Tensor) -> float:
@@ -101,11 +99,8 @@ class History:
 
         If all values are equal, the likelihoods are 0.
         """
-        chosen = self.nearest(x, self._window)
-        values, low, spread = self._normalised(chosen)
-        if spread == 0.0:
-            return torch.zeros(STEPS, dtype=torch.float64)
-        return likelihoods(name, self.points[chosen], (values - low) / spread, self._noise_of(spread))
+        points, values, spread, noise = self.normalised(x, self._window)
+        return likelihoods(name, points, values, noise) if spread else torch.zeros(STEPS, dtype=torch.float64)
 
     def fit(self, name: Name, x: torch.Tensor) -> None:
         """Fit this client's length scale to the window around x."""
@@ -113,16 +108,15 @@ class History:
 
     def normalised(self, x: torch.Tensor, count: int | None) -> tuple[torch.Tensor, torch.Tensor, float, float]:
         """Return points, values in [0, 1], their spread and their noise for the `count` queries nearest to x."""
-        chosen = self.nearest(x, count)
-        values, low, spread = self._normalised(chosen)
-        return self.points[chosen], (values - low) / (spread or 1.0), spread, self._noise_of(spread)
+        chosen, values, spread = self._scaled(x, count)
+        return self.points[chosen], values, spread, self._noise_of(spread)
 
-    def _normalised(self, chosen: torch.Tensor) -> tuple[torch.Tensor, float, float]:
-        values = self.values[: self.count] if len(chosen) == self.count else self.values[chosen]
-        if not len(values):
-            return values, 0.0, 0.0
-        low, high = (float(v) for v in values.aminmax())
-        return values, low, high - low
+    def _scaled(self, x: torch.Tensor, count: int | None) -> tuple[torch.Tensor, torch.Tensor, float]:
+        """Return the indices of the `count` queries nearest to x, their values scaled to [0, 1], and their spread."""
+        chosen = self.nearest(x, count)
+        values = self.values[chosen]
+        low, high = map(float, values.aminmax()) if len(values) else (0.0, 0.0)
+        return chosen, (values - low) / (high - low or 1.0), high - low
 
     def _conditioned(self, chosen: torch.Tensor, x: torch.Tensor, spread: float) -> Posterior:
         """Return the surrogate of a window. If the window only grew, the last factorisation is extended."""
