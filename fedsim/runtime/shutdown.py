@@ -64,7 +64,9 @@ class GracefulShutdown:
             before, room = runner.now, self._piece - self._since
             runner.advance(min(until, before + (max(1.0, math.floor(room)) if whole else room)))
             self._since += runner.now - before
-            if self._since >= self._piece * (1 - 1e-9) or (live and runner.now >= until):
+            # Observations may take much longer than the rounds between them. Ranks cannot decide by their own clocks.
+            is_overdue = live or layout.size > 1 or self.asked or time.perf_counter() - self._clock > PIECE
+            if self._since >= self._piece * (1 - 1e-9) or (is_overdue and runner.now >= until):
                 asked, over, due = self._start_piece(
                     layout, whole, time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
                 )
@@ -82,7 +84,8 @@ class GracefulShutdown:
             decides about the last two.
         """
         now = time.perf_counter()
-        wanted = self._piece * min(max(PIECE / max(now - self._clock, 1e-6), 0.25), 16.0)
+        fitting = self._since * PIECE / max(now - self._clock, 1e-6)
+        wanted = min(max(fitting, self._piece / 4), 16 * self._piece)
         self._clock, self._since = now, 0.0
         piece = max(1, math.floor(wanted)) if whole else wanted
         # Other ranks read these bytes as float64, whatever the types of the four values are.

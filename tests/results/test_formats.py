@@ -10,6 +10,7 @@ import fedsim
 
 FORMATS = Path(__file__).with_name("formats")
 VERSIONS = sorted(path.name for path in FORMATS.iterdir() if path.is_dir() and path.name != "__pycache__")
+# Four of these runs of 0.2.0 had finished before they saw the signal. Those called NAME-midway had not.
 INTERRUPTED = [
     (version, path.name) for version in VERSIONS for path in sorted((FORMATS / version / "interrupted").iterdir())
 ]
@@ -30,10 +31,18 @@ def assert_ends_as(result, expected):
 @pytest.mark.parametrize(("version", "name"), INTERRUPTED)
 def test_an_interrupted_run_of_an_earlier_version_resumes(version, name, saved):
     """It ends with the metrics and counts of a run that was never interrupted."""
-    expected = json.loads((FORMATS / version / "expected.json").read_text())[name]
+    expected = json.loads((FORMATS / version / "expected.json").read_text())[name.removesuffix("-midway")]
     result = fedsim.resume(saved(version, "interrupted", name))
     assert result.facts["status"] == "finished"
     assert_ends_as(result, expected)
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_every_kind_of_run_is_stored_before_its_end(version):
+    """Resuming a finished run would prove nothing about its checkpoint."""
+    runs = [fedsim.load(folder) for folder in (FORMATS / version / "interrupted").iterdir()]
+    unfinished = {run.facts["name"] for run in runs if run.status == "interrupted"}
+    assert unfinished == set(json.loads((FORMATS / version / "expected.json").read_text()))
 
 
 @pytest.mark.parametrize("version", VERSIONS)

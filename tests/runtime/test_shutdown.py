@@ -1,7 +1,12 @@
 """Graceful shutdown: a run is cut into pieces of about half a second, not into single rounds."""
 
+import signal
+
+import pytest
+
 import fedsim
 from fedsim.engine.rounds.run import Rounds
+from fedsim.errors import Stopped
 
 TINY = {
     "name": "tiny",
@@ -20,3 +25,16 @@ def test_many_small_rounds_take_few_calls(tmp_path, monkeypatch):
     fedsim.run(TINY, folder=tmp_path / "run")
     assert calls[-1] == 1000
     assert len(calls) < 12
+
+
+def test_a_signal_is_seen_before_the_next_observation(tmp_path):
+    """Quick rounds do not postpone it past further observations, which may take minutes each."""
+
+    def interrupt(run, now, horizon, row):
+        if now == 6:
+            signal.raise_signal(signal.SIGTERM)
+
+    ring = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "algorithm": {"kind": "extra"}}
+    with pytest.raises(Stopped):
+        fedsim.run(ring, schedule={"horizon": 40}, record={"every": 2}, folder=tmp_path, progress=interrupt)
+    assert fedsim.load(tmp_path).metrics["round"].tolist() == [0, 2, 4, 6]

@@ -11,9 +11,11 @@ import shutil
 import signal
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import fedsim
+from fedsim.errors import Stopped
 
 RIDGE = {"kind": "ridge", "l2": 0.5, "data": {"kind": "synthetic_regression", "samples": 12, "dim": 4}}
 CLASSES = {"kind": "synthetic_classification", "samples": 12, "dim": 4, "classes": 3}
@@ -106,10 +108,9 @@ def main(root: Path) -> None:
             last = result.metrics.iloc[-1].to_dict()
         del last["wall_seconds"]
         expected[name] = {key: value for key, value in last.items() if isinstance(value, int | float)}
-        try:
+        with suppress(Stopped):
             fedsim.run(scenario, folder=root / "interrupted" / name, progress=interrupt)
-        except BaseException as error:
-            print(name, type(error).__name__, error)
+        assert fedsim.load(root / "interrupted" / name).status == "interrupted"
     _kill_in_the_middle(root / "killed")
     fedsim.run(STUDY, folder=root / "study")
     fedsim.sweep(SWEEP, folder=root / "sweep")
