@@ -359,7 +359,7 @@ class ClusterClock(Feature):
     def present(self) -> Mask | None:
         self._has_sent_up = False
         has_absences = bool(self.platform.offline or self.platform.churn)
-        if has_absences or self.bound < math.inf:
+        if has_absences or min(self.bound, self.platform.deadline) < math.inf:
             self.seconds()
             self._begun = self.clocks.copy(), len(self.record.looks)
         if not has_absences:
@@ -380,14 +380,17 @@ class ClusterClock(Feature):
         return self._layout.transport.broadcast_object((~self.clocks.late, self.clocks.undone))
 
     def check_bounds(self) -> Bound | None:
-        """Return the bound if the last round exceeds it. The clocks then go back to the beginning of the round."""
-        if self.bound == math.inf or self.seconds() <= self.bound:
-            return None
-        self.clocks, looks = self._begun
-        del self.record.looks[looks:]
-        # Arrays that only the last look had must be handed over again.
-        self.activity.restart()
-        return Bound("cluster_seconds", True)
+        """Return the bound if the last round exceeds it."""
+        is_exceeded = self.bound < math.inf and self.seconds() > self.bound
+        return Bound("cluster_seconds", True) if is_exceeded else None
+
+    def undo_round(self) -> None:
+        """Go back to the beginning of the round, if its deadline or the bound of the time has moved the clocks."""
+        if min(self.bound, self.platform.deadline) < math.inf:
+            self.clocks, looks = self._begun
+            del self.record.looks[looks:]
+            # Arrays that only the last look had must be handed over again.
+            self.activity.restart()
 
     def end_round(self) -> None:
         self.activity.end_round()

@@ -48,7 +48,7 @@ class Deadline(Feature):
             self._is_waiting = False
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
-        self._oracles, self._members = oracles, cohort.members
+        self._oracles, self._members, self._work_before = oracles, cohort.members, self._work()
         if self._is_waiting:
             for oracle in oracles:
                 oracle.cohort = cohort.members
@@ -59,7 +59,7 @@ class Deadline(Feature):
         Raises:
             TooFewClients: the algorithm needs more clients than the remaining ones.
         """
-        if self._is_waiting and isinstance(requests[0], ToServer):
+        if self._is_waiting and isinstance(requests[0], ToServer) and not self._only_downloads(requests):
             self._is_waiting = False
             network = self._run.network
             in_time, unfinished = self._clock.in_time(network.nodes, lengths(requests))
@@ -72,6 +72,16 @@ class Deadline(Feature):
                 oracle.cohort = members
             network.here = in_time
         return pass_on(requests)
+
+    def _work(self) -> int:
+        return self._run.counts.gradients + self._run.counts.queries
+
+    def _only_downloads(self, requests: list[Any]) -> bool:
+        """Return whether no client has computed yet, and none sends anything. The deadline is then for a later sum."""
+        if requests[0].weight is None:
+            return False
+        is_active = self._work() > self._work_before or any(bool(request.weight.any()) for request in requests)
+        return not self._run.total(np.array([int(is_active)]))[0]
 
     def _uncount(self, oracle: BlockOracle, unfinished: NDArray[np.int64]) -> None:
         """Subtract gradients and function values that the late nodes of a block did not finish."""
