@@ -175,6 +175,13 @@ def test_the_first_deadline_counts_from_the_end_of_the_start():
     assert seconds == pytest.approx([0.5, 0.65, 0.8])
 
 
+def test_a_download_for_returning_clients_does_not_use_up_the_deadline():
+    """FZooS first sends its model to the two slow clients, which missed the last round. They are then late again."""
+    fzoos = {"kind": "fzoos", "features": 20, "active": 0, "server_active": 0, "local_steps": 3, "optimiser": SGD}
+    run = played(4, {"deadline": 1.0, "compute": SLOW}, **SERVER | {"algorithm": fzoos})
+    assert run.state_metrics()["late"] == 2 * 4
+
+
 def test_a_deadline_ends_a_slow_download():
     """Clients compute for 0.3 s, and their downloads would take 3.2 s. The time ends at the next deadline instead."""
     slow = {"deadline": 0.5, "links": {"upload": 100, "download": 1e-4}}

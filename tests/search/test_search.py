@@ -67,11 +67,6 @@ FINISH = {
         f"{SERVER}{QUADRATIC}algorithm: {{kind: fedavg, local_steps: 2, optimiser: {{kind: sgd, step: 0.03}}}}\n"
         "cluster: {deadline: 0.15}\nstop: {gradients: 10}"
     ),
-    "deadline after a download for returning clients": scenario(
-        f"{SERVER}{QUADRATIC}cluster: {{deadline: 0.3, offline: 0.3, links: {{upload: 1, download: 0.0001}}}}\n"
-        "algorithm: {kind: fzoos, initial: 3, features: 20, length_scale: 0.5, candidates: 5, server_candidates: 5,"
-        " server_active: 2, active: 1, local_steps: 2, optimiser: {kind: sgd, step: 0.03}}"
-    ),
     "budget among simultaneous gradients": scenario(
         f"{QUADRATIC}algorithm: {{kind: dadao}}\ncluster: {{}}\nstop: {{gradients: 17}}"
     ),
