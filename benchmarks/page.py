@@ -3,19 +3,22 @@
 `python -m benchmarks.page` needs Chromium. The runs of the large study are copies of ten real ones.
 """
 
+import inspect
 import resource
 import shutil
 import statistics
 import subprocess
 import sys
 import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import yaml
-from playwright.sync_api import sync_playwright
 
 import fedsim
-from fedsim.report.page import write
 from fedsim.results.folder import write_facts
 
 SMALL = {
@@ -69,6 +72,10 @@ def many_runs(folder: Path) -> None:
 
 def slider(folder: Path) -> None:
     """Print the seconds of a step with three panels."""
+    from playwright.sync_api import sync_playwright
+
+    from fedsim.report.page import write
+
     variants = {str(eta): {"algorithm.eta": eta} for eta in (0.001, 0.003, 0.01)}
     page = write(fedsim.run(LARGE, variants=variants, schedule={"horizon": 200}, folder=folder / "large"))
     with sync_playwright() as driver:
@@ -80,18 +87,46 @@ def slider(folder: Path) -> None:
 
 
 def frames(folder: Path) -> None:
-    """Print the CPU seconds of the whole command `fedsim run` with and without frames."""
+    """Print the share of frames in `fedsim run`. A timer measures it, since pairs of commands differ more by chance."""
     (folder / "large.yaml").write_text(yaml.safe_dump(LARGE), encoding="utf-8")
-    for name, scenario in (("quickstart", "quickstart"), ("1,000 nodes", folder / "large.yaml")):
-        seconds: dict[str, list[float]] = {"true": [], "false": []}
-        for k, wanted in enumerate(["true", "false", "false", "true"] * 3):
-            run = "run", scenario, f"engine.frames={wanted}", "--folder", folder / f"{name}-{k}"
-            seconds[wanted].append(command_seconds(*run))
-        with_frames, without = map(statistics.median, seconds.values())
-        print(f"frames, {name}: {with_frames:.2f} s against {without:.2f} s ({with_frames / without - 1:+.1%})")
+    for scenario in ("quickstart", str(folder / "large.yaml")):
+        for k in range(3):
+            run = "run", scenario, "--folder", str(folder / f"{Path(scenario).stem}-{k}")
+            # With one core, all runs stay in the process that has the timer.
+            command = ["env", "FEDSIM_CORES=1", sys.executable, "-m", "benchmarks.page", *run]
+            print(f"frames, {Path(scenario).stem}:", subprocess.check_output(command, text=True).splitlines()[-1])
 
 
-if __name__ == "__main__":
+def timed_command() -> None:
+    """Run a command of fedsim, and print the CPU time in all methods that count traffic and take frames."""
+    from fedsim.cli.main import main
+    from fedsim.engine.features.traffic import Traffic
+    from fedsim.runtime.framing import Framer
+
+    seconds = [0.0]
+
+    def timed(method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any, **options: Any) -> Any:
+            # These methods call each other. The outer one replaces the time of the inner ones.
+            before, begun = seconds[0], time.process_time()
+            result = method(*arguments, **options)
+            seconds[0] = before + time.process_time() - begun
+            return result
+
+        return call
+
+    for cls in (Framer, Traffic):
+        for name, method in inspect.getmembers(cls, inspect.isfunction):
+            if name in vars(cls):
+                setattr(cls, name, timed(method))
+    with suppress(SystemExit):
+        main()
+    print(f"{seconds[0]:.3f} of {time.process_time():.1f} s ({seconds[0] / time.process_time():.1%})")
+
+
+if __name__ == "__main__" and sys.argv[1:]:
+    timed_command()
+elif __name__ == "__main__":
     with tempfile.TemporaryDirectory() as scratch:
         for measure in (many_runs, slider, frames):
             measure(Path(scratch))

@@ -176,6 +176,17 @@ def test_the_page_of_a_notebook_takes_new_data_from_its_parent(browser, study, t
         assert study.digest in page.frame_locator("iframe").locator("#again").text_content()
 
 
+@pytest.mark.slow
+def test_the_live_page_of_a_tuning_has_details_before_a_cell_is_selected(tmp_path):
+    """They count the tuning runs, and later have the settings of the selected cell."""
+    watch, seen = Watch(tmp_path), []
+    tuned = RING | {"name": "tuned", "sweep": {"algorithm.eta": [0.01, 0.05]}}
+    look = lambda *_: seen.append(watch.data()["html"]["rest"])
+    result = fedsim.sweep(tuned, select={"metric": "distance", "seeds": 1}, folder=tmp_path, progress=look)
+    assert "Tuning: Not all of 2 runs finished: 1 finished, 1 waiting." in seen[0]
+    assert f"algorithm.eta</th><td>{result.runs[0].settings['algorithm']['eta']}" in seen[-1]
+
+
 def test_the_server_answers_two_paths_and_writes_nothing(study):
     """It listens on the loopback address, and needs the token and a local host name."""
     files = {file: file.stat().st_mtime_ns for file in study.folder.rglob("*")}

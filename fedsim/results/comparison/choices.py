@@ -30,12 +30,12 @@ def default_metric(runs: Sequence[Result]) -> str:
     """Return the most important metric that all runs have recorded, or the bytes if there is none."""
     if decisive := decisive_metric(runs):
         return decisive
-    columns = [column for column in runs[0].columns if all(run.has(column) for run in runs)]
+    columns = runs[0].columns
     # Flower apps may give their metrics any name, and may also have none.
     of_apps = [column for part in APP_PARTS for column in columns if column.startswith(f"{part}.")]
-    names = (*MAIN, *(f"{part}.{name}" for part in APP_PARTS for name in MAIN), *of_apps)
-    others = [column for column in columns if column_of(column).kind == "metric"] or ["bytes"]
-    return next((m for m in names if m in columns), others[-1])
+    others = [column for column in reversed(columns) if column_of(column).kind == "metric"]
+    names = (*MAIN, *(f"{part}.{name}" for part in APP_PARTS for name in MAIN), *of_apps, *others)
+    return next((name for name in names if all(run.has(name) for run in runs)), "bytes")
 
 
 def main_metric(result: Result | StudyResult) -> str:
