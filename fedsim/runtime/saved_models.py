@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from fedsim.api.problem import private_dim
 from fedsim.api.rows import alike
 from fedsim.columns import column_of
-from fedsim.parallel.collectives import gather_rows
+from fedsim.parallel.collectives import broadcast_scalar, gather_rows
 from fedsim.results.client_metrics import write_clients
 from fedsim.results.models import BEST, NODES, remember, write_mean, write_points, write_rows
 from fedsim.results.recorder import read_metrics
@@ -44,7 +44,9 @@ class Keeper:
         self._sign = 1.0 if column_of(str(self._metric)).higher_is_better else -1.0
         again = self._metric and observed and prepared.layout.rank == 0
         known = read_metrics(folder)[self._metric].to_pylist()[:observed] if again else []
-        self._best = max((self._sign * value for value in known if value is not None), default=-math.inf)
+        best = max((self._sign * value for value in known if value is not None), default=-math.inf)
+        # All ranks compute the mean of a better model together.
+        self._best = broadcast_scalar(best, prepared.layout)
 
     def observed(self, x: torch.Tensor, row: dict[str, Any]) -> None:
         """Save the mean of the models x if the metric in their row is the best so far."""

@@ -17,7 +17,7 @@ BASE = {
     "schedule": {"horizon": 12},
 }
 CLUSTER = {"compute": {"gradient_seconds": 1}, "links": {"upload": 1}}
-LIVE = {"algorithm": {"kind": "dadao"}, "schedule": {"kind": "live", "horizon": 6}}
+LIVE = {"algorithm": {"kind": "dadao"}, "schedule": {"kind": "live", "horizon": 6, "unit": 0.2}}
 KINDS = {
     "rounds": {},
     "budget": {"stop": {"communications": 40}},

@@ -69,12 +69,15 @@ class Played(NamedTuple):
 class _StackedNetwork(LocalNetwork):
     """Mixes the rows of all cells as further columns, which have no effect on each other."""
 
+    rows = 0  # of all cells
+
     def answer(self, requests: list[Any]) -> list[Any]:
-        (request,), n = requests, self._layout.n
-        if type(request) is not Mix or request.copies is not None or request.rows is not None:
+        (request,) = requests
+        is_plain = type(request) is Mix and request.copies is None and request.rows is None
+        if not (is_plain and isinstance(request.v, torch.Tensor) and request.v.shape[:-1] == (self.rows,)):
             raise TypeError("the cells can only mix whole rows")
-        mixed = super().answer([Mix(request.v.reshape(n, -1), request.matrix)])[0]
-        return [mixed.view(request.v.shape)]
+        mixed = super().answer([Mix(request.v.reshape(self._layout.n, -1), request.matrix)])[0]
+        return [mixed.view(self.rows, -1)]
 
 
 class _StackedOracle(BlockOracle):
@@ -126,7 +129,7 @@ def play_together(
     cells, n, counts, streams = algorithms(), layout.n, Counts(), Streams(seed)
     f = _StackedOracle(problem, layout.nodes.repeat(len(cells)), streams, counts)
     network, sent = _StackedNetwork(layout, [slice(0, n)], matrices, counts), []
-    network.hooks = FeatureCalls()
+    network.rows, network.hooks = len(f.nodes), FeatureCalls()
     network.hooks.exchanged = (lambda ends, sizes: sent.append((ends, same_size(int(sizes[0]) // len(cells)))),)
     algorithm, is_custom = merged(cells, n), not comes_with_fedsim(cells[0])
     x0 = x0.repeat_interleave(len(cells), dim=0)
