@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 import fedsim
+from fedsim.report.page import write
+from fedsim.results.frames import read_frames
 
 FORMATS = Path(__file__).with_name("formats")
 VERSIONS = sorted(path.name for path in FORMATS.iterdir() if path.is_dir() and path.name != "__pycache__")
@@ -73,3 +75,12 @@ def test_a_sweep_computes_its_cells_again_in_a_new_version(version, saved):
     after = {file: file.read_bytes() for file in folder.glob("*/metrics.parquet")}
     assert len(after) == len(before) * (1 if version == fedsim.__version__ else 2)
     assert {file: after[file] for file in before} == before
+
+
+@pytest.mark.parametrize("version", [version for version in VERSIONS if (FORMATS / version / "search").exists()])
+def test_a_search_of_an_earlier_version_has_its_page(version, saved):
+    """Pruned runs, the selection and the frames of the graph are read."""
+    study = fedsim.load(saved(version, "search"))
+    assert {run.status for run in fedsim.load(study.folder / "tuning").runs} == {"finished", "pruned"}
+    assert read_frames(study.runs[0].folder).log_error.shape == (7, 5)
+    assert "Selected cells" in write(study.folder).read_text(encoding="utf-8")
