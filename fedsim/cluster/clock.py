@@ -64,7 +64,7 @@ class NodeClocks:
         here: bool `[n]`, participating nodes of this round.
         late: bool `[n]`, nodes whose messages missed the deadline of this round.
         missed: number of late messages in all rounds.
-        undone: int64 `[2, n]`, gradients of this round that late nodes did not finish, and the records of these.
+        undone: int64 `[n]`, gradients of this round that late nodes did not finish.
     """
 
     def __init__(self, platform: Platform, edges: Ints, seed: int) -> None:
@@ -73,7 +73,7 @@ class NodeClocks:
         self.now, self.server = np.zeros(n), 0.0
         self._gradients, self._informed, self._sum = np.zeros(n, np.int64), np.ones(n, bool), 0
         self.here, self.late, self.missed = np.ones(n, bool), np.zeros(n, bool), 0
-        self.undone = np.zeros((2, n), np.int64)
+        self.undone = np.zeros(n, np.int64)
         # When each node receives the last sum that travels behind, and how many gradients it computes before it waits.
         self._arrival, self._ahead = np.zeros(n), np.zeros(n, np.int64)
         # When the server knows this sum.
@@ -171,7 +171,7 @@ class NodeClocks:
         nodes, gradients, records = step.who[is_late], step.count[is_late], step.size[is_late]
         usual, before = p.gradient[nodes] + records / gradients * p.record[nodes], self._gradients[nodes] - gradients
         done = finished(last - begun[is_late], usual, self._seed, nodes, before, gradients, p.jitter, *p.straggling)
-        self.undone[:, nodes] = gradients - done, records - records * done // gradients
+        self.undone[nodes] = gradients - done
 
     def _exchange(self, step: Step, watch: Watch | None) -> None:
         p, own = self.platform, self.own_links(step.who, step.count)
@@ -371,8 +371,8 @@ class ClusterClock(Feature):
         """Have this rank's clients send `sizes` bytes each to the server, which waits until its deadline.
 
         Returns:
-            Which nodes are not late, bool `[n]`, and the work that late ones did not finish, int64 `[2, n]`: gradients
-            (or function values), and the number of their records.
+            Which nodes are not late, bool `[n]`, and the number of gradients (or function values) that late ones did
+            not finish, int64 `[n]`.
         """
         self.activity.sent_up(nodes, sizes)
         self.seconds()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,6 +26,18 @@ if TYPE_CHECKING:
     from fedsim.engine.oracle import BlockOracle
 
 
+Ints = NDArray[np.int64]
+
+
+class Passes(NamedTuple):
+    """Passes of some nodes through their records: gradients, function values, or with `forwards` passes of a model."""
+
+    nodes: Ints
+    number: int
+    records: Ints
+    forwards: Ints | None = None
+
+
 class Deadline(Feature):
     """Leaves late clients out of a round, from its first sum on."""
 
@@ -34,6 +46,7 @@ class Deadline(Feature):
     def __init__(self, clock: ClusterClock) -> None:
         self._clock = clock
         self._is_waiting = False
+        self._passes: list[Passes] = []  # of this round so far
 
     def join(self, run: Run) -> None:
         self._run = run
@@ -45,7 +58,15 @@ class Deadline(Feature):
         try:
             yield
         finally:
-            self._is_waiting = False
+            self._is_waiting, self._passes = False, []
+
+    def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
+        if self._is_waiting:
+            self._passes.append(Passes(nodes, gradients, records))
+
+    def forwarded(self, forwards: Ints) -> None:
+        if self._is_waiting:
+            self._passes[-1] = self._passes[-1]._replace(forwards=forwards)
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
         self._oracles, self._members, self._work_before = oracles, cohort.members, self._work()
@@ -63,8 +84,9 @@ class Deadline(Feature):
             self._is_waiting = False
             network = self._run.network
             in_time, unfinished = self._clock.in_time(network.nodes, lengths(requests))
+            gradients, records = self._without_forwards(unfinished)
             for oracle in self._oracles:
-                self._uncount(oracle, unfinished)
+                self._uncount(oracle, gradients, records)
             members = self._members[in_time[self._members]]
             if len(members) < self._run.algorithm.min_clients:
                 raise TooFewClients
@@ -83,7 +105,22 @@ class Deadline(Feature):
         is_active = self._work() > self._work_before or any(bool(request.weight.any()) for request in requests)
         return not self._run.total(np.array([int(is_active)]))[0]
 
-    def _uncount(self, oracle: BlockOracle, unfinished: NDArray[np.int64]) -> None:
+    def _without_forwards(self, unfinished: Ints) -> tuple[Ints, Ints]:
+        """Subtract the forward passes among the last `unfinished [n]` passes. Return the others and their records."""
+        remaining = unfinished.copy()
+        cancelled, planned, records = np.zeros((3, len(unfinished)), np.int64)
+        for nodes, number, used, forwards in reversed(self._passes):
+            lost = np.minimum(remaining[nodes], number)
+            remaining[nodes] -= lost
+            if forwards is not None:
+                self._run.counts.forwards -= int((forwards * lost // number).sum())
+                continue
+            cancelled[nodes] += lost
+            planned[nodes] += number
+            records[nodes] += used
+        return cancelled, records - records * (planned - cancelled) // np.maximum(planned, 1)
+
+    def _uncount(self, oracle: BlockOracle, unfinished: Ints, records: Ints) -> None:
         """Subtract gradients and function values that the late nodes of a block did not finish."""
         if oracle.counts.hessian_products:
             raise Unsupported("cluster.deadline: late Hessian products cannot be left out. Remove the deadline")
@@ -92,10 +129,10 @@ class Deadline(Feature):
         if values is not None:
             # The block has its own count of this round's values; the feature still has the count before the round.
             block = values.of(oracle)
-            queries = np.minimum(unfinished[0], block.asked - values.asked)
+            queries = np.minimum(unfinished, block.asked - values.asked)
             block.forget(queries, oracle.nodes)
         queries = queries[oracle.nodes]
-        computed, records = unfinished[:, oracle.nodes]
+        computed, records = unfinished[oracle.nodes], records[oracle.nodes]
         counts = oracle.counts
         counts.queries -= int(queries.sum())
         # Gradients of users' own client functions are timed but not counted, so there may be none to subtract.

@@ -132,6 +132,9 @@ class Feature:
     def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
         """Record the gradients (or function values) that each of these nodes has computed, and their records."""
 
+    def forwarded(self, forwards: Ints) -> None:
+        """Record that the last call of `computed` was for passes without a gradient, with these counts of records."""
+
     def charged(self) -> None:
         """Record that the algorithm counts gradients itself (`Oracle.charge`)."""
 

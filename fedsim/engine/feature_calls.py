@@ -25,6 +25,7 @@ class FeatureCalls:
 
     computing: Called = ()
     computed: Called = ()
+    forwarded: Called = ()
     charged: Called = ()
     exchanged: Called = ()
     summed: Called = ()

@@ -158,6 +158,8 @@ class BlockOracle(Block):
         passes = -(-np.asarray(forwards) // np.maximum(records[chosen], 1))
         for count in np.unique(passes[passes > 0]).tolist():
             self.note(chosen[passes == count], batch, count)
+            for told in self.hooks.forwarded:
+                told(np.asarray(forwards)[passes == count])
 
     def _gradient_of(self, x: torch.Tensor, chosen: NDArray[np.int64] | slice, batch: Minibatch | None) -> torch.Tensor:
         """Return the gradients of some rows of the block at given points and records."""

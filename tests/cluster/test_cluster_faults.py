@@ -182,6 +182,14 @@ def test_a_download_for_returning_clients_does_not_use_up_the_deadline():
     assert run.state_metrics()["late"] == 2 * 4
 
 
+def test_late_forward_passes_are_not_taken_for_gradients():
+    """A step of MOON is a gradient and further passes. Clients that finish only the first gradient count only that."""
+    network = {"kind": "module", "hidden": [3], "data": {"kind": "synthetic_classification", "samples": 12, "dim": 3}}
+    moon = {**SERVER["algorithm"], "kind": "moon"}
+    counts = played(2, {"deadline": 0.15}, **SERVER | {"algorithm": moon, "problem": network}).counts
+    assert (counts.gradients, counts.samples, counts.forwards) == (2 * 8, 2 * 8 * 12, 0)
+
+
 def test_a_deadline_ends_a_slow_download():
     """Clients compute for 0.3 s, and their downloads would take 3.2 s. The time ends at the next deadline instead."""
     slow = {"deadline": 0.5, "links": {"upload": 100, "download": 1e-4}}
