@@ -72,7 +72,8 @@ def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list
     (spans, watch), latest = _watched(), 0.0
     for rounds, clocks in enumerate(replayed_rounds(run, scenario, watch)):
         latest = clocks.latest
-        if (end is None and rounds == ROUNDS) or (end is not None and clocks.now.min() > end):
+        # Rounds in which all nodes are offline take no time.
+        if (end is None and rounds >= ROUNDS and latest > 0) or (end is not None and clocks.now.min() > end):
             break
     return spans, latest if end is None else end
 

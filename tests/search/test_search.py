@@ -11,6 +11,7 @@ from search.properties import check_all, refusal
 from search.scenarios import CLUSTER, CUSTOM, HORIZON, Draft
 
 import fedsim
+from fedsim.study.timeline import timeline
 
 # The step is coprime to the number of kinds, so that the quick test has methods of all families.
 NUMBERS = [7 * k if len(KINDS) % 7 else 11 * k for k in range(len(KINDS))]
@@ -148,6 +149,15 @@ def test_a_run_whose_start_meets_its_stop_rejects_what_check_rejects(tmp_path):
     sections = REJECTED["problem.local: "] | {"stop": {"consensus": 1e-3}}
     with pytest.raises(fedsim.FedsimError, match="graph's Laplacian"):
         fedsim.run(sections, folder=tmp_path)
+
+
+def test_a_timeline_continues_beyond_rounds_that_all_nodes_miss(tmp_path):
+    """No time passes in the first three rounds, which it shows by default."""
+    fedavg = "algorithm: {kind: fedavg, local_steps: 1, optimiser: {kind: sgd, step: 0.03}}\n"
+    absent = scenario(f"{SERVER}{QUADRATIC}{fedavg}cluster: {{offline: 0.98}}") | {"schedule": {"horizon": 60}}
+    result = fedsim.run(absent, folder=tmp_path)
+    assert result.metrics["cluster_seconds"][3] == 0
+    assert timeline(tmp_path, out=tmp_path / "timeline.svg")
 
 
 def test_a_budget_below_one_round_is_noted(tmp_path):
