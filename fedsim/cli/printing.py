@@ -37,7 +37,12 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
         from fedsim.cli import terminal
 
         (terminal.print_answer if is_sweep or len(result.runs) > 1 else terminal.print_last)(result)
-    for note in dict.fromkeys(note for run in result.runs for note in run.facts.get("notes", ())):
+    notes = [note for run in result.runs for note in run.facts.get("notes", ())]
+    if "select" in result.facts:
+        from fedsim.results.comparison.choices import overlap_notes
+
+        notes += overlap_notes(result)
+    for note in dict.fromkeys(notes):
         print(f"note     {note}")
     from fedsim.privacy.statement import statement
 

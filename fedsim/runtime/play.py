@@ -135,7 +135,8 @@ def play(
         # The run is not finished before all its files are on disk.
         runner.close()
         drifted = drift_note(prepared, runner, observer)
-        facts["notes"] += [*(journal.divergence_note() if journal else []), *drifted, *runner.notes()]
+        grown = [f"{note}. {running.growth.explanation()}" for note in journal.divergence_note()] if journal else []
+        facts["notes"] += [*grown, *drifted, *runner.notes()]
         facts["notes"] += observer.notes
         facts["diverged"] = bool(drifted)
         facts["status"] = "finished"

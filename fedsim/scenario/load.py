@@ -21,7 +21,7 @@ from fedsim.components.parse import read_yaml
 from fedsim.errors import InputError, did_you_mean, printable, quoted
 from fedsim.scenario.apps import with_app
 from fedsim.scenario.grid import Range, axes_of, cells_of, count_cells, count_values, probes
-from fedsim.scenario.overrides import KEYS, OF_STUDY, apply, known_sections, plain, read_overrides
+from fedsim.scenario.overrides import KEYS, OF_STUDY, apply, known_sections, narrow_axes, plain, read_overrides
 from fedsim.scenario.provided_objects import Provided, ProvidedObjects, objects_in, score_functions
 from fedsim.scenario.reported import Part, for_each_value, reported_keys
 from fedsim.scenario.run_folders import with_folders
@@ -423,6 +423,7 @@ def _variants(
         parts = ((changes or {}, ("variants", str(name))), (brief if short else {}, ("short",)), (extra, ("override",)))
         for part, where in parts:
             seen = apply(merged, part, where, seen)
+        narrow_axes(merged, extra)
         yield (None if name is None else printable(str(name))), merged, seen.origin
 
 

@@ -164,6 +164,13 @@ def apply(
     return replace(errors, origin=replace(errors.origin, changed=changed))
 
 
+def narrow_axes(merged: dict[str, Any], overrides: Mapping[str, Any]) -> None:
+    """Let the override of a swept key be the only value on its axis, unless the overrides also give this axis."""
+    if isinstance(axes := merged.get("sweep"), Mapping) and "sweep" not in overrides:
+        fixed = (key for key in axes if key in overrides and f"sweep.{key}" not in overrides)
+        merged["sweep"] = {**axes, **{key: [overrides[key]] for key in fixed}}
+
+
 def known_sections(changes: Mapping[str, Any], where: tuple[str, ...], errors: ValidationErrors) -> dict[str, Any]:
     """Return the overrides of known sections, and add errors for the others."""
     known = {}

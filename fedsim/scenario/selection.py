@@ -146,8 +146,11 @@ class Select:
         return self.best == "highest" if self.best else column_of(self.judged).higher_is_better
 
 
-def overlap_note(metric: str, problem: Mapping[str, Any]) -> str | None:
-    """Return a note if tuning by this metric sees the test records. `problem` has the facts of the problem."""
+def overlap_note(metric: str, problem: Mapping[str, Any], data_seeds: int = 1) -> str | None:
+    """Return a note if tuning by this metric sees the test records.
+
+    `problem` has the facts of the problem, and `data_seeds` is the number of different seeds of the study's data.
+    """
     score = score_in(metric)
     if score is None or not problem.get("held_out"):
         return None
@@ -158,7 +161,7 @@ def overlap_note(metric: str, problem: Mapping[str, Any]) -> str | None:
             f"select tunes on {metric}, which uses the test records that the study reports, so its results are too "
             f"optimistic. Set {key}select.metric: {cure}"
         )
-    if problem.get("tests_follow_seed"):
+    if problem.get("tests_follow_seed") and data_seeds > 1:
         return (
             "every seed holds out other records, so the tuning seeds have seen the test records of the reported ones. "
             "Set problem.partition.seed"

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import shlex
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.components import processes
 from fedsim.errors import Diverged, InputError
 from fedsim.files import UNWRITABLE, unwritable
 from fedsim.parallel.collectives import connected
@@ -66,7 +68,15 @@ def _way_on(root: Path) -> str:
     with suppress(InputError):
         found = load(root)
         if any(run.status not in ENDED for run in found.runs):
-            return f", or resume this run with {resuming(repr(str(root)), objects_of(found))}"
+            is_command = processes.is_command_line and not any(objects_of(found).values())
+            call = (
+                f"`fedsim resume {shlex.quote(str(root))}`"
+                if is_command
+                else resuming(repr(str(root)), objects_of(found))
+            )
+            return f", or resume this run with {call}"
+        if processes.is_command_line:
+            return ", or leave out --folder for a numbered one"
         return f", or none for a numbered one. To load these results, use fedsim.load({str(root)!r})"
     return ""
 

@@ -132,15 +132,22 @@ def test_a_score_that_the_run_cannot_compute_is_rejected(name, words, tmp_path):
     ("metric", "seed", "words"),
     [
         ("own_test_accuracy", 0, "select.metric: own_validation_accuracy"),
-        ("own_validation_f1", None, "Set problem.partition.seed"),
+        ("own_validation_f1", "each", "Set problem.partition.seed"),
+        ("own_validation_f1", None, None),
         ("own_validation_top_score", 0, None),
     ],
 )
 def test_a_study_reports_its_tuned_metric_on_the_test_records(metric, seed, words, tmp_path):
     """It says so if the tuning has seen these records. The reported runs keep their personal models."""
-    problem = {"kind": "module", "hidden": [4], "data": DATA, "partition": {**SPLIT, "seed": seed}}
+    problem = {
+        "kind": "module",
+        "hidden": [4],
+        "data": DATA,
+        "partition": {**SPLIT, "seed": None if seed == "each" else seed},
+    }
     variants = {"FedAvg": {}, "FedPer": {"problem.local": ["2"]}}
     sections = {"sweep": {"algorithm.optimiser.step": [0.1, 0.3]}, "select": {"metric": metric, "seeds": 1}}
+    sections |= {"data_seed": "each"} if seed is not None else {}
     if "top" in metric:
         sections["record"] = {
             "scores": {"top_score": lambda outputs, labels: outputs.gather(1, labels[:, None]).mean()}

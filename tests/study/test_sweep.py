@@ -563,3 +563,26 @@ def test_workers_of_the_command_line_are_copies_of_it(tmp_path):
     assert set(started) == {"0"}
     assert len(set(workers)) >= 3
     assert fedsim.load(tmp_path / "out").digest == fedsim.sweep(GRID, folder=tmp_path / "script").digest
+
+
+def test_an_override_of_a_swept_key_replaces_its_axis():
+    """It is never ignored. Other overrides leave the axis, as does an axis that the overrides give themselves."""
+    ring = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "schedule": {"horizon": 2}}
+    scenario = {**ring, "algorithm": {"kind": "extra"}, "sweep": {"algorithm.eta": [0.1, 0.2]}}
+
+    def steps(*overrides):
+        return [run.algorithm["eta"] for run in load_study(scenario, overrides=overrides).runs]
+
+    assert steps("algorithm.eta=0.05") == [0.05]
+    assert steps("schedule.horizon=3") == [0.1, 0.2]
+    assert steps("algorithm.eta=0.05", "sweep.algorithm.eta=0.3,0.4") == [0.3, 0.4]
+
+
+def test_the_runs_of_a_tuning_are_compared_at_its_goal(tmp_path):
+    """Their table shows why a cell was selected."""
+    ring = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "schedule": {"horizon": 60}}
+    select = {"to": "distance=0.0123", "cost": "communications", "seeds": 1}
+    study = fedsim.sweep(
+        ring, algorithm={"kind": "extra"}, sweep={"algorithm.eta": [0.02, 0.05]}, select=select, folder=tmp_path
+    )
+    assert fedsim.compare(study.tuning).equals(fedsim.compare(study.tuning, to="distance=0.0123"))

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from fedsim.columns import APP_PARTS, CLOCKS, COSTS, MAIN, column_of, on_test_records, recorded_as
 from fedsim.results.comparison.curves import observed
+from fedsim.results.result import STUDY, TUNING, Result, StudyResult
 from fedsim.scenario.selection import overlap_note
-
-if TYPE_CHECKING:
-    from fedsim.results.result import Result, StudyResult
 
 
 def decisive_metric(runs: Sequence[Result]) -> str | None:
@@ -51,7 +48,12 @@ def main_metric(result: Result | StudyResult) -> str:
 
 def tuned_goal(results: Sequence[Result | StudyResult]) -> tuple[str, float, str] | None:
     """Return the metric, the value and the cost by which these studies were tuned, or None if they differ in them."""
-    selections = [result.facts.get("select") or {} for result in results]
+    # The runs of a tuning are in a subfolder of the study that has their goal.
+    studies = (
+        StudyResult(r.folder.parent) if r.folder.name == TUNING and (r.folder.parent / STUDY).exists() else r
+        for r in results
+    )
+    selections = [study.facts.get("select") or {} for study in studies]
     goals = {(select.get("to"), select.get("cost")) for select in selections}
     if len(goals) != 1 or None in (goal := goals.pop()):
         return None
@@ -93,4 +95,9 @@ def overlap_notes(result: Result | StudyResult) -> list[str]:
     """Return a note if the tuning of a study has seen the test records that the study reports."""
     runs = [run for run in result.runs if run.facts.get("problem")]
     metric = (result.facts.get("select") or {}).get("metric")
-    return list(filter(None, [overlap_note(metric, runs[0].facts["problem"])])) if metric and runs else []
+    if not (metric and runs):
+        return []
+    # All variants have the same seeds, so one run of each stage shows whether the data follow them.
+    firsts = runs[0], *(result.tuning.runs[:1] if result.tuning else ())
+    data_seeds = len({run.settings.get("data_seed") for run in firsts})
+    return list(filter(None, [overlap_note(metric, runs[0].facts["problem"], data_seeds)]))
