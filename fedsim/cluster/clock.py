@@ -94,6 +94,12 @@ class NodeClocks:
         next_deadline = max(self.server, self._computed) + self.platform.deadline
         return min(max(float(self.now.max()), self.server), next_deadline)
 
+    def next_start(self) -> float:
+        """Return `latest` as it will be after the end of this round, when a node is available."""
+        twin = self.copy()
+        twin._begin_round()
+        return twin.latest
+
     def play(self, step: Step, watch: Watch | None = None) -> None:
         """Move the clocks by one step."""
         if step.kind == COMPUTE:
@@ -156,6 +162,7 @@ class NodeClocks:
             # No node is available: wait until the first one returns.
             if back.min() > now:
                 self.server = now = float(back.min())
+                before = np.zeros_like(before)
             self.here = back <= now
         if self._outages is not None:
             self.here &= ~self._outages.at(self._rounds)
@@ -380,9 +387,13 @@ class ClusterClock(Feature):
         return self._layout.transport.broadcast_object((~self.clocks.late, self.clocks.undone))
 
     def check_bounds(self) -> Bound | None:
-        """Return the bound if the last round exceeds it."""
-        is_exceeded = self.bound < math.inf and self.seconds() > self.bound
-        return Bound("cluster_seconds", True) if is_exceeded else None
+        """Return the bound if the last round exceeds it, together with the wait for a node that may follow it."""
+        if self.bound == math.inf:
+            return None
+        seconds = self.seconds()
+        if self.platform.churn:
+            seconds = broadcast_scalar(self.clocks.next_start(), self._layout)
+        return Bound("cluster_seconds", True) if seconds > self.bound else None
 
     def undo_round(self) -> None:
         """Go back to the beginning of the round, if its deadline or the bound of the time has moved the clocks."""

@@ -190,6 +190,12 @@ def test_late_forward_passes_are_not_taken_for_gradients():
     assert (counts.gradients, counts.samples, counts.forwards) == (2 * 8, 2 * 8 * 12, 0)
 
 
+def test_a_client_that_left_and_returned_between_two_rounds_starts_at_its_return():
+    """All clients are often away at once. Every round still takes its three gradients."""
+    seconds = seconds_of_rounds(12, {"churn": {"up": 0.1, "down": 2.0}})
+    assert np.diff(seconds).min() >= 0.3
+
+
 def test_a_deadline_ends_a_slow_download():
     """Clients compute for 0.3 s, and their downloads would take 3.2 s. The time ends at the next deadline instead."""
     slow = {"deadline": 0.5, "links": {"upload": 100, "download": 1e-4}}

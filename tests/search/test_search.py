@@ -68,6 +68,10 @@ FINISH = {
         f"{SERVER}{QUADRATIC}algorithm: {{kind: fedavg, local_steps: 2, optimiser: {{kind: sgd, step: 0.03}}}}\n"
         "cluster: {deadline: 0.15}\nstop: {gradients: 10}"
     ),
+    "time limit while all clients are away": scenario(
+        f"{SERVER}{QUADRATIC}algorithm: {{kind: fedavg, local_steps: 2, optimiser: {{kind: sgd, step: 0.03}}}}\n"
+        "cluster: {churn: {up: 0.3, down: 1.0}}\nstop: {cluster_seconds: 0.5}\nseed: 5"
+    ),
     "budget among simultaneous gradients": scenario(
         f"{QUADRATIC}algorithm: {{kind: dadao}}\ncluster: {{}}\nstop: {{gradients: 17}}"
     ),
@@ -149,6 +153,17 @@ def test_a_run_whose_start_meets_its_stop_rejects_what_check_rejects(tmp_path):
     sections = REJECTED["problem.local: "] | {"stop": {"consensus": 1e-3}}
     with pytest.raises(fedsim.FedsimError, match="graph's Laplacian"):
         fedsim.run(sections, folder=tmp_path)
+
+
+@pytest.mark.parametrize("clocks", [{}, {"cluster": CLUSTER}])
+def test_a_budget_between_two_events_ends_at_one_time(clocks, tmp_path):
+    """It does not matter whether an observation lies between the last allowed event and the first one that is not."""
+    sections = scenario(f"{LOGISTIC}algorithm: {{kind: gossip_sgd, step: 0.01}}\nstop: {{samples: 30}}") | clocks
+    rarely, often = (
+        fedsim.run(sections | {"record": {"every": every}}, folder=tmp_path / str(every)) for every in (5, 0.004)
+    )
+    assert rarely.digest == often.digest
+    assert rarely.metrics["time"].iloc[-1] == often.metrics["time"].iloc[-1]
 
 
 def test_a_timeline_continues_beyond_rounds_that_all_nodes_miss(tmp_path):

@@ -1,8 +1,8 @@
 """Counts that a run may not exceed: gradients, samples, communications, messages, bytes.
 
 A synchronous run undoes the round that exceeds a bound. An asynchronous one counts the events of a window of time
-before it runs them, and stops at the last event that the budget allows. So both end at the same state for any number
-of ranks.
+before it runs them. It stops at the event that uses up the budget, or just before the first one that would exceed it.
+So both end at the same state for any number of ranks, and for any windows.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Budget:
         return next((name for name, bound in self.bounds.items() if ends(whole[name], bound)), None)
 
     def last_allowed(self, counts: Counts, time: Reals, costs: Mapping[str, Ints]) -> tuple[float, str] | None:
-        """Return the time of the last event that the budget allows, and the count that ends it; None: all are allowed.
+        """Return the time at which the budget ends, and the count that ends it; None: it allows all these events.
 
         Args:
             time: float64 `[events]` of this rank's events.
@@ -71,9 +71,9 @@ class Budget:
             spent = before[name] + np.cumsum(events[:, column])
             for place in np.flatnonzero(spent >= bound)[:1]:
                 # On a cluster, events can have the same time. The budget allows all of them or none.
-                first, end = np.searchsorted(times, times[place]), np.searchsorted(times, times[place], side="right")
-                inside = place if spent[end - 1] == bound else first - 1
-                ends.append((float(times[inside]) if inside >= 0 else -np.inf, name))
+                last = np.searchsorted(times, times[place], side="right") - 1
+                end = times[place] if spent[last] == bound else np.nextafter(times[place], -np.inf)
+                ends.append((float(end) if before[name] < bound else -np.inf, name))
         return min(ends, key=lambda end: end[0], default=None)
 
     def near(self, counts: Counts, most: Mapping[str, int]) -> bool:
