@@ -110,8 +110,8 @@ class Silent(Noise):
     def common_normal(self, purpose: str, step: int, count: int) -> NDArray[np.float64]:
         return np.zeros((1, count))
 
-    def normal(self, purpose: str, step: int, count: int) -> NDArray[np.float64]:
-        return np.zeros((self._layout.rows, count))
+    def normal(self, purpose: str, step: int, count: int, nodes: NDArray[np.int64]) -> NDArray[np.float64]:
+        return np.zeros((len(nodes), count))
 
 
 class Play:

@@ -88,6 +88,10 @@ FINISH = {
         f"{SERVER}{QUADRATIC}{FEDBUFF}cluster: {{}}\nadversary: {{nodes: [1], kind: ipm}}"
     ),
     "private with absent clients": scenario(f"{SERVER}{LOGISTIC}{PRIVATE}cluster: {{offline: 0.5}}"),
+    "noise of each client, with absent clients": scenario(
+        f"{SERVER}{QUADRATIC}privacy: {{epsilon: 8, delta: 0.01, unit: user, trust: local}}\n"
+        "algorithm: {kind: dp_fedavg, eta: 0.1, clip_model: 0.2}\ncluster: {offline: 0.5}"
+    ),
     "private, with a budget that ends at a checkpoint": scenario(
         f"{SERVER}{LOGISTIC}{PRIVATE}record: {{every: 2}}\nstop: {{messages: 24}}"
     ),

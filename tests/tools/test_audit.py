@@ -144,7 +144,7 @@ def repeats_noise(monkeypatch):
 def one_noise_for_all_workers(monkeypatch):
     """Let all workers add the same noise, although it should be independent."""
     kept = noise.Noise.common_normal
-    monkeypatch.setattr(noise.Noise, "normal", lambda *a: np.repeat(kept(*a), 2, axis=0))
+    monkeypatch.setattr(noise.Noise, "normal", lambda *a: np.repeat(kept(*a[:4]), 2, axis=0))
 
 
 def one_noise_for_all_coordinates(monkeypatch):

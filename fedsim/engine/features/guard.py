@@ -149,9 +149,11 @@ class Guard(Feature):
     def message_deviations(self, charge: Charge, radius: float) -> NDArray[np.float64]:
         """Return the standard deviation of the noise that each of this rank's messages gets, `[rows]`."""
         assert self.privacy is not None
-        p, shares = self.privacy, self._shares[self._layout.nodes]
+        # In a round of some clients, these are not the nodes of the layout.
+        p, nodes = self.privacy, self._network.nodes
+        shares = self._shares[nodes]
         if p.trust == "local":
-            unit = self._unit_weights[self._layout.nodes] / shares
+            unit = self._unit_weights[nodes] / shares
             return self.multipliers[charge.name] * p.factor * radius * unit / charge.rate
         honest = self._layout.n if p.honest is None else p.honest
         return self.deviation(charge, radius) / (shares * math.sqrt(honest))
@@ -186,7 +188,7 @@ class Guard(Feature):
         return [total] * len(requests)
 
     def _with_own_noise(self, request: Release, values: list[torch.Tensor]) -> list[torch.Tensor]:
-        drawn = self.noise.normal(request.charge.name, self._step(request), values[0].shape[1])
+        drawn = self.noise.normal(request.charge.name, self._step(request), values[0].shape[1], self._network.nodes)
         noise = torch.from_numpy(self.message_deviations(request.charge, request.radius)[:, None] * drawn)
         parts = noise.to(values[0].dtype).split([len(v) for v in values])
         return [v + part for v, part in zip(values, parts, strict=True)]
@@ -211,8 +213,8 @@ class Guard(Feature):
         self._perturbed = self._run.round
         v, radius = torch.cat([r.v for r in requests]), torch.cat([r.radius for r in requests])
         whole = Perturb(first.round, v, first.charge, radius)
-        drawn = torch.from_numpy(self.noise.normal(first.charge.name, self._step(first), first.v.shape[1]))
-        noise = torch.from_numpy(self.row_deviations(first.charge, whole.radius))[:, None] * drawn
+        drawn = self.noise.normal(first.charge.name, self._step(first), first.v.shape[1], self._network.nodes)
+        noise = torch.from_numpy(self.row_deviations(first.charge, whole.radius)[:, None] * drawn)
         noisy = whole.v + noise.to(first.v.dtype)
         for tap in self.taps:
             tap(whole, noisy.double().numpy())
@@ -221,7 +223,7 @@ class Guard(Feature):
     def row_deviations(self, charge: Charge, radius: torch.Tensor) -> NDArray[np.float64]:
         """Return the standard deviation of the noise in each row of a `Perturb`, `[rows]`; 0 for other workers."""
         assert self.privacy is not None
-        nodes = self._layout.nodes
+        nodes = self._network.nodes
         adds_noise = np.full(len(nodes), True) if charge.worker is None else nodes == charge.worker
         unit = adds_noise / (charge.rate * (1 if self.privacy.unit == "user" else self._records[nodes]))
         return self.multipliers[charge.name] * self.privacy.factor * unit * radius[:, 0].double().numpy()
@@ -230,8 +232,8 @@ class Guard(Feature):
         charge, blocks = first.charge, self._network.blocks
         if first.of == "workers":
             return [self.noise.common_uniform("workers", first.round, self._layout.n) < charge.rate] * len(blocks)
-        records = self._records[self._layout.nodes][:, None]
-        drawn = self.noise.uniform(f"batch {charge.name}", self._step(first), self._longest)
+        records = self._records[self._network.nodes][:, None]
+        drawn = self.noise.uniform(f"batch {charge.name}", self._step(first), self._longest, self._network.nodes)
         weights = ((drawn < charge.rate) & (np.arange(self._longest) < records)) / (charge.rate * records)
         return [weights[rows] for rows in blocks]
 

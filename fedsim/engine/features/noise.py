@@ -34,17 +34,17 @@ class Noise:
             return self._streams.normal(f"privacy {purpose}", COMMON, step, count)
         return self._from_rank_0(1, count, normal=True)
 
-    def normal(self, purpose: str, step: int, count: int) -> NDArray[np.float64]:
-        """Return `[rows, count]` standard normals, a stream per worker."""
+    def normal(self, purpose: str, step: int, count: int, nodes: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Return `[nodes, count]` standard normals, a stream per worker."""
         if self._streams is not None:
-            return self._streams.normal(f"privacy {purpose} of workers", self._layout.nodes, step, count)
-        return self._from_rank_0(self._layout.n, count, normal=True)[self._layout.lo : self._layout.hi]
+            return self._streams.normal(f"privacy {purpose} of workers", nodes, step, count)
+        return self._from_rank_0(self._layout.n, count, normal=True)[nodes]
 
-    def uniform(self, purpose: str, step: int, count: int) -> NDArray[np.float64]:
-        """Return `[rows, count]` uniforms in [0, 1), a stream per worker."""
+    def uniform(self, purpose: str, step: int, count: int, nodes: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Return `[nodes, count]` uniforms in [0, 1), a stream per worker."""
         if self._streams is not None:
-            return self._streams.uniform(f"privacy {purpose}", self._layout.nodes, step, count)
-        return self._from_rank_0(self._layout.n, count, normal=False)[self._layout.lo : self._layout.hi]
+            return self._streams.uniform(f"privacy {purpose}", nodes, step, count)
+        return self._from_rank_0(self._layout.n, count, normal=False)[nodes]
 
     def common_uniform(self, purpose: str, step: int, count: int) -> NDArray[np.float64]:
         """Return `[count]` uniforms in [0, 1), the same on every rank."""

@@ -46,6 +46,11 @@ def drive(blocks: Sequence[Block], network: LocalNetwork) -> list[Any]:
                 results.append(end.value)
             except Spent as end:
                 budget_ends.append(end)
+            except BaseException:
+                # Python would warn of the blocks that have not started.
+                for other in blocks:
+                    other.close()
+                raise
         if len(budget_ends) == len(blocks):
             raise budget_ends[0]
         if not requests:
