@@ -153,6 +153,15 @@ class SARAH(_Estimator):
     kind: Literal["sarah"] = "sarah"
     period: Count = 10
 
+    def resolve(self, setting: Setting, batch: Sampling | None) -> Self:
+        """Reject single records with batch norm. The run would only find this in its second round."""
+        if batch is None and self.period > 1 and not setting.problem.trains_on_one:
+            raise InputError(
+                "algorithm.estimator: without a batch, sarah samples single records, on which batch norm cannot train."
+                " Set algorithm.batch, or use group or layer norm"
+            )
+        return self
+
     def start(self, f: Oracle, x: torch.Tensor) -> Memory:
         """Return zeros, because round 0 uses all records."""
         return x.new_zeros(len(x), 2, x.shape[1])

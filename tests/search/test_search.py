@@ -108,6 +108,9 @@ REJECTED = {
     "saga needs gradients of single records": scenario(
         "algorithm: {kind: gradient_tracking, eta: 0.03, estimator: {kind: saga}}", norm=True
     ),
+    "sarah samples single records": scenario(
+        "algorithm: {kind: gradient_tracking, eta: 0.03, estimator: {kind: sarah}}", norm=True
+    ),
     "problem.local: ": scenario(
         "algorithm: {kind: dlm, eta: 0.03}\nproblem: {kind: module, hidden: [3], local: ['*2*'], data: {kind: iris}}"
     ),
