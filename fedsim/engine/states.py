@@ -178,15 +178,12 @@ def is_finite(value: torch.Tensor) -> bool:
 
 def are_identical(state: Any, other: Any) -> bool:
     """Return whether two states are equal, bit for bit."""
-    first, second = (
-        {
-            name: (array.dtype, array.shape, array.tobytes())
-            for name, array in fields_of([s]).items()
-            if not isinstance(array, Kept)
-        }
-        for s in (state, other)
-    )
-    return type(state) is type(other) and first == second
+
+    def bits(state: Any) -> list[Any]:
+        arrays = {name: as_array(value) for name, value, _ in parts_of(state) if value is not None}
+        return [(name, array.dtype, array.shape, array.tobytes()) for name, array in arrays.items()]
+
+    return bits(state) == bits(other)
 
 
 def whole(values: Sequence[Any]) -> NDArray | Kept:

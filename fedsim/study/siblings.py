@@ -55,8 +55,10 @@ class Family:
         self._siblings = Siblings(self._algorithms)
 
     def _algorithms(self) -> list[Any]:
-        self._scenarios = {name: replace(read_pending_run(Path(name)), folder=Path(name).name) for name in self.folders}
-        return [prepare(scenario, self._shared).algorithm for scenario in self._scenarios.values()]
+        runs = {name: replace(read_pending_run(Path(name)), folder=Path(name).name) for name in self.folders}
+        # A cell with a custom file reads it again, so that the stack cannot change the variables of that file.
+        self._scenarios = {name: run for name, run in runs.items() if not run.sources}
+        return [prepare(run, self._shared).algorithm for run in runs.values()]
 
     @property
     def has_stack(self) -> bool:

@@ -171,12 +171,34 @@ def test_numbers_of_cells_are_rounded_as_in_python():
             formula(PerCell(values, 2))
 
 
+IN_A_FILE = """
+from dataclasses import dataclass
+from fedsim import Mix, Rows, StepSize, SyncAlgorithm
+
+@dataclass
+class State:
+    x: Rows
+
+@dataclass(frozen=True)
+class Descent(SyncAlgorithm):
+    eta: StepSize
+
+    async def start(self, x0, f, rng):
+        return State(x0)
+
+    async def round(self, s, k, f, rng):
+        return State(await Mix(s.x - self.eta * f.gradient(s.x)))
+"""
+
+
 def test_workers_stack_the_cells_of_a_sweep_unless_their_time_counts(tmp_path, monkeypatch):
     """A family stays with one worker. Its cells share the time, and have the digests of separate runs."""
     monkeypatch.setenv("FEDSIM_CORES", "1")
-    study = {**BASE, "algorithm": {"kind": "extra"}, "sweep": {"algorithm.eta": [0.1, 0.2, 0.3]}, "seeds": 2}
+    (tmp_path / "mine.py").write_text(IN_A_FILE)
+    variants = {"built in": {"algorithm.kind": "extra"}, "custom": {"algorithm.kind": f"{tmp_path}/mine.py:Descent"}}
+    study = {**BASE, "variants": variants, "sweep": {"algorithm.eta": [0.1, 0.2, 0.3]}, "seeds": 2}
     runs = fedsim.sweep(study, folder=tmp_path / "sweep").runs
-    assert [run.facts.get("stacked_cells") for run in runs] == [3] * 6
+    assert [run.facts.get("stacked_cells") for run in runs] == [3] * 12
     assert all(run.metrics["wall_seconds"].diff().iloc[1:].gt(0).all() for run in runs)
     timed = fedsim.sweep(study | {"stop": {"seconds": 1000}}, folder=tmp_path / "timed").runs
     assert [(run.digest, run.facts.get("stacked_cells")) for run in timed] == [(run.digest, None) for run in runs]

@@ -71,7 +71,8 @@ def merged(values: Sequence[Any], n: int) -> Any:
         TypeError: they differ in more than numbers, or contain an object that a run could change.
     """
     first = values[0]
-    if any(type(value) is not type(first) for value in values):
+    # Every run executes a custom file again, so its classes only have the same names.
+    if len({(type(value).__module__, type(value).__qualname__) for value in values}) > 1:
         raise TypeError("the cells have parameters of different types")
     if is_dataclass(first) and not isinstance(first, type):
         # Schedules have already set the step sizes of this round.
