@@ -84,6 +84,10 @@ FINISH = {
         f"{QUADRATIC}algorithm: {{kind: choco_sgd, eta: 0.01, compress: {{kind: sign}}}}\n"
         "adversary: {nodes: [1], kind: alie}"
     ),
+    "attack on tokens for experts": scenario(
+        "algorithm: {kind: moe_training}\nadversary: {nodes: [1], strength: 0.5}\n"
+        "problem: {kind: byte_language, sequence: 4, validation: 2, d_model: 4, heads: 1, d_dense: 4, d_expert: 2}"
+    ),
     "attack on an asynchronous server": scenario(
         f"{SERVER}{QUADRATIC}{FEDBUFF}cluster: {{}}\nadversary: {{nodes: [1], kind: ipm}}"
     ),

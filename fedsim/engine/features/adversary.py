@@ -77,6 +77,9 @@ class Adversary(Feature):
         """Replace the items of Byzantine nodes. Other attacks than `sign_flip` need one row of every honest node."""
         if self._attack.kind != "sign_flip":
             raise Unsupported("adversary.kind: this algorithm sends messages to chosen nodes. Use sign_flip")
+        # Integers announce the number of items or address them, and the receiver could not use other ones.
+        if not requests[0].v.is_floating_point():
+            return requests
         pairs = zip(requests, self._network.blocks, strict=True)
         return [replace(r, v=self.replaced(r.v, self._network.nodes[rows][r.source])) for r, rows in pairs]
 
