@@ -50,9 +50,9 @@ class Magnified:
 class EverybodySilent(Silent):
     """No noise, and every sample contains all records."""
 
-    def uniform(self, purpose: str, step: int, count: int) -> NDArray[np.float64]:
-        """Return zeros `[rows, count]`: below every rate of sampling."""
-        return np.zeros((self._layout.rows, count))
+    def uniform(self, purpose: str, step: int, count: int, nodes: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Return zeros `[nodes, count]`: below every rate of sampling."""
+        return np.zeros((len(nodes), count))
 
 
 class Repeating(Guard):

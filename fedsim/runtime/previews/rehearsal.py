@@ -61,5 +61,7 @@ def _without_queries(problem: Problem) -> Problem:
         raise _Queried
 
     twin: Any = copy(problem)
-    twin.answers = twin.values = end
+    twin.answers = end
+    # Gradients are computed from `values`, and are tried as for every other problem.
+    twin.values = twin.values if problem.has_gradient else end
     return twin

@@ -636,3 +636,11 @@ def test_data_may_be_drawn_anew_with_every_seed():
     assert [r.data_seed for r in study.runs] == [3, 4, 5]
     with pytest.raises(InputError, match=r"data_seed: got 'all'. Use a whole number .*, or each"):
         load_study({**RUN, "data_seed": "all"})
+
+
+def test_check_tries_the_gradients_of_a_black_box():
+    """It rejects a budget that the start of the method exceeds, as the run does."""
+    problem = {"kind": "test_function", "dim": 3, "function": "levy"}
+    scenario = {"topology": {"kind": "ring", "n": 6}, "problem": problem, "algorithm": {"kind": "ab", "eta": 0.01}}
+    with pytest.raises(InputError, match="the start of the algorithm needs more"):
+        fedsim.check(scenario | {"schedule": {"horizon": 6}, "stop": {"gradients": 5}})
