@@ -103,8 +103,8 @@ def noise_times(factor, kinds=("refresh", "difference")):
         for name in ("common_normal", "normal"):
             kept = getattr(noise.Noise, name)
 
-            def wrong(self, purpose, step, count, kept=kept):
-                return kept(self, purpose, step, count) * (factor if purpose in kinds else 1.0)
+            def wrong(self, purpose, step, count, *nodes, kept=kept):
+                return kept(self, purpose, step, count, *nodes) * (factor if purpose in kinds else 1.0)
 
             monkeypatch.setattr(noise.Noise, name, wrong)
 
@@ -138,7 +138,9 @@ def repeats_noise(monkeypatch):
     """Use the same noise in every round, as if the generator were created again."""
     for name in ("common_normal", "normal"):
         kept = getattr(noise.Noise, name)
-        monkeypatch.setattr(noise.Noise, name, lambda self, what, step, count, kept=kept: kept(self, what, 0, count))
+        monkeypatch.setattr(
+            noise.Noise, name, lambda self, what, step, count, *nodes, kept=kept: kept(self, what, 0, count, *nodes)
+        )
 
 
 def one_noise_for_all_workers(monkeypatch):
@@ -152,7 +154,9 @@ def one_noise_for_all_coordinates(monkeypatch):
     for name in ("common_normal", "normal"):
         kept = getattr(noise.Noise, name)
         monkeypatch.setattr(
-            noise.Noise, name, lambda s, what, step, n, kept=kept: np.repeat(kept(s, what, step, 1), n, axis=1)
+            noise.Noise,
+            name,
+            lambda s, what, step, n, *nodes, kept=kept: np.repeat(kept(s, what, step, 1, *nodes), n, axis=1),
         )
 
 
