@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 
 import fedsim
+from fedsim.parallel.machine import free_cores
 from fedsim.scenario.load import load_study
-from fedsim.study.worker_pool import free_cores
 
 SCENARIO = {
     "name": "swept",

@@ -1,7 +1,7 @@
 """Failed exchanges and unavailable nodes in each round, sampled from the run's random streams.
 
 The method does not influence them, so two methods with the same seed have the same failures. An exchange fails in both
-directions, which preserves the mean of the models.
+directions, which preserves the mean of the models if the weights are symmetric.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from fedsim.cluster.sections import Bursts
 from fedsim.engine.streams import Streams
+from fedsim.topology.spectral import is_symmetric
 from fedsim.topology.topology import Topology, edge_numbers
 from fedsim.topology.weights import WeightSequence
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from fedsim.cluster.sections import Cluster
 
 Mask = NDArray[np.bool_]
+SAMPLED_ROUNDS = 10  # rounds whose weights stand for a sequence that does not repeat
 
 
 class Outages:
@@ -74,4 +76,5 @@ def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, se
 
         return mixing.at(k).only(used)
 
-    return WeightSequence(at, None)
+    intact = (mixing.at(k).W for k in range(mixing.period or SAMPLED_ROUNDS))
+    return WeightSequence(at, None, may_lose_mean=any(W is not None and not is_symmetric(W) for W in intact))

@@ -181,6 +181,12 @@ def _forbid_short_products() -> None:
         operations.fp32_precision = "ieee"
 
 
+def free_cores() -> int:
+    """Return the number of processes that may run in parallel: `FEDSIM_CORES`, or by default the available cores."""
+    usable = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    return count_from_environment("FEDSIM_CORES", usable)
+
+
 def count_from_environment(name: str, usual: int) -> int:
     """Return the count in an environment variable, or `usual` if it is not set.
 

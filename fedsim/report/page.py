@@ -87,7 +87,7 @@ def _bokeh() -> str:
 
 
 def no_data(folder: Path) -> dict[str, Any]:
-    """Return what `live_data` returns, for a folder without results."""
+    """Return the data of a page which says that the folder has no results yet."""
     fragments: Any = _templates().get_template("answer.html").module
     top = fragments.top(folder.name, "waiting", False, [("", f"There are no results in {folder} yet.", "")], "", "")
     nothing = {"metrics": [], "costs": [], "columns": {}, "views": [], "tuning": None, "pool": []}

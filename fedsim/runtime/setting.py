@@ -249,6 +249,12 @@ class RunSetting:
             return "the same neighbours in every round, which a time-varying `mixing` or failures of the cluster change"
         if name == "symmetric mixing" and self.mixing_eigenvalues is None:
             return "a symmetric mixing matrix that is the same in every round"
+        if name == "mixing" and self.weights.may_lose_mean:
+            return (
+                "a matrix that preserves the mean. These weights are not symmetric, so they no longer do after a"
+                " failure. Use an undirected graph, use sgp or push_diging, or remove loss, offline and churn from the"
+                " cluster"
+            )
         first = self.weights.at(0)
         if name in ("row", "column") and first.named(name) is None:
             return (

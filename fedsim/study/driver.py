@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.errors import Diverged, InputError
 from fedsim.files import alone
 from fedsim.parallel.collectives import connected
+from fedsim.parallel.machine import free_cores
 from fedsim.privacy.joint_spending import refuse_mixtures
 from fedsim.results.comparison.choices import default_metric
 from fedsim.results.comparison.curves import broke_off
@@ -38,7 +39,7 @@ from fedsim.study.retime import apart_by_cluster, retimed
 from fedsim.study.search import search
 from fedsim.study.siblings import families
 from fedsim.study.variants import refuse_hopeless
-from fedsim.study.worker_pool import KEPT, free_cores, play_all, should_parallelise
+from fedsim.study.worker_pool import KEPT, play_all, should_parallelise
 
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress

@@ -96,6 +96,11 @@ def write_pending_run(scenario: Scenario, folder: Path) -> None:
     RunFolder(folder).write_pending(scenario)
 
 
+def read_run_of_study(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
+    """Return the scenario of `read_pending_run`, named after its folder in the study."""
+    return replace(read_pending_run(folder, objects), folder=folder.name)
+
+
 def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
     """Return the scenario that `write_pending_run`, or a run, has written to a folder.
 
@@ -232,7 +237,7 @@ def simulate_folder(
         if state is not State.FREE:
             return state
         try:
-            scenario = scenario or replace(read_pending_run(folder, objects), folder=folder.name)
+            scenario = scenario or read_run_of_study(folder, objects)
             run_one(scenario, folder, shared, progress, again=True, until=until, siblings=siblings)
         except Stopped:
             raise

@@ -18,6 +18,7 @@ from fedsim.api.problem import Problem, ProblemSpec
 from fedsim.components.threads import using_threads
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import connected
+from fedsim.parallel.machine import free_cores
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.folder import RUN, SCENARIO, RunFolder
 from fedsim.results.ownership import adopt, guarded, is_own, named_by_user, needed_again, refuse_objects, refuse_traps
@@ -34,7 +35,6 @@ from fedsim.study.rank_agreement import on_root, refuse_disagreement
 from fedsim.study.retime import retimed
 from fedsim.study.single_run import run_one
 from fedsim.study.sweep import continue_sweep, run_sweep
-from fedsim.study.worker_pool import free_cores
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario

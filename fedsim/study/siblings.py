@@ -6,13 +6,12 @@ import json
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.engine.rounds.stack import Siblings
 from fedsim.runtime.build import prepare
-from fedsim.study.pending import State, Until, read_pending_run, simulate_folder
+from fedsim.study.pending import State, Until, read_run_of_study, simulate_folder
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -55,7 +54,7 @@ class Family:
         self._siblings = Siblings(self._algorithms)
 
     def _algorithms(self) -> list[Any]:
-        runs = {name: replace(read_pending_run(Path(name)), folder=Path(name).name) for name in self.folders}
+        runs = {name: read_run_of_study(Path(name)) for name in self.folders}
         # A cell with a custom file reads it again, so that the stack cannot change the variables of that file.
         self._scenarios = {name: run for name, run in runs.items() if not run.sources}
         return [prepare(run, self._shared).algorithm for run in runs.values()]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -18,7 +17,7 @@ from typing import Any
 
 from fedsim.components.processes import GROUP, answers_alone
 from fedsim.errors import RunError, Stopped
-from fedsim.parallel.machine import count_from_environment, prepare
+from fedsim.parallel.machine import free_cores, prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
 from fedsim.study.forks import Fork, may_fork
@@ -34,12 +33,6 @@ Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
 Families = Mapping[Path, Sequence[Path]]
 Answer = tuple[Worker, State, bool]  # The last value says whether the worker has a stack for the run's family.
-
-
-def free_cores() -> int:
-    """Return the number of processes that may run in parallel: `FEDSIM_CORES`, or by default the available cores."""
-    usable = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
-    return count_from_environment("FEDSIM_CORES", usable)
 
 
 def should_parallelise(seconds: float, done: int, waiting: int) -> bool:

@@ -153,10 +153,12 @@ class WeightSequence:
     Attributes:
         at: function from the number of a round to its weights. It returns the same weights on all processes.
         period: number of rounds after which the weights repeat (1: constant weights; None: they do not repeat).
+        may_lose_mean: whether a failure can turn weights that preserve the mean into weights that do not.
     """
 
     at: Callable[[int], Weights]
     period: int | None = 1
+    may_lose_mean: bool = False
 
     @classmethod
     def in_turn(cls, weights: Sequence[Weights]) -> WeightSequence:

@@ -34,6 +34,7 @@ SERVER = {
     "topology": {"kind": "server", "n": 8},
     "algorithm": {"kind": "scaffold", "local_steps": 3, "optimiser": SGD},
 }
+ONE_WAY = {"topology": {"kind": "exponential", "n": 8, "directed": True}}
 GOSSIP = {"algorithm": {"kind": "a2cid2", "step": 0.05, "eta": 0.3, "alpha_t": 0.8}}
 
 
@@ -234,6 +235,8 @@ def test_a_deadline_does_not_concern_observations():
     [
         ({"loss": 0.1}, {"algorithm": {"kind": "extra", "eta": 0.1}}, "extra does not support failures"),
         ({"churn": CHURN}, {"algorithm": {"kind": "choco_sgd", "eta": 0.1}}, "choco_sgd does not support failures"),
+        ({"churn": {"up": 1000, "down": 1}}, ONE_WAY, "These weights are not symmetric"),
+        ({"loss": 1e-3}, {**ONE_WAY, "mixing": {"kind": "one_peer"}}, "These weights are not symmetric"),
         ({"deadline": 1}, {}, "gradient_tracking has no server"),
         ({"loss": 0.1}, SERVER, "cluster.offline or cluster.churn"),
         ({"offline": 0.1}, GOSSIP, "Use cluster.churn, with durations in seconds"),

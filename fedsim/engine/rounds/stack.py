@@ -1,7 +1,7 @@
 """Computes the rounds of several small cells of a sweep together, as further rows of one call.
 
-The cells differ only in numbers such as the step size, so they have the same graph, data and random numbers. A round of
-all of them takes about as long as two rounds of one, because the calls take longer than the arithmetic.
+The cells differ only in numbers such as the step size, so they have the same graph, data and random numbers. In a small
+run, the calls take longer than the arithmetic, so further rows add little time.
 
 Each cell is still an ordinary run with its own folder. It computes its first rounds itself. If the stack has the same
 state after them, bit for bit, the cell takes further rounds from it. If the stack cannot compute a round, because the
@@ -11,7 +11,6 @@ algorithm does something that it does not support, every cell continues alone fr
 from __future__ import annotations
 
 import itertools
-import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -33,6 +32,7 @@ from fedsim.engine.rounds.per_cell import PerCell, merged
 from fedsim.engine.sampling import draw
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.files import memory
+from fedsim.parallel.machine import free_cores
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Draws, Sampling, SyncAlgorithm
@@ -69,15 +69,17 @@ class Played(NamedTuple):
 class _StackedNetwork(LocalNetwork):
     """Mixes the rows of all cells as further columns, which have no effect on each other."""
 
-    rows = 0  # of all cells
+    def __init__(self, layout: Layout, matrices: dict[str, Any], counts: Counts, cells: int) -> None:
+        super().__init__(layout, [slice(0, layout.n)], matrices, counts)
+        self._rows = cells * layout.n
 
     def answer(self, requests: list[Any]) -> list[Any]:
         (request,) = requests
         is_plain = type(request) is Mix and request.copies is None and request.rows is None
-        if not (is_plain and isinstance(request.v, torch.Tensor) and request.v.shape[:-1] == (self.rows,)):
+        if not (is_plain and isinstance(request.v, torch.Tensor) and request.v.shape[:-1] == (self._rows,)):
             raise TypeError("the cells can only mix whole rows")
         mixed = super().answer([Mix(request.v.reshape(self._layout.n, -1), request.matrix)])[0]
-        return [mixed.view(self.rows, -1)]
+        return [mixed.view(self._rows, -1)]
 
 
 class _StackedOracle(BlockOracle):
@@ -128,14 +130,14 @@ def play_together(
     """Yield the rounds of the cells whose resolved `algorithms` a function returns. See `Rounds` for the arguments."""
     cells, n, counts, streams = algorithms(), layout.n, Counts(), Streams(seed)
     f = _StackedOracle(problem, layout.nodes.repeat(len(cells)), streams, counts)
-    network, sent = _StackedNetwork(layout, [slice(0, n)], matrices, counts), []
-    network.rows, network.hooks = len(f.nodes), FeatureCalls()
+    network, sent = _StackedNetwork(layout, matrices, counts, len(cells)), []
+    network.hooks = FeatureCalls()
     network.hooks.exchanged = (lambda ends, sizes: sent.append((ends, same_size(int(sizes[0]) // len(cells)))),)
     algorithm, is_custom = merged(cells, n), not comes_with_fedsim(cells[0])
     x0 = x0.repeat_interleave(len(cells), dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
     has_schedules = any(cell._changing for cell in cells)
-    room = min(MOST_BYTES, memory() // (8 * (os.cpu_count() or 1)))
+    room = min(MOST_BYTES, memory() // (8 * free_cores()))
     for k in itertools.count():
         begun, before = time.perf_counter(), is_custom and generators.states()
         algorithm = merged([cell.in_round(k) for cell in cells], n) if has_schedules else algorithm

@@ -183,7 +183,7 @@ class RowGradients:
         return gradients
 
     def threads(self) -> int:
-        """Return how many threads may compute rows at the same time. Their copies of the model need memory."""
+        """Return the number of threads for the rows. It is limited by the memory, since each copies the model."""
         count = min(THREADS.get(), CHUNK_BYTES // self.layout.initial.nbytes)
         return count if count > 1 and self._is_chosen and self._allows_threads else 1
 

@@ -1,1 +1,1 @@
-"""What `fedsim check` finds out about a run before its start: errors of the first round, times and traffic."""
+"""Previews of a run for `fedsim check`: a rehearsal of the first round, and predictions of time and traffic."""
