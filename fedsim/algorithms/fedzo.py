@@ -32,7 +32,12 @@ class OnValues(Averaging):
     batch: Sampling | None = None
 
     def resolve(self, setting: Setting) -> Self:
-        """Apply the preset. Raise an error for minibatches if the problem cannot evaluate a part of its records."""
+        """Apply the preset. Raise an error if the problem lacks what the estimator or the minibatches need."""
+        if not (self.estimator.queries or setting.problem.has_gradient):
+            raise InputError(
+                f"algorithm.estimator: exact needs gradients, but problem {setting.problem.kind} is a black box. Use"
+                " gaussian or another kind of finite differences"
+            )
         if self.batch is not None and self.estimator.queries and not setting.problem.samples_loss:
             raise InputError(
                 f"algorithm.batch: problem {setting.problem.kind} cannot evaluate a part of the records, which "

@@ -130,7 +130,9 @@ def _kept_vector(folder: Path, which: Which) -> NDArray[Any]:
         raise InputError(f"{folder}: there is no model yet. Runs save it when they finish")
     if which == "best":
         if not (folder / BEST).exists():
-            raise InputError(f"{folder}: the run kept no best model. Add keep: {{best: test_accuracy}} to the scenario")
+            raise InputError(
+                f"{folder}: the run kept no best model. Name a metric that has values, as in keep: {{best: loss}}"
+            )
         return np.load(folder / BEST, allow_pickle=False)
     if which != "mean" and (folder / NODES).exists():
         rows = np.load(folder / NODES, allow_pickle=False, mmap_mode="r")

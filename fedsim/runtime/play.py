@@ -217,6 +217,7 @@ class _Running:
         horizon = self.horizon
         stopping.is_due = self.checkpoints.is_due
         every = float(scenario.record.get("every", 1.0))
+        at_start = None if done else runner.counts.as_dict()
         for target in _targets(every, horizon, done):
             self._play_to(target, stopping, float(conditions.get("seconds", math.inf)))
             # A longer run has no observation at this horizon if it is between two of them, so save the state before.
@@ -226,8 +227,8 @@ class _Running:
                 self._checkpoint()
             row, reason = self._observe(target)
             if reason:
-                # If the start meets a condition, errors of the first round are still reported, as `check` does.
-                if target == 0 and layout.size == 1:
+                # If no node has taken part in a round, its errors are still reported, as `check` does.
+                if runner.counts.as_dict() == at_start and layout.size == 1:
                     rehearse(self.prepared)
                 return reason
             pauses = until is not None and target < horizon and has_reached(row, layout.n, until)

@@ -44,7 +44,8 @@ class Keeper:
         self._sign = 1.0 if column_of(str(self._metric)).higher_is_better else -1.0
         again = self._metric and observed and prepared.layout.rank == 0
         known = read_metrics(folder)[self._metric].to_pylist()[:observed] if again else []
-        best = max((self._sign * value for value in known if value is not None), default=-math.inf)
+        # No value is worse than nan, so the first model is saved even if it violates a constraint (infinite loss).
+        best = max((self._sign * value for value in known if value is not None), default=math.nan)
         # All ranks compute the mean of a better model together.
         self._best = broadcast_scalar(best, prepared.layout)
 

@@ -75,7 +75,8 @@ def main():
 
 
 def summary():
-    outcomes = "finished", "rejected", "diverged", "stacked", "in several processes", "faults"
+    outcomes = "finished", "rejected", "diverged"
+    outcomes += "stacked", "extended", "timed again", "in several processes", "faults"
     return f"{SEEN['run']} scenarios were run: {', '.join(f'{SEEN[name]} {name}' for name in outcomes)}."
 
 

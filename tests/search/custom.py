@@ -1,5 +1,6 @@
-"""The custom code that scenarios of the search name: a network, a client, a choice of clients and an augmentation."""
+"""The custom code that scenarios of the search name: a network, and a function for each key that takes one."""
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -22,9 +23,10 @@ def train(model, data, rng):
     """Take one step on six records."""
     chosen = rng.permutation(len(data.labels))[:6]
     inputs = torch.as_tensor(data.features[chosen]).to(next(model.parameters()))
-    nn.functional.cross_entropy(model(inputs), torch.as_tensor(data.labels[chosen])).backward()
+    loss = nn.functional.cross_entropy(model(inputs), torch.as_tensor(data.labels[chosen]))
+    loss.backward()
     torch.optim.SGD(model.parameters(), 0.1).step()
-    return model, len(chosen)
+    return model, len(chosen), {"train_loss": loss.item()}
 
 
 def choose(k, n, rng):
@@ -35,3 +37,38 @@ def choose(k, n, rng):
 def jitter(inputs):
     """Add noise to the inputs."""
     return inputs + 0.1 * torch.randn_like(inputs)
+
+
+def loss_of_records(outputs, labels):
+    """Return a loss for each record, for classes and for numbers."""
+    return (outputs.flatten(1)[:, 0] - labels.flatten()) ** 2 + 0.1 * outputs.flatten(1).square().sum(1)
+
+
+def loss_of_batch(outputs, labels):
+    """Return a loss that is no mean over records."""
+    return (1 + loss_of_records(outputs, labels).mean()).log()
+
+
+def largest(outputs):
+    """Predict the class with the largest output."""
+    return outputs.argmax(-1)
+
+
+def cost(outputs, labels):
+    """Return a score that depends on all outputs and labels."""
+    return abs(outputs).mean() + labels.max()
+
+
+def bowl(x, node):
+    """Return a value with noise from NumPy's global generator."""
+    return ((x - 0.1 * node) ** 2).sum() + 0.01 * np.random.standard_normal()  # noqa: NPY002
+
+
+def rank(points, node):
+    """Return the numbers of the points, starting with the best one."""
+    return np.argsort([bowl(x, node) for x in points])
+
+
+def capped(x):
+    """Project onto the points whose coordinates are at most 0.6."""
+    return np.minimum(x, 0.6)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from launching import command
-from search.properties import check_all, is_accepted
+from search.properties import check_all, interrupted, is_accepted, without_expected_warnings
 from search.scenarios import ALGORITHMS, drafts
 
 # Methods with many keys are drawn more often.
@@ -38,10 +38,16 @@ def explore(number, shrinks=True, figures_every=20):
 
 
 def compare_processes(outcomes, size):
-    """Assert that `size` processes under mpirun give the digests and tables of these outcomes."""
+    """Assert that `size` processes under mpirun give the digests and tables of these outcomes.
+
+    Every second run is begun by this process, and resumed by the job.
+    """
     with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder) / "outcomes.json"
-        file.write_text(json.dumps([[repr(scenario), *rest] for scenario, *rest in outcomes]))
+        file, cases = Path(folder) / "outcomes.json", []
+        for number, (scenario, *expected) in enumerate(outcomes):
+            with without_expected_warnings():
+                cases.append([repr(scenario), str(interrupted(scenario, folder)) if number % 2 else None, *expected])
+        file.write_text(json.dumps(cases))
         line = command("mpi", size, Path(__file__).with_name("in_processes.py"), file)
         job = subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=120 + 10 * len(outcomes))
     assert job.returncode == 0, f"{job.stdout[-3000:]}\n{job.stderr[-3000:]}"

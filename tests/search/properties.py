@@ -11,12 +11,13 @@ from functools import cache
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import yaml
 from launching import cli
 from search.scenarios import HORIZON, Draft, changed
 
 import fedsim
-from fedsim.columns import COUNTS
+from fedsim.columns import COUNTS, column_of, recorded_as
 from fedsim.engine.rounds.stack import Siblings
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
@@ -151,16 +152,60 @@ def run_as_cell(scenario, folder):
     return result
 
 
+def saved(result):
+    """Return the contents of the files with models, clients, queries and frames."""
+    contents = {}
+    for file in result.folder.glob("*.npz"):
+        with np.load(file) as arrays:
+            contents |= {(file.name, name): (array.shape, array.tobytes()) for name, array in arrays.items()}
+    for file in result.folder.glob("*.parquet"):
+        contents[file.name, ""] = pd.read_parquet(file).to_csv()
+    # The first has real times, and the second is ordered by the times at which it was collected.
+    return {key: content for key, content in contents.items() if key[0] not in ("metrics.parquet", "activity.npz")}
+
+
+def assert_same_files(expected, result, what):
+    """Assert that two results have saved the same models and tables."""
+    one, other = saved(expected), saved(result)
+    differences = sorted(key for key in one | other if one.get(key) != other.get(key))
+    assert not differences, f"{what}: these differ: {differences}"
+
+
 def does_not_depend_on_the_engine(scenario, result, folder):
-    """Blocks, checkpoints, an interruption, a hook, other cells and the times of observations change no number."""
-    expected, block = (result.digest, table(result)), 1 if scenario["seed"] % 4 else 3
-    resumed = fedsim.resume(interrupted(changed(scenario, {"engine.block": block}), folder))
-    assert_same(expected, resumed, f"engine.block={block}, interrupted and resumed")
+    """Blocks, players, checkpoints, an interruption, a hook, other cells and `record.every` change no number."""
+    expected, engine = (result.digest, table(result)), {"block": 1 if scenario["seed"] % 4 else 3}
+    player = {"player": "waves" if scenario["seed"] % 3 else "plain"}
+    if "time" in result.columns and not refusal(changed(scenario, {"engine": player})):
+        engine |= player
+    resumed = fedsim.resume(interrupted(changed(scenario, {"engine": engine}), folder))
+    assert_same(expected, resumed, f"{engine}, interrupted and resumed")
+    assert_same_files(result, resumed, f"{engine}, interrupted and resumed")
     assert resumed.facts["stopped_by"] == result.facts["stopped_by"]
     # A condition on a metric is only checked in observations.
-    if not {"loss", "consensus"} & scenario.get("stop", {}).keys():
-        rarely = changed(scenario, {"record.intervals": None, "record.every": 5})
+    if all(column_of(recorded_as(name)).kind != "metric" for name in scenario.get("stop", {})):
+        rarely = changed(scenario, {"record.intervals": None, "record.every": 5, "engine.frames": False})
         assert_same(expected, run_as_cell(rarely, folder), "record.every=5, in a sweep", slice(-1, None))
+
+
+def can_be_extended(scenario, result, folder):
+    """A shorter run that is extended to the horizon equals the result, unless fedsim says why it cannot."""
+    shorter = changed(scenario, {"schedule.horizon": HORIZON // 2 + scenario["seed"] % 4 // 2, "checkpoint": {}})
+    try:
+        extended = fedsim.resume(run(shorter, folder).folder, overrides={"schedule.horizon": HORIZON})
+    except (fedsim.InputError, fedsim.Diverged):
+        return
+    SEEN["extended"] += 1
+    assert_same((result.digest, table(result)), extended, "extended")
+    assert_same_files(result, extended, "extended")
+
+
+def can_be_timed_again(scenario, result, folder):
+    """The times that follow from the result for another cluster are those of a new run on it."""
+    other = {"cluster.links.upload": 0.03, "cluster.compute.speed": {"lognormal": 0.4}}
+    retimed = run(result.folder, folder, overrides=other)
+    SEEN["timed again"] += "retimed_from" in retimed.facts
+    anew = run(changed(scenario, other), folder)
+    assert_same((anew.digest, table(anew)), retimed, "times on another cluster")
 
 
 def command(*words, cwd):
@@ -182,10 +227,17 @@ def can_be_used(scenario, result, folder, with_figures):
         command("timeline", result.folder, "--out", "timeline.svg", cwd=folder)
 
 
+@contextlib.contextmanager
+def without_expected_warnings():
+    """Hide a warning that is right for tiny models. All others are errors."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "some compressed messages are longer")
+        yield
+
+
 def check_all(draft, figures_every=20):
     """Check all properties of one process. Return the scenario, its digest and its table if it has finished."""
-    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "some compressed messages are longer")  # It is right for tiny models.
+    with tempfile.TemporaryDirectory() as folder, without_expected_warnings():
         scenario = accepted(draft, folder)
         if scenario is None:
             SEEN["rejected"] += 1
@@ -199,6 +251,10 @@ def check_all(draft, figures_every=20):
             SEEN["finished"] += 1
             ends_for_a_reason(scenario, result)
             does_not_depend_on_the_engine(scenario, result, folder)
+            if scenario["seed"] % 2:
+                can_be_extended(scenario, result, folder)
+            if (result.folder / "activity.npz").exists() and not load_study(scenario).runs[0].depends_on_cluster:
+                can_be_timed_again(scenario, result, folder)
             # Figures take longer than everything else. The seed decides, so that a failure can be repeated.
             can_be_used(scenario, result, folder, scenario["seed"] % figures_every == figures_every - 1)
             return scenario, result.digest, table(result)

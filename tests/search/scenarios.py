@@ -2,7 +2,7 @@
 
 A draft is a plain scenario and a list of changes, such as a compressor or a cluster that loses messages. Values follow
 from the type and the range of a key. `VALUES` replaces them for keys whose values have a meaning that the schema does
-not know, such as the name of a function, or that would take too long.
+not know, such as the name of a function, or that would take too long. A test checks that no key is forgotten.
 """
 
 import copy
@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 import fedsim
 
 SCHEMA = json.loads((Path(fedsim.__file__).parent / "schema.json").read_text())
-CUSTOM = Path(__file__).with_name("custom.py")
+CUSTOM, DEVICES, TRACE = (Path(__file__).with_name(name) for name in ("custom.py", "devices.csv", "trace.csv"))
 HORIZON = 6
 
 
@@ -28,6 +28,7 @@ def by_kind(schema):
 
 ALGORITHMS, PROBLEMS = (by_kind(SCHEMA["properties"][section]) for section in ("algorithm", "problem"))
 
+# The values of a key, by its name or by the dotted name of its section and itself.
 VALUES = {
     "client": [f"{CUSTOM}:train"],
     "participants": [3, 1, {"kind": "poisson", "rate": 0.6}, {"kind": "poisson", "rate": 0.15}, f"{CUSTOM}:choose"],
@@ -39,19 +40,59 @@ VALUES = {
     "min_size": [4],
     "held_out": [0.25],
     "nodes": [[1], [0, 2]],
-    "intervals": [{"loss": 4}, {"consensus": 3}],
-    "best": ["loss", "consensus"],
+    "intervals": [{"loss": 4}, {"consensus": 3}, {"accuracy": 5, "loss": 3}],
+    "best": ["loss", "consensus", "accuracy"],
     "every": [1, 3, 4, 0.7],
     "gradient_seconds": [0.1, 0.7, 0.03],
     "upload": [10, 0.1, {"choice": [0.02, 1]}],
     "speed": [{"lognormal": 0.7}, {"nodes": {1: 0.2}}],
-    "churn": [{"up": 1.0, "down": 0.2}, {"up": 0.3, "down": 1.0}],
+    "churn": [{"up": 1.0, "down": 0.2}, {"up": 0.3, "down": 1.0}, {"trace": str(TRACE)}],
     "deadline": [0.3, 0.15, 0.6],
     "offline": [0.3, 0.7, {"p": 0.3, "r": 0.4}],
     "at": [[0.4], [2]],
+    "metrics": [["loss", "stationarity"], ["suboptimality", "relative_error", "consensus"], ["consensus"]],
+    "loss": [f"{CUSTOM}:loss_of_records", f"{CUSTOM}:loss_of_batch", "cross_entropy", "multi_margin_loss"],
+    "predict": [f"{CUSTOM}:largest"],
+    "parameters": [["head.*"]],
+    "tune_layers": [["head"]],
+    "head": ["middle"],
+    "report": [["train_loss"]],
+    "constraints": [
+        {"kind": "linear", "matrix": [[1, 1, 1]], "upper": [1.2]},
+        {"kind": "projection", "function": f"{CUSTOM}:capped"},
+    ],
+    "failures": [{"retries": 1, "penalty": 3.0}],
+    "start": [[0.1, 0.2, 0.3]],
+    "algorithm.weights": [[1, 2, 0, 3]],
+    "cluster.loss": [0.05, 0.5, {"p": 0.3, "r": 0.4}],
+    "cluster.file": ["phones", "homes", "sites"],
+    "cluster.devices": [str(DEVICES)],
 }
-# Keys that name files or promises of the user, or that only measure real time.
-NOT_DRAWN = {"L", "file", "devices", "trace", "secure_noise", "chi1", "chi2", "multipliers", "data"}
+NOT_DRAWN = {
+    *("L", "chi1", "chi2", "multipliers"),  # promises of the user
+    "secure_noise",  # It cannot be repeated.
+    *("workers", "command", "app", "config", "node_config"),  # They start processes, or need Flower.
+    *("file", "corpus", "column", "partition.records", "matrix"),  # They only say how the input is given.
+    *("curvatures", "centres", "values", "starts", "comparator"),  # arrays whose shape depends on other keys
+    *("data", "function", "value", "scores"),  # `DATA`, `FUNCTIONS` and `TOGETHER` have their values.
+}
+FUNCTIONS = {"function": f"{CUSTOM}:bowl", "ranking": f"{CUSTOM}:rank"}
+SET_ASIDE = {"problem.partition.held_out": 0.25, "problem.partition.validation": 0.25}
+SCORES = [
+    ["own_test_accuracy.worst", "pooled_test_f1", "validation_auc"],
+    ["server.own_test_loss", "node_test_accuracy", "own_validation_balanced_accuracy.spread"],
+    ["tuned.own_test_accuracy", "own_test_loss.1"],
+    ["own_test_r2", "test_mae", "pooled_validation_loss"],
+]
+# Changes that are rarely drawn together by chance, but only work or matter together.
+TOGETHER = [
+    {"start.kind": "given", "start.value": [0.1, -0.2, 0.3]},
+    {"problem.data.held_out": 0.2, "stop.test_loss": 0.9, "keep.best": "test_loss"},
+    SET_ASIDE | {"stop.own_test_accuracy": 0.7, "keep.best": "own_validation_accuracy"},
+    SET_ASIDE | {"problem.partition.unseen": 1},
+    SET_ASIDE | {"record.scores": {"cost": f"{CUSTOM}:cost"}},
+    *(SET_ASIDE | {"record.metrics": ["loss", *names]} for names in SCORES),
+]
 # Values without which a plain scenario would diverge or take long. They are used if its kind has the key.
 SMALL = {
     "algorithm": {"eta": 0.03, "step": 0.03, "local_steps": 2, "buffer": 2, "restart_period": 3, "initial": 3}
@@ -77,9 +118,11 @@ GRAPHS = [
 ]
 LAYERS = {"kind": "module", "model": f"{CUSTOM}:Layers"}
 CLUSTER = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}}
+NEW_SECTIONS = {"cluster": CLUSTER, "partition": {"kind": "iid"}}  # what a change of one key starts from
 PRIVACY = {"epsilon": 8, "delta": 1e-5}
 BUDGETS = {"gradients": 17, "communications": 33, "bytes": 1500, "messages": 57, "samples": 200, "queries": 90}
-BUDGETS |= {"cluster_seconds": 0.5, "epsilon": 2.5, "loss": 0.6, "consensus": 1e-3}
+BUDGETS |= {"cluster_seconds": 0.5, "epsilon": 2.5, "loss": 0.6, "consensus": 1e-3, "round": 5, "time": 4.5}
+BUDGETS |= {"dual_gradients": 17, "hessian_products": 40, "distance": 0.5, "accuracy": 0.6}
 
 
 def numbers(schema):
@@ -98,10 +141,11 @@ def numbers(schema):
 
 def values(schema, name=""):
     """Return a strategy for the values of a key. It is empty if the schema does not say what they are."""
-    if name in NOT_DRAWN:
+    last = name.rpartition(".")[2]
+    if name not in VALUES and last in NOT_DRAWN and "enum" not in schema:
         return st.nothing()
-    if name in VALUES and (name != "size" or "minimum" not in schema):
-        return st.sampled_from(VALUES[name])
+    if name in VALUES or (last in VALUES and (last != "size" or "minimum" not in schema)):
+        return st.sampled_from(VALUES.get(name) or VALUES[last])
     if "$ref" in schema:
         return _defined(schema["$ref"].rpartition("/")[2])
     if "const" in schema or "enum" in schema:
@@ -133,7 +177,7 @@ def _defined(name):
 def keys_of(section, kind=None):
     """Return strategies for the keys of a section, by their dotted names."""
     schema = {"algorithm": ALGORITHMS, "problem": PROBLEMS}[section][kind] if kind else SCHEMA["properties"][section]
-    keys = {f"{section}.{key}": values(part, key) for key, part in schema["properties"].items()}
+    keys = {f"{section}.{key}": values(part, f"{section}.{key}") for key, part in schema["properties"].items()}
     others = "problem.mu", "problem.kind", "algorithm.kind"
     return {key: part for key, part in keys.items() if not part.is_empty and key not in others}
 
@@ -144,6 +188,8 @@ def sections(draw, section, kind):
     schema = {"algorithm": ALGORITHMS, "problem": PROBLEMS}[section][kind]
     keys, needed = schema["properties"], set(schema.get("required", ())) - {"kind", "data"}
     plain = {key: value for key, value in SMALL[section].items() if key in keys}
+    if kind in FUNCTIONS:
+        plain["function"] = FUNCTIONS[kind]
     if "optimiser" in needed:
         plain["optimiser"] = {"kind": "sgd", "step": 0.05}
     for key in sorted(needed - plain.keys()):
@@ -171,7 +217,7 @@ def changed(scenario, changes):
         *path, last = key.split(".")
         section = scenario
         for name in path:
-            section = section.setdefault(name, copy.deepcopy(CLUSTER) if name == "cluster" else {})
+            section = section.setdefault(name, copy.deepcopy(NEW_SECTIONS.get(name, {})))
         section[last] = copy.deepcopy(value)
     return scenario
 
@@ -233,7 +279,7 @@ def changes_of(draw, plain):
     others = {"adversary": values(SCHEMA["properties"]["adversary"]), "problem.data.held_out": st.just(0.2)}
     for section in ("mixing", "rates", "start", "keep", "record", *plain.keys() & {"privacy"}):
         others |= keys_of(section)
-    others |= {"schedule.node_rates": st.just({"lognormal": 0.5})}
+    others |= {"schedule.node_rates": st.just({"lognormal": 0.5}), "schedule.unit": st.just(0.25)}
     budgets = {f"stop.{name}": st.just(bound) for name, bound in BUDGETS.items()}
     groups = (
         (keys_of("algorithm", plain["algorithm"]["kind"]), 5),
@@ -246,4 +292,5 @@ def changes_of(draw, plain):
     for keys, most in groups:
         names = draw(st.permutations(sorted(keys)))[: draw(st.integers(0, most))]
         changes += [(name, draw(keys[name])) for name in names]
-    return changes
+    together = draw(st.sampled_from([*[{}] * len(TOGETHER), *TOGETHER]))
+    return [*changes, *together.items()]

@@ -8,7 +8,7 @@ import yaml
 from launching import needs_mpi
 from search.explore import KINDS, compare_processes, explore
 from search.properties import check_all, refusal
-from search.scenarios import CLUSTER, CUSTOM, HORIZON, Draft
+from search.scenarios import CLUSTER, CUSTOM, HORIZON, NOT_DRAWN, SCHEMA, VALUES, Draft, values
 
 import fedsim
 from fedsim.study.timeline import timeline
@@ -32,6 +32,25 @@ def test_random_scenarios_do_not_depend_on_the_processes(size):
     outcomes = [outcome for number in NUMBERS[QUICK + size % 2 :: 2] if (outcome := explore(number, shrinks=False))]
     assert len(outcomes) > 20
     compare_processes(outcomes, size)
+
+
+def forgotten_keys(schema, section, seen):
+    """Yield the dotted names of keys for which the search has neither values nor a reason."""
+    if "$ref" in schema and schema["$ref"] not in seen:
+        seen.add(schema["$ref"])
+        yield from forgotten_keys(SCHEMA["$defs"][schema["$ref"].rpartition("/")[2]], section, seen)
+    for part in schema.get("anyOf") or schema.get("oneOf") or ():
+        yield from forgotten_keys(part, section, seen)
+    for key, part in schema.get("properties", {}).items():
+        name = f"{section.rpartition('.')[2]}.{key}"
+        if not {key, name} & {"kind", *NOT_DRAWN, *VALUES}:
+            yield from [name] if values(part, name).is_empty else forgotten_keys(part, name, seen)
+
+
+def test_the_search_draws_every_key():
+    """If the schema does not describe the values of a new key, it needs an entry in `VALUES` or `NOT_DRAWN`."""
+    sections = ["algorithm", "problem", "rates", "mixing", "start", "privacy", "cluster", "record", "adversary", "keep"]
+    assert not {key for name in sections for key in forgotten_keys(SCHEMA["properties"][name], name, set())}
 
 
 def scenario(text, **layers):
@@ -100,6 +119,10 @@ FINISH = {
         f"{SERVER}{LOGISTIC}{PRIVATE}record: {{every: 2}}\nstop: {{messages: 24}}"
     ),
     "adom+ with lost exchanges": scenario(f"{QUADRATIC}algorithm: {{kind: adom_plus}}\ncluster: {{loss: 0.3}}"),
+    "best model outside of a constraint": scenario(
+        f"{SGD}keep: {{best: loss}}\ncluster: {{offline: 0.9}}\n"
+        "problem: {kind: module, hidden: [3], composite: {kind: non_negative}, data: {kind: iris}}"
+    ),
     "adam without participants": scenario(
         f"{SERVER}{QUADRATIC}algorithm: {{kind: diloco, local_steps: 2, optimiser: {{kind: adamw, step: 0.01}},"
         " participants: 1}"
@@ -126,6 +149,14 @@ REJECTED = {
         "problem: {kind: consensus}\nalgorithm: {kind: randomised_gossip}\ncluster: {compute: {sample_seconds: 0.01}}"
     ),
     "black box without gradients": scenario(f"{SGD}problem: {{kind: attack, hidden: [3], data: {{kind: iris}}}}"),
+    "exact needs gradients": scenario(
+        f"{SERVER}algorithm: {{kind: fedzo, estimator: {{kind: exact}}, repeat_query: true}}\n"
+        "problem: {kind: attack, hidden: [3], data: {kind: iris}}"
+    ),
+    # No node takes part in the first round.
+    "Use fzoos, fedzo or another": scenario(
+        f"{SGD}problem: {{kind: attack, hidden: [3], data: {{kind: iris}}}}\ncluster: {{offline: 0.95}}"
+    ),
     "noise of absent clients": scenario(
         f"{SERVER}{LOGISTIC}{PRIVATE.replace('8,', '8, trust: secagg,')}cluster: {{offline: 0.5}}"
     ),

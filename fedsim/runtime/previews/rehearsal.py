@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from fedsim.api.algorithm import DynamicsAlgorithm
 from fedsim.errors import Diverged
+from fedsim.parallel.collectives import reduce_counts
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.regularised import Regularised
 from fedsim.runtime.start import start_rows
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 # Larger runs are not rehearsed, because a check should take seconds. These are nodes, and numbers that a round reads.
 MOST_NODES, MOST_NUMBERS = 2_000, 10**8
+MOST_ROUNDS = 10  # that are tried while no node takes part
 
 
 class _Queried(BaseException):
@@ -30,7 +32,7 @@ class _Queried(BaseException):
 
 
 def rehearse(p: Prepared) -> None:
-    """Raise the error with which the run would end in its first round, or at its first gradient."""
+    """Raise the error with which the run would end in its first round with participants, or at its first gradient."""
     records = int(p.problem.records.sum()) if p.problem.has_gradient else 0
     numbers = max(records, 100 * p.topology.n) * p.problem.dim
     if not p.kind.has_models or p.topology.n > MOST_NODES or numbers > MOST_NUMBERS:
@@ -40,7 +42,11 @@ def rehearse(p: Prepared) -> None:
         if p.kind.in_rounds:
             runner = p.runner()
             runner.start()
-            runner.advance(1)
+            at_start = reduce_counts(runner.counts.as_dict(), p.layout)
+            for k in range(min(MOST_ROUNDS, p.setting.rounds)):
+                runner.advance(k + 1)
+                if reduce_counts(runner.counts.as_dict(), p.layout) != at_start:
+                    break
             return
         # Starting the events would compile their loop, so only one gradient and one loss are tried.
         x, nodes = start_rows(p.scenario, p.problem, p.layout)[[0, 0]], p.layout.nodes[[0, 0]]
