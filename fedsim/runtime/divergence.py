@@ -88,7 +88,8 @@ def _advice(p: Prepared) -> str:
     keys = {one.name: one.default for one in fields(chosen)} if is_dataclass(chosen) else {}
     for key in (key for key in ("eta", "gamma") if keys.get(key) == "auto" and vars(chosen)[key] != "auto"):
         with suppress(InputError):
-            step = vars(chosen.derived(**{key: "auto"}).resolve(p.setting))[key]
+            automatic = chosen.derived(**{key: "auto"})
+            step = vars(automatic.scheduled(math.ceil(p.scenario.schedule["horizon"]), p.setting))[key]
             if isinstance(step, float) and step < vars(p.algorithm)[key]:
                 return f"The step size is probably too large. Try algorithm.{key}=auto, which theory sets to {step:.3g}"
     eta, L = vars(p.algorithm).get("eta"), p.setting.L

@@ -42,7 +42,7 @@ from fedsim.runtime.drift import drift_note, naming_the_compressor
 from fedsim.runtime.framing import TRAFFIC, Framer
 from fedsim.runtime.metric_times import MetricTimes
 from fedsim.runtime.metrics import Evaluation, Observer
-from fedsim.runtime.previews.rehearsal import rehearse
+from fedsim.runtime.previews.rehearsal import activity, rehearse
 from fedsim.runtime.run_json import final_digest, initial_facts, non_private_facts
 from fedsim.runtime.saved_models import Keeper
 from fedsim.runtime.shutdown import CHECKPOINT, SIGNAL, GracefulShutdown, handle_signals
@@ -217,7 +217,7 @@ class _Running:
         horizon = self.horizon
         stopping.is_due = self.checkpoints.is_due
         every = float(scenario.record.get("every", 1.0))
-        at_start = None if done else runner.counts.as_dict()
+        at_start = activity(runner, layout)
         for target in _targets(every, horizon, done):
             self._play_to(target, stopping, float(conditions.get("seconds", math.inf)))
             # A longer run has no observation at this horizon if it is between two of them, so save the state before.
@@ -228,7 +228,7 @@ class _Running:
             row, reason = self._observe(target)
             if reason:
                 # If no node has taken part in a round, its errors are still reported, as `check` does.
-                if runner.counts.as_dict() == at_start and layout.size == 1:
+                if layout.size == 1 and not done and activity(runner, layout) == at_start:
                     rehearse(self.prepared)
                 return reason
             pauses = until is not None and target < horizon and has_reached(row, layout.n, until)

@@ -245,8 +245,9 @@ def check_all(draft, figures_every=20):
         with named(scenario):
             try:
                 result = run(scenario, folder)
-            except fedsim.Diverged:
+            except fedsim.Diverged as error:
                 SEEN["diverged"] += 1
+                command("report", error.folder, cwd=folder)
                 return None
             SEEN["finished"] += 1
             ends_for_a_reason(scenario, result)

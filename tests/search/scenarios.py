@@ -89,6 +89,7 @@ TOGETHER = [
     {"start.kind": "given", "start.value": [0.1, -0.2, 0.3]},
     {"problem.data.held_out": 0.2, "stop.test_loss": 0.9, "keep.best": "test_loss"},
     SET_ASIDE | {"stop.own_test_accuracy": 0.7, "keep.best": "own_validation_accuracy"},
+    {"algorithm.eta": 1e30, "algorithm.step": 1e30, "algorithm.optimiser.step": 1e30},  # These runs diverge.
     SET_ASIDE | {"problem.partition.unseen": 1},
     SET_ASIDE | {"record.scores": {"cost": f"{CUSTOM}:cost"}},
     *(SET_ASIDE | {"record.metrics": ["loss", *names]} for names in SCORES),

@@ -123,6 +123,9 @@ FINISH = {
         f"{SGD}keep: {{best: loss}}\ncluster: {{offline: 0.9}}\n"
         "problem: {kind: module, hidden: [3], composite: {kind: non_negative}, data: {kind: iris}}"
     ),
+    "growth with a schedule and a second step size": scenario(
+        f"{QUADRATIC}algorithm: {{kind: lead, eta: {{kind: inverse, from: 30}}, gamma: 1.0}}"
+    ),
     "adam without participants": scenario(
         f"{SERVER}{QUADRATIC}algorithm: {{kind: diloco, local_steps: 2, optimiser: {{kind: adamw, step: 0.01}},"
         " participants: 1}"
@@ -155,7 +158,7 @@ REJECTED = {
     ),
     # No node takes part in the first round.
     "Use fzoos, fedzo or another": scenario(
-        f"{SGD}problem: {{kind: attack, hidden: [3], data: {{kind: iris}}}}\ncluster: {{offline: 0.95}}"
+        f"{SGD}problem: {{kind: attack, hidden: [3], data: {{kind: iris}}}}\ncluster: {{offline: 0.8}}"
     ),
     "noise of absent clients": scenario(
         f"{SERVER}{LOGISTIC}{PRIVATE.replace('8,', '8, trust: secagg,')}cluster: {{offline: 0.5}}"

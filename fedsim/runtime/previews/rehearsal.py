@@ -20,6 +20,8 @@ from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
+    from fedsim.engine.runner import Runner
+    from fedsim.parallel.layout import Layout
     from fedsim.runtime.prepared import Prepared
 
 # Larger runs are not rehearsed, because a check should take seconds. These are nodes, and numbers that a round reads.
@@ -42,10 +44,10 @@ def rehearse(p: Prepared) -> None:
         if p.kind.in_rounds:
             runner = p.runner()
             runner.start()
-            at_start = reduce_counts(runner.counts.as_dict(), p.layout)
+            at_start = activity(runner, p.layout)
             for k in range(min(MOST_ROUNDS, p.setting.rounds)):
                 runner.advance(k + 1)
-                if reduce_counts(runner.counts.as_dict(), p.layout) != at_start:
+                if activity(runner, p.layout) > at_start:
                     break
             return
         # Starting the events would compile their loop, so only one gradient and one loss are tried.
@@ -54,6 +56,12 @@ def rehearse(p: Prepared) -> None:
             p.problem.gradient(x, nodes)
         elif p.scenario.record.get("metrics") is None:
             p.problem.loss(x, nodes)
+
+
+def activity(runner: Runner, layout: Layout) -> int:
+    """Return a number that grows whenever a node of any rank computes or sends. All ranks call this."""
+    counts = reduce_counts(runner.counts.as_dict(), layout)
+    return counts["gradients"] + counts["queries"] + counts["messages"]
 
 
 def _without_queries(problem: Problem) -> Problem:
