@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -67,10 +66,11 @@ class Framer:
     ) -> None:
         self._p, self._observer, self._runner, self._folder = p, observer, runner, folder
         self._most = 0 if done and traffic is None else most_frames(p)
-        self._count, self._clock, self._stride, self._written = done, math.nan, 1, time.monotonic()
+        every = float(p.scenario.record.get("every", 1.0))
+        self._count, self._clock, self._stride, self._written = done, (done - 1) * every, 1, time.monotonic()
         self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
         self._offset, self._kept_stride = np.zeros(1), 0
-        rows = float(p.scenario.schedule["horizon"]) // float(p.scenario.record.get("every", 1.0))
+        rows = float(p.scenario.schedule["horizon"]) // every
         self._planned = rows if p.scenario.cell and not p.scenario.stop else 0
         if self._most and traffic is not None:
             self._offset = traffic - self._traffic()

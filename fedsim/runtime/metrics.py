@@ -407,6 +407,7 @@ class Observer:
         missing = () if {"test_loss", "test_accuracy"} <= self._extra.keys() else ("test_perplexity",)
         meaningless = MEANINGLESS[self._goal] + (("relative_error",) if self._private else ())
         meaningless += ("loss", "suboptimality", "stationarity") if self._problem.only_ranks else ()
+        meaningless += () if self._problem.has_gradient else ("stationarity",)
         allowed = [name for name in (*BUILT_IN, *self._extra, *self._local) if name not in (*missing, *meaningless)]
         metrics = [self._split(name)[1] for name in self.names]
         for name in metrics:

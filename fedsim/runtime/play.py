@@ -220,10 +220,8 @@ class _Running:
         at_start = activity(runner, layout)
         for target in _targets(every, horizon, done):
             self._play_to(target, stopping, float(conditions.get("seconds", math.inf)))
-            # A longer run has no observation at this horizon if it is between two of them, so save the state before.
-            saves_end = target == horizon <= runner.now and self.checkpoints.saves_end
-            saves_first = saves_end and abs(horizon / every - round(horizon / every)) > 1e-9
-            if saves_first:
+            # A longer run may have no observation here, or one with fewer metrics, so save the state before it.
+            if target == horizon <= runner.now and self.checkpoints.saves_end:
                 self._checkpoint()
             row, reason = self._observe(target)
             if reason:
@@ -232,7 +230,7 @@ class _Running:
                     rehearse(self.prepared)
                 return reason
             pauses = until is not None and target < horizon and has_reached(row, layout.n, until)
-            if pauses or (saves_end and not saves_first) or target >= self.checkpoints.next:
+            if pauses or target >= self.checkpoints.next:
                 self._checkpoint()
             if pauses:
                 raise _Paused

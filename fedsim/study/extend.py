@@ -119,10 +119,11 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
     # The report shows the shorter run. `run.json` is written last, and marks the copy as complete.
     shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
     files = RunFolder(copy)
-    # If the old horizon is between two observations, the longer run lacks the last row. It may have had the best model.
-    rows = math.floor(run.settings["schedule"]["horizon"] / scenario.record["every"] + 1e-9) + 1
-    has_other_best = scenario.keep is not None and rows < run.observations
-    usable = [] if has_other_best else [saved for saved in files.checkpoints() if saved["rows"] <= rows]
+    # The longer run may lack the last row, or some of its metrics. That row may have had the best model.
+    count = run.settings["schedule"]["horizon"] / scenario.record["every"]
+    has_same_row = abs(count - round(count)) < 1e-9 and not scenario.record.get("intervals")
+    has_other_best = scenario.keep is not None and not has_same_row
+    usable = [] if has_other_best else [saved for saved in files.checkpoints() if saved["rows"] < run.observations]
     if usable:
         # Without saved parameters, the step sizes of the new rounds follow from the scenario.
         files.write_manifest([{**saved, "scenario": scenario.digest(), "parameters": {}} for saved in usable])

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import io
 import json
 import re
 import tempfile
@@ -191,7 +192,8 @@ def can_be_extended(scenario, result, folder):
     """A shorter run that is extended to the horizon equals the result, unless fedsim says why it cannot."""
     shorter = changed(scenario, {"schedule.horizon": HORIZON // 2 + scenario["seed"] % 4 // 2, "checkpoint": {}})
     try:
-        extended = fedsim.resume(run(shorter, folder).folder, overrides={"schedule.horizon": HORIZON})
+        with contextlib.redirect_stderr(io.StringIO()):
+            extended = fedsim.resume(run(shorter, folder).folder, overrides={"schedule.horizon": HORIZON})
     except (fedsim.InputError, fedsim.Diverged):
         return
     SEEN["extended"] += 1
@@ -202,6 +204,7 @@ def can_be_extended(scenario, result, folder):
 def can_be_timed_again(scenario, result, folder):
     """The times that follow from the result for another cluster are those of a new run on it."""
     other = {"cluster.links.upload": 0.03, "cluster.compute.speed": {"lognormal": 0.4}}
+    other = {"cluster.links.server.upload": 0.03} if "devices" in scenario["cluster"] else other
     retimed = run(result.folder, folder, overrides=other)
     SEEN["timed again"] += "retimed_from" in retimed.facts
     anew = run(changed(scenario, other), folder)
@@ -229,9 +232,10 @@ def can_be_used(scenario, result, folder, with_figures):
 
 @contextlib.contextmanager
 def without_expected_warnings():
-    """Hide a warning that is right for tiny models. All others are errors."""
+    """Hide the warnings that tiny models get, and that torch gives for rare losses. All others are errors."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "some compressed messages are longer")
+        warnings.filterwarnings("ignore", "There is a performance drop")
         yield
 
 

@@ -126,6 +126,10 @@ FINISH = {
     "growth with a schedule and a second step size": scenario(
         f"{QUADRATIC}algorithm: {{kind: lead, eta: {{kind: inverse, from: 30}}, gamma: 1.0}}"
     ),
+    "rare metric at the end of a run that is extended": scenario(
+        f"{QUADRATIC}{SGD}record: {{every: 1, intervals: {{loss: 2}}}}"
+    ),
+    "budget that ends just after a checkpoint": scenario(f"{QUADRATIC}{SGD}stop: {{gradients: 13}}"),
     "adam without participants": scenario(
         f"{SERVER}{QUADRATIC}algorithm: {{kind: diloco, local_steps: 2, optimiser: {{kind: adamw, step: 0.01}},"
         " participants: 1}"
@@ -159,6 +163,10 @@ REJECTED = {
     # No node takes part in the first round.
     "Use fzoos, fedzo or another": scenario(
         f"{SGD}problem: {{kind: attack, hidden: [3], data: {{kind: iris}}}}\ncluster: {{offline: 0.8}}"
+    ),
+    "'stationarity' has no meaning": scenario(
+        f"{SERVER}algorithm: {{kind: fedzo}}\nrecord: {{metrics: [stationarity], step: 0.1}}\n"
+        "problem: {kind: attack, hidden: [3], data: {kind: iris}}"
     ),
     "noise of absent clients": scenario(
         f"{SERVER}{LOGISTIC}{PRIVATE.replace('8,', '8, trust: secagg,')}cluster: {{offline: 0.5}}"

@@ -26,7 +26,7 @@ def sgd(eta):
     ("changes", "first"),
     [
         ({}, 12),
-        ({"record": {"every": 5}, "checkpoint": {"every": 3}}, 15),
+        ({"record": {"every": 5}, "checkpoint": {"every": 3}}, 10),
         (
             {
                 "topology": {"kind": "server", "n": 4},
