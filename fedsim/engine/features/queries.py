@@ -175,7 +175,7 @@ class FunctionValues(Feature):
                 before = int(queries.asked[node])
                 noise = oracle.streams.normal("query noise", nodes[place : place + 1], before, count)[0]
                 values[place] += problem.noise * torch.from_numpy(noise)
-            kept = points[place].numpy().copy() if problem.dim <= POINTS_UP_TO else None
+            kept = points[place].numpy().astype(np.float64) if problem.dim <= POINTS_UP_TO else None
             queries.log.setdefault(node, []).append((number, values[place].numpy().copy(), kept))
         oracle.counts.queries += values.numel()
         oracle.counts.failures += failures
