@@ -308,12 +308,16 @@ class Observer:
         every = self._layout.transport.all_gather(as_bytes(np.ascontiguousarray(honest.numpy())))
         ranked = np.sort(np.concatenate([part.view(np.float64) for part in every]))
         if of == "spread":
-            return float(ranked.std())
+            with np.errstate(all="ignore"):  # The values of a run that diverges may be infinite.
+                return float(ranked.std())
         tenth = math.ceil(len(ranked) / 10)
         return float((ranked[:tenth] if higher_is_better else ranked[-tenth:]).mean())
 
     def objective(self, mean: torch.Tensor) -> float:
-        """Return `(1/n) sum f_i + r` at one point `[1, dim]`."""
+        """Return `(1/n) sum f_i + r` at one point `[1, dim]`, or with private variables at one for each node."""
+        if self._private:
+            values = self._problem.loss(mean, self._layout.nodes) + self._problem.composite(mean)
+            return float(self.mean_of(values[:, None])[0, 0])
         return float(self._objectives(mean)[0])
 
     def _objectives(self, points: torch.Tensor) -> NDArray:

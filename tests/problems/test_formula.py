@@ -150,3 +150,13 @@ def test_rankings_are_checked_and_are_no_values(answer, algorithm, message, tmp_
     (tmp_path / "judge.py").write_text(f"def rank(points, node):\n    return {answer}\n")
     with pytest.raises(fedsim.FedsimError, match=message):
         run(algorithm, {"kind": "ranking", "function": f"{tmp_path}/judge.py:rank", "dim": 2}, tmp_path / "run")
+
+
+def test_the_loss_has_the_private_variables_of_each_node(tmp_path):
+    """It is the mean of the nodes' functions at the mean of the shared parts, each with its own private part."""
+    problem = Formula(lambda i, y, x: (i + 1) * x @ x + y @ x, 4, {"y": 1, "x": 1}, maximised=["y"], private=True)
+    np.save(tmp_path / "start.npy", [[0.0, 1.0], [2.0, 2.0], [4.0, 3.0], [6.0, 4.0]])
+    sections = {"topology": {"kind": "ring", "n": 4}, "algorithm": {"kind": "decentralized_sgd", "eta": 0.01}}
+    sections |= {"start": {"kind": "given", "value": str(tmp_path / "start.npy")}, "record": {"metrics": ["loss"]}}
+    result = fedsim.run(sections, problem=problem, schedule={"horizon": 1}, folder=tmp_path / "run")
+    assert result.metrics["loss"][0] == (1 + 8 + 27 + 64 + 3 * 10) / 4

@@ -204,7 +204,7 @@ def can_be_extended(scenario, result, folder):
 def can_be_timed_again(scenario, result, folder):
     """The times that follow from the result for another cluster are those of a new run on it."""
     other = {"cluster.links.upload": 0.03, "cluster.compute.speed": {"lognormal": 0.4}}
-    other = {"cluster.links.server.upload": 0.03} if "devices" in scenario["cluster"] else other
+    other = {"cluster.links.server": {"upload": 0.03, "download": 1}} if "devices" in scenario["cluster"] else other
     retimed = run(result.folder, folder, overrides=other)
     SEEN["timed again"] += "retimed_from" in retimed.facts
     anew = run(changed(scenario, other), folder)

@@ -226,7 +226,8 @@ class Guard(Feature):
         nodes = self._network.nodes
         adds_noise = np.full(len(nodes), True) if charge.worker is None else nodes == charge.worker
         unit = adds_noise / (charge.rate * (1 if self.privacy.unit == "user" else self._records[nodes]))
-        return self.multipliers[charge.name] * self.privacy.factor * unit * radius[:, 0].double().numpy()
+        with np.errstate(invalid="ignore"):  # The radius of a run that diverges may be infinite.
+            return self.multipliers[charge.name] * self.privacy.factor * unit * radius[:, 0].double().numpy()
 
     def _subsample(self, first: Subsample) -> list[Any]:
         charge, blocks = first.charge, self._network.blocks
