@@ -85,6 +85,8 @@ class Deadline(Feature):
             network = self._run.network
             in_time, unfinished = self._clock.in_time(network.nodes, lengths(requests))
             gradients, records = self._without_forwards(unfinished)
+            # A rank knows the passes of its own nodes, but keeps count of the function values of all nodes.
+            gradients = self._run.total(gradients) if unfinished.any() else gradients
             for oracle in self._oracles:
                 self._uncount(oracle, gradients, records)
             members = self._members[in_time[self._members]]

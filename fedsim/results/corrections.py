@@ -103,6 +103,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         lambda scenario, facts: scenario["adversary"] and scenario["algorithm"]["robust"]["kind"] == "geometric_median",
         "the geometric median depended on the length of Byzantine messages",
     ),
+    Correction(
+        "0.3.0",
+        lambda scenario, facts: scenario["problem"]["kind"] == "byte_language" and facts["totals"]["queries"],
+        "byte_language answered the queries of all clients with the value at the point of the first one",
+    ),
 )
 
 

@@ -130,6 +130,10 @@ FINISH = {
         f"{QUADRATIC}{SGD}record: {{every: 1, intervals: {{loss: 2}}}}"
     ),
     "budget that ends just after a checkpoint": scenario(f"{QUADRATIC}{SGD}stop: {{gradients: 13}}"),
+    "function values that miss a deadline": scenario(
+        f"{SERVER}{QUADRATIC}algorithm: {{kind: fedzo, local_steps: 2, estimator: {{kind: sphere, directions: 3}}}}\n"
+        "cluster: {deadline: 0.35}\nstop: {queries: 90}"
+    ),
     "adam without participants": scenario(
         f"{SERVER}{QUADRATIC}algorithm: {{kind: diloco, local_steps: 2, optimiser: {{kind: adamw, step: 0.01}},"
         " participants: 1}"
