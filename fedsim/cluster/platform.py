@@ -86,9 +86,13 @@ class Platform:
         own: Any = self.latency[nodes]
         return own + (own if self.server_latency is None else self.server_latency)
 
+    def fastest_node(self, records: Ints) -> int:
+        """Return the node that computes a gradient over the `records` of all nodes fastest."""
+        return int(np.argmin(self.gradients(records.sum(keepdims=True))))
+
     def fastest(self, records: Ints) -> Platform:
-        """Return the platform of a single node: the one that computes a gradient over its `records` fastest."""
-        node = int(np.argmin(self.gradients(records)))
+        """Return the platform of the `fastest_node` alone."""
+        node = self.fastest_node(records)
         own = {
             name: field_values(self)[name][[node]] for name in ("gradient", "record", "upload", "download", "latency")
         }

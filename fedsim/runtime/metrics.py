@@ -134,6 +134,12 @@ class Observer:
         families += self._default_scores() if own is None else []
         chosen = (*default, *families) if names is None else tuple(_expanded(names, possible))
         self.names = tuple(dict.fromkeys((*chosen, *self._needed_for(tuned_on, with_worst=names is None))))
+        recorded = {score["score"] for score in map(score_in, self.names) if score}
+        self.notes += [
+            f"record.scores: {name} has no column. It needs held-out records, and test_{name} among the metrics"
+            for name in (self._scores.custom if self._scores else ())
+            if name not in recorded
+        ]
         if step is not None and "stationarity" not in self.names:
             raise InputError(
                 "record.step: only the metric stationarity uses it. Add stationarity to record.metrics, "
@@ -343,7 +349,7 @@ class Observer:
         gap = self.objective(mean) - self._least
         if not gap < -ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._least), 1.0):
             return 0.0 if gap < 0 else gap
-        self.notes = [
+        self.notes = [note for note in self.notes if not note.startswith("suboptimality")] + [
             f"suboptimality is negative ({gap:.3g}), so the problem's optimum() is not its minimiser. Correct it, or"
             ' set goal = "equilibrium" if it is a saddle point'
         ]

@@ -46,6 +46,7 @@ from fedsim.runtime.previews.rehearsal import activity, rehearse
 from fedsim.runtime.run_json import final_digest, initial_facts, non_private_facts
 from fedsim.runtime.saved_models import Keeper
 from fedsim.runtime.shutdown import CHECKPOINT, SIGNAL, GracefulShutdown, handle_signals
+from fedsim.runtime.unused_keys import unused_noise
 from fedsim.runtime.user_hooks import NAMED, Progress, Watchers
 from fedsim.topology.weights import WeightSequence
 
@@ -137,7 +138,7 @@ def play(
         drifted = drift_note(prepared, runner, observer)
         grown = [f"{note}. {running.growth.explanation()}" for note in journal.divergence_note()] if journal else []
         facts["notes"] += [*grown, *drifted, *runner.notes()]
-        facts["notes"] += observer.notes
+        facts["notes"] += [*observer.notes, *unused_noise(prepared, facts["totals"])]
         facts["diverged"] = bool(drifted)
         facts["status"] = "finished"
     except _Paused:

@@ -65,14 +65,14 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
             why = "this key needs real time, but poisson time is simulated"
             errors.add(("engine", key), f"{why}. Remove it, or use schedule.kind: live")
     unused = {"rates": "has no gossip rates"} if sync or meets_server else {}
-    why = "is asynchronous and has no mixing matrix" if not sync else _instead_of_mixing(cls)
+    why = "is asynchronous and has no mixing matrix" if not sync else instead_of_mixing(cls)
     unused |= {"mixing": why} if why else {}
     for section, why in unused.items():
         if section in sections:
             errors.add((section,), f"{name} {why}. Remove this section")
 
 
-def _instead_of_mixing(cls: type[Algorithm]) -> str | None:
+def instead_of_mixing(cls: type[Algorithm]) -> str | None:
     """Return the reason why a synchronous method needs no mixing matrix, or None if it may need one."""
     if "laplacian" in cls.needs:
         return "uses the graph's Laplacian"

@@ -64,10 +64,11 @@ def timeline(
 
 
 def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
+    if run.status == "finished" and scenario.make_algorithm().pools_records:
+        return _of_pooled_records(run, prepare(scenario), end)
     if not (run.folder / ACTIVITY).exists():
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
-            " or centralised"
         )
     (spans, watch), latest = _watched(), 0.0
     for rounds, clocks in enumerate(replayed_rounds(run, scenario, watch)):
@@ -76,6 +77,13 @@ def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list
         if (end is None and rounds >= ROUNDS and latest > 0) or (end is not None and clocks.now.min() > end):
             break
     return spans, latest if end is None else end
+
+
+def _of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
+    """Return a single activity, because the fastest node computes without a pause."""
+    assert prepared.platform is not None
+    node, seconds = prepared.platform.fastest_node(prepared.problem.records), run.last("cluster_seconds")
+    return [("computing", node, 0.0, seconds)], seconds if end is None else end
 
 
 def _of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float]:

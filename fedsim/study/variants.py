@@ -14,6 +14,7 @@ from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import broken_bits
 from fedsim.runtime.build import prepare
 from fedsim.runtime.play import observer_of
+from fedsim.runtime.unused_keys import unused_keys
 from fedsim.scenario.selection import overlap_note
 from fedsim.scenario.validate import ValidationErrors
 
@@ -101,6 +102,7 @@ def notes(p: Prepared) -> list[str]:
     return [
         *([f"{kind} is {meant}"] if meant else []),
         *_dropped_keys(p),
+        *unused_keys(p),
         *p.topology.notes,
         *p.problem.notes,
         *filter(None, [score_in(p.scenario.tuned_on) and overlap_note(p.scenario.tuned_on, p.problem.facts())]),

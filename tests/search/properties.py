@@ -121,6 +121,8 @@ def ends_for_a_reason(scenario, result):
     assert clock == sorted(clock)
     assert len(set(times)) == len(times), f"rows repeat: {clock}"
     assert clock[-1] == HORIZON if reason == "horizon" else scenario.get("stop") or "privacy" in scenario, reason
+    if columns.get("round", [1])[-1] == 0 and "would exceed" in reason:
+        assert any("before its first round" in note for note in result.facts["notes"])
     for name in columns.keys() & {*COUNTS, "cluster_seconds", "epsilon"}:
         assert columns[name] == sorted(columns[name]), f"{name} falls: {columns[name]}"
         assert columns[name][-1] <= scenario.get("stop", {}).get(name, np.inf) * (1 + 1e-9), f"{name} exceeds its bound"
@@ -224,9 +226,7 @@ def can_be_used(scenario, result, folder, with_figures):
     if with_figures:
         command("plot", result.folder, "--out", "figure.svg", cwd=folder)
         command("report", result.folder, cwd=folder)
-    # Centralised training has a single node, and no timeline.
-    has_timeline = "cluster" in scenario and scenario["algorithm"]["kind"] != "centralised"
-    if with_figures and has_timeline and result.metrics["cluster_seconds"].iloc[-1] > 0:
+    if with_figures and "cluster" in scenario and result.metrics["cluster_seconds"].iloc[-1] > 0:
         command("timeline", result.folder, "--out", "timeline.svg", cwd=folder)
 
 

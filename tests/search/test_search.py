@@ -3,6 +3,10 @@
 Shrinking takes minutes. To shrink a failure of the number N, run `make search SEARCH="--first N --count 1"`.
 """
 
+import copy
+from functools import reduce
+from operator import getitem
+
 import pytest
 import yaml
 from launching import needs_mpi
@@ -269,3 +273,37 @@ def test_a_byzantine_client_of_an_asynchronous_server_sends_the_forged_update(tm
     )
     assert twice_flipped == pytest.approx(honest, abs=1e-14)
     assert flipped != pytest.approx(honest, abs=1e-4)
+
+
+UNUSED = {
+    "cluster.loss": scenario(f"{QUADRATIC}algorithm: {{kind: ef21, eta: 0.03}}\ncluster: {{loss: 0.3}}"),
+    "schedule.node_rates": scenario(
+        f"{QUADRATIC}algorithm: {{kind: randomised_gossip}}\nschedule: {{horizon: 1, node_rates: [1, 2, 3, 4]}}"
+    ),
+    "problem.hidden": scenario(f"{SGD}problem: {{kind: module, model: softmax, hidden: [3], data: {{kind: iris}}}}"),
+    "problem.noise": scenario(f"{SGD}problem: {{kind: synthetic_quadratic, dim: 3, noise: 0.1}}"),
+    "problem.partition.unseen": scenario(
+        f"{SERVER}algorithm: {{kind: fedzo, local_steps: 1}}\nproblem: {{kind: metric_optimisation, hidden: [3],"
+        " iterations: 5, data: {kind: iris}, partition: {kind: iid, held_out: 0.2, unseen: 1}}"
+    ),
+    "record.scores": scenario(f"{SGD}record: {{scores: {{cost: '{CUSTOM}:cost'}}}}"),
+}
+
+
+@pytest.mark.parametrize("key", UNUSED)
+def test_a_key_without_an_effect_has_a_note(key, tmp_path):
+    """The run has the numbers that it has without the key, and only the run with the key has the note."""
+    without = copy.deepcopy(UNUSED[key])
+    *path, last = key.split(".")
+    del reduce(getitem, path, without)[last]
+    one, other = (fedsim.run(s, folder=tmp_path / str(k)) for k, s in enumerate((UNUSED[key], without)))
+    assert one.metrics.drop(columns="wall_seconds").equals(other.metrics.drop(columns="wall_seconds"))
+    assert [note.startswith(key) for note in {*one.facts["notes"]} - {*other.facts["notes"]}] == [True]
+
+
+def test_centralised_training_has_a_timeline_and_the_note_on_a_budget(tmp_path):
+    """Its single node has the commands and notes of all other runs."""
+    pooled = scenario(f"{LOGISTIC}algorithm: {{kind: centralised, optimiser: {{kind: sgd, step: 0.1}}}}\ncluster: {{}}")
+    assert timeline(fedsim.run(pooled, folder=tmp_path / "a").folder, out=tmp_path / "timeline.svg")
+    stopped = fedsim.run(pooled, stop={"samples": 1}, folder=tmp_path / "b")
+    assert any("before its first round" in note for note in stopped.facts["notes"])

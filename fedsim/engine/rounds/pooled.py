@@ -97,6 +97,9 @@ class PooledRounds(Runner):
     def facts(self) -> dict[str, Any]:
         return self._rounds.facts()
 
+    def notes(self) -> list[str]:
+        return self._rounds.notes()
+
     def save(self) -> dict[str, NDArray]:
         return self._rounds.save()
 

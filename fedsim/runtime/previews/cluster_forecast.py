@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
 
 from fedsim.algorithms.federated import Averaging
@@ -59,7 +58,7 @@ def on_cluster(p: Prepared) -> dict[str, Any]:
     found = forecast(clock.platform, p.topology.edges, p.scenario.seed, steps, timed, horizon)
     # The clock of pooled records has a single node, the fastest one of the cluster.
     assert p.platform is not None
-    fastest = int(np.argmin(p.platform.gradients(p.problem.records.sum(keepdims=True))))
+    fastest = p.platform.fastest_node(p.problem.records)
     for part, key in (("slowest", "node"), ("busiest", "node"), ("busiest", "to")):
         node = found[part].get(key)
         if node is not None:

@@ -1,0 +1,50 @@
+"""Notes on keys that are valid, but have no effect on a run because of its other settings.
+
+They are no errors, since the variants of a study share their sections, and another variant may use the key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
+from fedsim.problems.parameters import ModelKeys, OnRecords
+from fedsim.scenario.combinations import instead_of_mixing
+
+if TYPE_CHECKING:
+    from fedsim.runtime.prepared import Prepared
+
+# The keys of `problem.kind: module` that only describe built-in models, and these models.
+OF_MODELS = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", "softmax")}
+
+
+def unused_keys(p: Prepared) -> list[str]:
+    """Return the notes that are known before the run."""
+    return [f"{key} has no effect, because {reason}" for key, reason in _with_reasons(p)]
+
+
+def unused_noise(p: Prepared, totals: Mapping[str, int]) -> list[str]:
+    """Return a note if the values of a black box have noise, but the run has only computed its gradients."""
+    is_unused = p.problem.noise and totals["gradients"] and not totals["queries"]
+    return ["problem.noise has no effect, because it is only added to function values"] if is_unused else []
+
+
+def _with_reasons(p: Prepared) -> Iterator[tuple[str, str]]:
+    algorithm, name = p.algorithm, p.algorithm.called
+    cluster, keys = p.scenario.components.get("cluster"), p.scenario.components.get("problem")
+    without_neighbours = isinstance(algorithm, SyncAlgorithm) and instead_of_mixing(type(algorithm))
+    if cluster and cluster.loss and without_neighbours:
+        yield "cluster.loss", f"{name} {without_neighbours}"
+    has_node_rates = p.scenario.schedule.get("node_rates") is not None
+    if has_node_rates and isinstance(algorithm, DynamicsAlgorithm) and not algorithm.dynamics(p.setting).node_clocks:
+        yield "schedule.node_rates", f"the nodes of {name} only act in exchanges"
+    if isinstance(keys, OnRecords) and keys.partition and keys.partition.unseen and not p.problem.unseen_clients:
+        yield "problem.partition.unseen", f"problem {p.problem.kind} uses all clients"
+    if isinstance(keys, ModelKeys):
+        for key, models in OF_MODELS.items():
+            if keys.model not in models and vars(keys)[key] != vars(ModelKeys())[key]:
+                yield (
+                    f"problem.{key}",
+                    f"it only applies to {' and '.join(models)}. Others take problem.arguments",
+                )
