@@ -40,6 +40,7 @@ def entries_of(made, until):
     return [np.concatenate(column) for column in zip(*parts, strict=True)]
 
 
+@pytest.mark.slow
 def test_the_loop_has_the_bits_of_a_replayed_live_run():
     """What the simulated clocks say, played as the trace of a live run is, ends in the same state, bit for bit."""
     fast = player(cluster=CLUSTER)

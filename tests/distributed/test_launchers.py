@@ -21,13 +21,9 @@ def alone(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "size"),
-    [
-        pytest.param("mpi", 2, marks=needs_mpi),
-        pytest.param("mpi", 4, marks=[needs_mpi, pytest.mark.slow]),
-        pytest.param("torch", 3, marks=pytest.mark.slow),
-    ],
+    ("kind", "size"), [pytest.param("mpi", 2, marks=needs_mpi), pytest.param("mpi", 4, marks=needs_mpi), ("torch", 3)]
 )
 def test_every_launcher_gives_the_results_of_one_process(alone, tmp_path, kind, size):
     """Each algorithm and problem has the same digest, metrics and ledger for every distribution of the nodes."""

@@ -198,6 +198,7 @@ def test_what_stays_is_neither_compressed_nor_lost(algorithm, tmp_path):
         assert play(tmp_path / "few", problem, few, rounds=3).metrics["bytes"].iloc[-1] < run.metrics["bytes"].iloc[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gossip_sgd", "a2cid2"])
 def test_layers_and_statistics_stay_with_their_node_by_events(kind, tmp_path):
     """Asynchronous methods exchange the rest alone, in waves and one event after another, to the same bits."""
