@@ -150,6 +150,7 @@ def test_averaging_is_its_loop_and_keeps_the_mean():
     assert np.abs(run.outputs().numpy().mean(axis=0) - case.x0.mean(axis=0)).max() < 1e-14
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["lollipop", "K23"])
 def test_continuized_is_its_loop(graph):
     """Both variables and the answer, at rates of any total and shape."""

@@ -224,6 +224,7 @@ def test_a_rank_that_is_stopped_while_it_works_is_not_called_stuck(here):
     assert "rank 2 has not answered for 3 s" in said
 
 
+@pytest.mark.slow
 def test_sigterm_checkpoints_and_the_run_goes_on_elsewhere_to_the_same_bits(here):
     """Preempted under torchrun (3 ranks), resumed in one process: the digest of an uninterrupted run."""
     whole = fedsim.run("s.yaml", overrides=["algorithm.nap=0"], folder="whole")

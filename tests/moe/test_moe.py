@@ -403,6 +403,7 @@ def test_stale_loads_destabilise_where_predicted():
     assert limits == pytest.approx([0.243, 0.122, 0.075, 0.042, 0.0225], abs=5e-4)
 
 
+@pytest.mark.slow
 def test_floor_and_curvature():
     """Expected maxima of normals; MaxVio of fresh batches at the best fixed bias lies on the floor within 5 %."""
     assert [theory.largest_normal(n) for n in (8, 16, 64)] == pytest.approx([1.4236, 1.766, 2.344], abs=5e-4)

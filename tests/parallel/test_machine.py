@@ -46,6 +46,7 @@ def _prepared(**environment: str) -> subprocess.CompletedProcess:
     )
 
 
+@pytest.mark.slow
 def test_a_fresh_process_runs_one_thread_and_strict_linear_algebra():
     """By default torch has one thread, MKL is strict, and batched solves have the same bits in blocks of 2, 3, 7."""
     found = json.loads(_prepared().stdout)

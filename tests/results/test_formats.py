@@ -66,6 +66,7 @@ def test_a_study_of_an_earlier_version_is_loaded_compared_and_plotted(version, n
     assert list(tmp_path.glob("figure*.pdf"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_sweep_computes_its_cells_again_in_a_new_version(version, saved):
     """A correction may have changed the numbers. The old cells are kept, and only the same version reuses them."""

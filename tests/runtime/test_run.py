@@ -325,6 +325,7 @@ def test_light_commands_import_nothing_heavy():
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_a_plain_run_and_a_check_import_only_what_they_need(tmp_path):
     """Without figures, `run` and `check` import the libraries named here, and no pandas, matplotlib or sympy."""
     # The rows of this network are computed one after another, because of its sigmoid.

@@ -296,6 +296,7 @@ def test_a_client_without_any_value_ends_the_run(tmp_path):
         answers(own(tmp_path, "return 1 / 0", n=2), 10, node=1)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*further failures")
 def test_functions_that_crash_or_hang_take_nothing_along(tmp_path):
     """With a time limit, functions run in separate processes. The other values are kept, and the next ones arrive."""

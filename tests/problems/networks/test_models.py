@@ -271,6 +271,7 @@ def test_accuracy_is_of_the_average_and_of_every_node(tmp_path):
     assert [last[f"node_test_accuracy.{node}"] for node in range(N)] == pytest.approx(each[:, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "per_node"),
     [
