@@ -157,7 +157,7 @@ def run_as_cell(scenario, folder):
 
 def saved(result):
     """Return the contents of the files with models, clients, queries and frames."""
-    contents = {}
+    contents = {(file.name, ""): file.read_bytes() for file in result.folder.glob("*.npy")}
     for file in result.folder.glob("*.npz"):
         with np.load(file) as arrays:
             contents |= {(file.name, name): (array.shape, array.tobytes()) for name, array in arrays.items()}
