@@ -101,7 +101,7 @@ def timed_command() -> None:
     """Run a command of fedsim, and print the CPU time in all methods that count traffic and take frames."""
     from fedsim.cli.main import main
     from fedsim.engine.features.traffic import Traffic
-    from fedsim.runtime.framing import Framer
+    from fedsim.runtime.observing.framing import Framer
 
     seconds = [0.0]
 

@@ -1,7 +1,7 @@
 """The `fedsim` command and `python -m fedsim`, also under `torchrun -m fedsim`."""
 
 import fedsim.cli.main
-from fedsim.components import processes
+from fedsim.system import processes
 
 
 def main() -> None:

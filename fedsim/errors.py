@@ -81,13 +81,18 @@ def did_you_mean(given: str, allowed: Iterable[str]) -> str:
     lower = {name.lower(): name for name in reversed(names)}
     close = difflib.get_close_matches(given, names, n=1, cutoff=0.6)
     close = close or difflib.get_close_matches(given.lower(), lower, n=1, cutoff=0.6)
-    return f" (did you mean {lower.get(close[0], close[0])!r}?)" if close else ""
+    if not close:
+        return ""
+    return f" (did you mean {lower.get(close[0], close[0])!r}?)"
 
 
 def few(names: Iterable[str], most: int = 10) -> str:
     """Return the names, separated by commas. After the first `most` names, only the number of the others follows."""
     every = list(names)
-    shown = every if len(every) <= most else [*every[: most - 1], f"{len(every) - most + 1} more"]
+    if len(every) <= most:
+        shown = every
+    else:
+        shown = [*every[: most - 1], f"{len(every) - most + 1} more"]
     return ", ".join(shown)
 
 

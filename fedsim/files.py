@@ -1,8 +1,7 @@
-"""Atomic writing of files, locks that are released when a process ends, the cache folder, and memory."""
+"""Atomic writing of files, locks that are released when a process ends, and the cache folder."""
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import hashlib
 import os
@@ -10,7 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import IO
@@ -18,8 +17,6 @@ from typing import IO
 from fedsim.errors import InputError, RunError
 
 UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_MMAP_MAX = -1, -3, -4  # of glibc's mallopt
-LARGE_MODEL = 16 << 20  # bytes of a model above which its memory is returned to the system when it is free
 
 
 def temporary(path: Path) -> Path:
@@ -60,7 +57,12 @@ def unwritable(place: Path | str, error: OSError) -> RunError:
     # If NumPy can write only a part of the data, it raises an error without an error number.
     is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, None)
     limit = "Raise the limit on the size of files (ulimit -f)"
-    remedy = "Free some space" if is_full else limit if error.errno == errno.EFBIG else "Make it writable"
+    if is_full:
+        remedy = "Free some space"
+    elif error.errno == errno.EFBIG:
+        remedy = limit
+    else:
+        remedy = "Make it writable"
     return RunError(f"{place}: results cannot be written: {error.strerror or error}. {remedy}")
 
 
@@ -173,7 +175,9 @@ def cache_folder() -> Path:
 def _temporary() -> Path:
     """Return a temporary folder that no other user can have created, because fedsim runs the kernels in it."""
     place = Path(tempfile.gettempdir()) / f"fedsim-{user()}"
-    return place if usable(place) and place.stat().st_uid == user() else Path(tempfile.mkdtemp(prefix="fedsim-"))
+    if usable(place) and place.stat().st_uid == user():
+        return place
+    return Path(tempfile.mkdtemp(prefix="fedsim-"))
 
 
 def user() -> int:
@@ -205,59 +209,3 @@ def keep_kernels() -> None:
         os.environ.setdefault("MPLCONFIGDIR", str(place / "matplotlib"))
         if all(os.environ.get(name, "0") == "0" for name in RANKS):
             print(f"fedsim: neither its folder nor a home can be written to; caches are in {place}", file=sys.stderr)
-
-
-def fit_memory_to(model_bytes: int) -> None:
-    """Return the freed memory of large models to the system, but keep that of small ones in the process.
-
-    Large blocks leave gaps that are too small for the next ones. A process would otherwise take several times the
-    memory that it uses. The time for new pages is short compared with a gradient of a large model.
-    """
-    if model_bytes < LARGE_MODEL:
-        set_allocator({M_MMAP_MAX: 0})
-    else:
-        set_allocator({M_MMAP_MAX: 1 << 16, M_MMAP_THRESHOLD: LARGE_MODEL})
-        with suppress(OSError, AttributeError):
-            ctypes.CDLL("libc.so.6").malloc_trim(0)
-
-
-def set_allocator(options: dict[int, int]) -> bool:
-    """Set options of glibc's memory allocator. Return whether this has succeeded."""
-    if not sys.platform.startswith("linux"):
-        return False
-    try:
-        libc = ctypes.CDLL("libc.so.6")
-        return all(bool(libc.mallopt(option, value)) for option, value in options.items())
-    except (OSError, AttributeError):
-        return False
-
-
-def memory() -> int:
-    """Return the memory limit of this process in bytes, from the machine, the container or `ulimit`."""
-    if sys.platform == "win32":
-        kilobytes = ctypes.c_ulonglong()
-        ctypes.windll.kernel32.GetPhysicallyInstalledSystemMemory(ctypes.byref(kilobytes))
-        return kilobytes.value << 10 or 1 << 33
-    import resource
-
-    found = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")] if "SC_PHYS_PAGES" in os.sysconf_names else []
-    found += group_limits()
-    limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-    found += [limit for limit in limits if limit != resource.RLIM_INFINITY]
-    return min(found, default=1 << 33)
-
-
-def group_limits(root: Path = Path("/")) -> list[int]:
-    """Return the memory limits in bytes of this process's control group and its parents, as of a container or a job."""
-    listing = root / "proc/self/cgroup"
-    entries = (
-        [line.split(":", 2) for line in listing.read_text(encoding="utf-8").splitlines()] if listing.is_file() else []
-    )
-    limits = []
-    # The second version of control groups has one tree for all resources, and the first one has one for memory.
-    for controller, name in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
-        group = Path(next((path for _, names, path in entries if controller in names.split(",")), "/").lstrip("/"))
-        for folder in (group, *group.parents):
-            with suppress(OSError, ValueError):
-                limits.append(int((root / "sys/fs/cgroup" / controller / folder / name).read_text(encoding="utf-8")))
-    return limits

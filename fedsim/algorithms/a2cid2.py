@@ -105,7 +105,9 @@ class GossipSGD(DynamicsAlgorithm):
 def steps(step: float, setting: Setting) -> tuple[Constant, ...]:
     """Return the step and, if L is known, the largest step that plain gradient descent allows."""
     given = (Constant("step", step, "from the scenario"),)
-    return given if setting.L is None else (*given, Constant("1/L", 1 / setting.L, "for comparison"))
+    if setting.L is None:
+        return given
+    return (*given, Constant("1/L", 1 / setting.L, "for comparison"))
 
 
 def with_momentum(table: Dynamics, step: float, momentum: float) -> Dynamics:

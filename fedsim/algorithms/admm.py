@@ -78,7 +78,8 @@ class ADMM(SyncAlgorithm):
 
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
         """Run one round: one exchange, one solve."""
-        apart, both = await Mix(s.x, "laplacian"), 2 * self.penalty * self._degrees[f.nodes].to(s.x)
+        apart = await Mix(s.x, "laplacian")
+        both = 2 * self.penalty * self._degrees[f.nodes].to(s.x)
         a = s.a + self.penalty * apart
         return MultiplierState(f.local_prox(s.x - (self.penalty * apart + a) / both, 1 / both), a)
 
@@ -118,7 +119,9 @@ class DLM(BoundedStep):
     penalty: Positive = 0.5
 
     def largest_step(self, setting: Setting) -> float | None:
-        return None if setting.L is None else 2 / (setting.L + 2 * self.penalty * setting.laplacian_eigenvalues[1])
+        if setting.L is None:
+            return None
+        return 2 / (setting.L + 2 * self.penalty * setting.laplacian_eigenvalues[1])
 
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
         """Run one round: one gradient, one exchange."""
@@ -196,7 +199,9 @@ class LTADMM(GradientMethod):
 
     async def round(self, s: EdgeState, k: int, f: Oracle, rng: Draws) -> EdgeState:
         """Run one round: tau gradients, one exchange."""
-        x, memory, own = s.x, s.memory, self.penalty * self._degrees[f.nodes].to(s.x)
+        x = s.x
+        memory = s.memory
+        own = self.penalty * self._degrees[f.nodes].to(s.x)
         pull = (self.dual_step or self.step) * (own * s.x - s.s)
         for t in range(self.local_steps):
             g, memory = self.estimator(f, x, memory, k * self.local_steps + t, self.batch, rng)

@@ -86,14 +86,18 @@ class ADOMPlus(SyncAlgorithm):
         assert setting.mu is not None
         if setting.mixing_changes or setting.has_mixing_section:
             setting.require(self.called, "mixing")
-            chi, largest = 1 / setting.mixing_gap, 0.0
+            chi = 1 / setting.mixing_gap
+            largest = 0.0
         else:
             smallest, largest = setting.laplacian_eigenvalues
             chi = max(1.0, largest / smallest)
         # Mixing several times with the same matching has no further effect.
         if self.multi_consensus and setting.mixing_changes:
             setting.require(f"{self.called} with multi_consensus", "fixed mixing")
-        T = math.ceil(chi * math.log(2) - 1e-12) if self.multi_consensus else 1
+        if self.multi_consensus:
+            T = math.ceil(chi * math.log(2) - 1e-12)
+        else:
+            T = 1
         chi = 2.0 if T > 1 else chi
         return self.derived(_L=setting.L, _mu=setting.mu, _chi=chi, _largest=largest, _T=T)
 
@@ -107,7 +111,8 @@ class ADOMPlus(SyncAlgorithm):
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return chi, T and the step sizes."""
-        tau2, sigma2 = math.sqrt(self._mu / self._L), math.sqrt(self._mu / self._L) / (16 * self._chi)
+        tau2 = math.sqrt(self._mu / self._L)
+        sigma2 = math.sqrt(self._mu / self._L) / (16 * self._chi)
         return (
             Constant("chi", self._chi, "2 with multi-consensus, else lambda_max / lambda_2, or 1 / gap of W"),
             Constant("T", self._T, "ceil(chi ln 2) with multi-consensus, else 1"),
@@ -123,13 +128,20 @@ class ADOMPlus(SyncAlgorithm):
 
     async def round(self, s: ADOMState, k: int, f: Oracle, rng: Draws) -> ADOMState:
         """Run one iteration: one gradient per node, and T mixing steps with messages of 2 dim numbers."""
-        L, mu, chi = self._L, self._mu, self._chi
+        L = self._L
+        mu = self._mu
+        chi = self._chi
         nu = alpha = mu / 2
         tau2 = math.sqrt(mu / L)
-        tau1, eta, beta = 1 / (1 / tau2 + 0.5), 1 / (L * tau2), 1 / (2 * L)
+        tau1 = 1 / (1 / tau2 + 0.5)
+        eta = 1 / (L * tau2)
+        beta = 1 / (2 * L)
         sigma2 = tau2 / (16 * chi)
-        sigma1, theta = 1 / (1 / sigma2 + 0.5), nu / (4 * sigma2)
-        gamma, delta, zeta = nu / (14 * sigma2 * chi**2), 1 / (17 * L), 0.5
+        sigma1 = 1 / (1 / sigma2 + 0.5)
+        theta = nu / (4 * sigma2)
+        gamma = nu / (14 * sigma2 * chi**2)
+        delta = 1 / (17 * L)
+        zeta = 0.5
 
         xg = tau1 * s.x + (1 - tau1) * s.x_f
         yg = sigma1 * s.y + (1 - sigma1) * s.y_f
@@ -156,5 +168,8 @@ class ADOMPlus(SyncAlgorithm):
         """Return `G v`, or `v - (I - G)^T v` with multi-consensus."""
         rest = v
         for _ in range(self._T):
-            rest = rest - (await Mix(rest, "laplacian")) / self._largest if self._largest else await Mix(rest)
+            if self._largest:
+                rest = rest - (await Mix(rest, "laplacian")) / self._largest
+            else:
+                rest = await Mix(rest)
         return v - rest

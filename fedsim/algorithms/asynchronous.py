@@ -176,7 +176,8 @@ class FedBuff(Asynchronous):
         self, s: Buffered, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float, client: int = 0
     ) -> Buffered:
         """Add a client's change to the buffer. If the buffer is full, update the model."""
-        changes, count = s.changes + self.share(staleness, weight) * (made - given), s.count + 1
+        changes = s.changes + self.share(staleness, weight) * (made - given)
+        count = s.count + 1
         if count < self.buffer:
             return Buffered(s.x, s.version, changes, count)
         return Buffered(s.x + (self.server_step / count) * changes, s.version + 1, torch.zeros_like(changes))

@@ -52,7 +52,8 @@ class Compressed(WithUpdateRule):
 
         With `gamma: auto`, fedsim scales an unbiased compressor to a contraction if it is too coarse for any gamma.
         """
-        resolved, sizes = super().resolve(setting), tuple(setting.tensor_sizes)
+        resolved = super().resolve(setting)
+        sizes = tuple(setting.tensor_sizes)
         values: dict[str, Any] = {}
         unscaled: dict[str, Any] = {}
         scaled = []
@@ -79,7 +80,10 @@ class Compressed(WithUpdateRule):
             allowed = allowed_gamma(who, self._sizes)
             if gamma > 2 * allowed:
                 kept = f"keeps delta = {_kept(who.quality(self._sizes)):.3g}"
-                cure = f"{name}: {allowed:.2g} is safer" if allowed else "scaled: true, or a finer compressor, cures it"
+                if allowed:
+                    cure = f"{name}: {allowed:.2g} is safer"
+                else:
+                    cure = "scaled: true, or a finer compressor, cures it"
                 said.append(f"{self.kind}: {name} = {gamma:g} with a compressor that {kept} may diverge; {cure}")
         return tuple(said)
 
@@ -91,7 +95,10 @@ class Compressed(WithUpdateRule):
         ]
         of_y = getattr(self, "compress_y", None)
         kept = quality_constants(self.compress.quality(self._sizes), " of x" if of_y else "")
-        kept += quality_constants(of_y.quality(self._sizes), " of y") if of_y else ()
+        if of_y:
+            kept += quality_constants(of_y.quality(self._sizes), " of y")
+        else:
+            kept += ()
         return (*super().constants(setting), *gammas, *kept)
 
     async def _tell(
@@ -127,7 +134,9 @@ def _kept(quality: Quality) -> float:
     """Return the contraction factor that a compressor guarantees: for an unbiased one, `1 - omega` or 0."""
     if quality.delta is not None:
         return quality.delta
-    return 1.0 if quality.omega is None else max(0.0, 1.0 - quality.omega)
+    if quality.omega is None:
+        return 1.0
+    return max(0.0, 1.0 - quality.omega)
 
 
 @dataclass

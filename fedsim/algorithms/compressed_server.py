@@ -16,7 +16,8 @@ from fedsim.api.step_sizes import StepSize
 from fedsim.compression.compressors import Compression, RandomK, TopK, compressed
 from fedsim.errors import InputError
 
-LARGEST, DRAWN = TopK(ratio=0.1), RandomK(ratio=0.1, unbiased=True)
+LARGEST = TopK(ratio=0.1)
+DRAWN = RandomK(ratio=0.1, unbiased=True)
 
 
 @dataclass
@@ -150,7 +151,9 @@ class DIANA(CompressedGradients):
                 "algorithm.compress: diana needs an unbiased compressor. Use random_k, qsgd or natural, or the "
                 "method ef21 for biased ones"
             )
-        return made if self.alpha != "auto" else made.derived(alpha=1 / (1 + omega))
+        if self.alpha != "auto":
+            return made
+        return made.derived(alpha=1 / (1 + omega))
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the constants of the base class, and alpha."""
@@ -163,7 +166,8 @@ class DIANA(CompressedGradients):
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Receive the compressed differences, take the server's step, and update the estimates."""
-        packet, alpha = self.news(s, f, rng), float(self.alpha)
+        packet = self.news(s, f, rng)
+        alpha = float(self.alpha)
         q = await self.mean(packet, f)
         mean = s.mean + alpha * self.share(f) * q
         return KnownState(s.x - self.eta * (s.mean + q), s.known + alpha * packet.dense, mean)

@@ -80,6 +80,7 @@ def _constants(setting: Setting) -> tuple[float, float, float, float]:
     assert setting.L is not None
     assert setting.mu is not None
     total = float(setting.rates.sum())
-    mu_g, r_max = 1 / (setting.chi1 * total), 2 * setting.chi2 * total
+    mu_g = 1 / (setting.chi1 * total)
+    r_max = 2 * setting.chi2 * total
     eta = math.sqrt(mu_g / r_max * setting.mu / setting.L)
     return eta, setting.mu / (2 * r_max), math.sqrt(setting.L * setting.mu / (2 * mu_g * r_max)), total

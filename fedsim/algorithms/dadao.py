@@ -149,7 +149,9 @@ class DADAO(DynamicsAlgorithm):
         return head + tuple(Constant(n, float(field_values(self)[n]), self._formula(n, setting)) for n in FORMULAS)
 
     def _formula(self, name: str, setting: Setting) -> str:
-        return FORMULAS[name] if self._is_derived(name, setting) else "from the scenario"
+        if self._is_derived(name, setting):
+            return FORMULAS[name]
+        return "from the scenario"
 
     def _is_derived(self, name: str, setting: Setting) -> bool:
         """Return whether a constant has the value that the theory derives, given nu."""
@@ -202,7 +204,9 @@ def theory(setting: Setting, nu: float | Auto = "auto") -> dict[str, float]:
     L must be known. If nu is `auto`, mu > 0 must be known, too.
     """
     assert setting.L is not None
-    L, nu, c = setting.L, (setting.mu or 0.0) / 2 if nu == "auto" else float(nu), slowdown(setting)
+    L = setting.L
+    nu = (setting.mu or 0.0) / 2 if nu == "auto" else float(nu)
+    c = slowdown(setting)
     root = math.sqrt(nu / L)
     return {
         "nu": nu,

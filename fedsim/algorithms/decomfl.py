@@ -88,12 +88,15 @@ class DeComFL(SyncAlgorithm):
             await Serve(None, lambda *_: (Packed(lambda slopes: slopes, (mask.to(s.x.dtype), mask)), None))
         shape = self.local_steps, self.directions, s.x.shape[1]
         directions = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
-        x, slopes = s.x.expand(len(f.nodes), -1), []
+        x = s.x.expand(len(f.nodes), -1)
+        slopes = []
         for z in directions:
             values = f.query(torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1), batch=f.sample(self.batch, rng))
             slopes.append(((values[:, 1:] - values[:, :1]) / self.mu).nan_to_num(0.0).to(x))
             x = self.step(x, slopes[-1], z, f)
-        x, means, missed = s.x, await Mean(torch.cat(slopes, dim=1)), s.missed + 1
+        x = s.x
+        means = await Mean(torch.cat(slopes, dim=1))
+        missed = s.missed + 1
         for mean, z in zip(means.split(self.directions, dim=1), directions, strict=True):
             x = self.step(x, mean, z, f)
         missed[0, clients] = 0

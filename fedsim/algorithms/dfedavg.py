@@ -53,7 +53,8 @@ class DFedAvg(SyncAlgorithm):
 
     async def round(self, s: ModelState, k: int, f: Oracle, rng: Draws) -> ModelState:
         """Run one round: K gradients, one mixing."""
-        u, v = s.x, 0.0
+        u = s.x
+        v = 0.0
         for _ in range(self.local_steps):
             v = self.momentum * v + f.gradient(u, self.batch, rng)
             u = f.take_pass().applied(u) - self.eta * v

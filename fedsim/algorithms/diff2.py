@@ -20,7 +20,8 @@ from fedsim.privacy.advisor import Advice, advise
 from fedsim.privacy.noise_multipliers import multipliers
 
 Share = Annotated[float, Field(gt=0, lt=1)]
-REFRESH, DIFFERENCE = Charge("refresh"), Charge("difference")
+REFRESH = Charge("refresh")
+DIFFERENCE = Charge("difference")
 
 
 @dataclass
@@ -130,8 +131,12 @@ class DIFF2GD(PrivateAlgorithm):
         p = setting.privacy
         if p is None or p.epsilon is None or not setting.rounds or self.clip_grad is None or self.clip_diff is None:
             return None
-        share = None if self.refresh_share == "auto" else float(self.refresh_share)
-        weight, eta = setting.unit_weight, float(self.eta)
+        if self.refresh_share == "auto":
+            share = None
+        else:
+            share = float(self.refresh_share)
+        weight = setting.unit_weight
+        eta = float(self.eta)
         part = 1 - self.local_part
         return advise(p, setting.rounds, setting.dim, weight, self.clip_grad, self.clip_diff, eta, share, part)
 

@@ -65,7 +65,8 @@ class DIFF2BVRLSGD(DIFF2GD):
 
     def plan(self, setting: Setting) -> tuple[Planned, ...]:
         """Return the planned releases: full gradients, differences, and those of the worker with most local steps."""
-        kinds, part = super().plan(setting), self.local_part
+        kinds = super().plan(setting)
+        part = self.local_part
         if self.local_steps == 1:
             return kinds
         rest = tuple(Planned(p.name, p.count, p.share * (1 - part), p.rate) for p in kinds)
@@ -85,7 +86,8 @@ class DIFF2BVRLSGD(DIFF2GD):
         self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, rng: Draws
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the last iterate of this round's worker, and a uniformly sampled one of its iterates."""
-        eta, shape = float(self.eta), (len(f.nodes), x.shape[1])
+        eta = float(self.eta)
+        shape = (len(f.nodes), x.shape[1])
         turn = np.arange(f.n) == k % f.n
         mine = torch.from_numpy(turn[f.nodes]).double()
         before, u = x.expand(shape), v.expand(shape)
@@ -95,10 +97,14 @@ class DIFF2BVRLSGD(DIFF2GD):
         for step, charge in enumerate(self.local_charges(k, f), start=2):
             weights = await Subsample(k, charge)
             moved = torch.linalg.vector_norm(y - before, dim=1, keepdim=True)
-            c3 = torch.full_like(moved, torch.inf) if self.clip_local is None else self.clip_local * moved
+            if self.clip_local is None:
+                c3 = torch.full_like(moved, torch.inf)
+            else:
+                c3 = self.clip_local * moved
             e = f.clipped(y, self._clip(c3), before=before, weights=weights, rows=turn)
             u = u + await Perturb(k, e, charge, c3)
-            before, y = y, y - eta * (u + f.regular_gradient(y))
+            before = y
+            y = y - eta * (u + f.regular_gradient(y))
             candidate = y if step == drawn else candidate
         last = await Sum(y, weight=mine)
         if self.returned == "last" or drawn == self.local_steps:

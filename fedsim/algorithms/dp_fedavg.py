@@ -87,14 +87,17 @@ class DPFedAvg(PrivateAlgorithm):
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.bool_] | None:
         """Register the release of this round, then sample the participating clients in secret."""
         await Spend(k, (self._charge,))
-        return (await Subsample(k, self._charge, "workers")) if self.client_rate < 1 else None
+        if self.client_rate < 1:
+            return await Subsample(k, self._charge, "workers")
+        return None
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Run the clients' local steps, then move the server's model by the private mean of the changes."""
         y = s.x.expand(len(f.nodes), -1)
         for _ in range(self.local_steps):
             y = y - self.eta * f.own(f.gradient(y, self.batch, rng))
-        change, most = y - s.x, radius(self.clip_model)
+        change = y - s.x
+        most = radius(self.clip_model)
         if self.clip_model is not None:
             change = _clipped(change, most)
         return ServerState(s.x + self.server_eta * await Release(k, change / self.client_rate, self._charge, most))

@@ -129,7 +129,10 @@ class DProxSGT(WithUpdateRule):
         resolved = super().resolve(setting)
         if self.gossip != 1:  # mixing twice with the same random matching has no further effect
             setting.require(f"{self.kind} with several mixings per exchange", "fixed mixing")
-        rounds = math.ceil(1.0 / setting.mixing_gap - 1e-9) if self.gossip == "auto" else self.gossip
+        if self.gossip == "auto":
+            rounds = math.ceil(1.0 / setting.mixing_gap - 1e-9)
+        else:
+            rounds = self.gossip
         return resolved.derived(gossip=rounds, estimator=self.estimator.resolve(setting, self.batch))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackedState:
@@ -239,5 +242,8 @@ def nonzeros(half: torch.Tensor, x: torch.Tensor, f: Oracle) -> dict[str, torch.
 
 def step_constants(eta: float, setting: Setting) -> tuple[Constant, ...]:
     """Return the step size and `rho = ||W - J||`, or the average contraction of a round for time-varying W."""
-    formula = "contraction of a round, on average" if setting.mixing_changes else "||W - J||_2"
+    if setting.mixing_changes:
+        formula = "contraction of a round, on average"
+    else:
+        formula = "||W - J||_2"
     return Constant("eta", eta, "from the scenario"), Constant("rho", 1.0 - setting.mixing_gap, formula)

@@ -63,7 +63,9 @@ class DualDiffusion(SyncAlgorithm):
         return State(x0, x0[:, f.part("y")])
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        x, y, z = f.part("x"), f.part("y"), s.x.clone()
+        x = f.part("x")
+        y = f.part("y")
+        z = s.x.clone()
         z[:, x] -= self.primal * f.gradient(s.x)[:, x]
         # The operator has the negative gradient of a maximised part.
         psi = z[:, y] - self.dual * f.gradient(z)[:, y]

@@ -69,7 +69,10 @@ class FiniteDifferences:
         u = self.along(rng, purpose, x.shape[1])
         points = f.inside(torch.cat([x[:, None].double(), x[:, None].double() + self.smoothing * u], dim=1))
         y = f.query(points, batch=batch)
-        scale = x.shape[1] if self.kind in ("sphere", "coordinate") else 1
+        if self.kind in ("sphere", "coordinate"):
+            scale = x.shape[1]
+        else:
+            scale = 1
         slopes = (y[:, 1:] - y[:, :1]) * (scale / (self.smoothing * self.directions))
         known = ~slopes.isnan()
         slopes = torch.where(known, slopes, 0.0) * (self.directions / known.sum(dim=1, keepdim=True).clamp(min=1))
@@ -85,7 +88,9 @@ class FiniteDifferences:
         if self.kind == "sphere":
             return u / u.norm(dim=2, keepdim=True)
         if self.kind == "orthonormal":
-            return torch.stack([_orthonormal(row) for row in u]) if len(u) else u
+            if not len(u):
+                return u
+            return torch.stack([_orthonormal(row) for row in u])
         return u
 
     def _coordinates(self, keys: torch.Tensor) -> torch.Tensor:

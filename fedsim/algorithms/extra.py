@@ -67,7 +67,9 @@ class Extra(BoundedStep):
 
     def largest_step(self, setting: Setting) -> float | None:
         eigenvalues = setting.mixing_eigenvalues
-        return None if setting.L is None or eigenvalues is None else (1.0 + eigenvalues[0]) / setting.L
+        if setting.L is None or eigenvalues is None:
+            return None
+        return (1.0 + eigenvalues[0]) / setting.L
 
     async def round(self, s: ExtraState, k: int, f: Oracle, rng: Draws) -> ExtraState:
         """Run one round: one gradient, one mixing."""
@@ -139,7 +141,9 @@ class ExactDiffusion(BoundedStep):
         return super().resolve(setting)
 
     def largest_step(self, setting: Setting) -> float | None:
-        return None if setting.L is None or setting.mixing_eigenvalues is None else 2.0 / setting.L
+        if setting.L is None or setting.mixing_eigenvalues is None:
+            return None
+        return 2.0 / setting.L
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> DiffusionState:
         return DiffusionState(x0, x0, x0, self.estimator.start(f, x0))

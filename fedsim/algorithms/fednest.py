@@ -75,7 +75,8 @@ class FedNest(SyncAlgorithm):
         self, f: Oracle, z: torch.Tensor, part: slice, direction: torch.Tensor, step: float, rng: Draws
     ) -> torch.Tensor:
         """Return the point z after corrected local steps in one part, and their mean."""
-        local, z = z.repeat(len(f.nodes), 1), z.clone()
+        local = z.repeat(len(f.nodes), 1)
+        z = z.clone()
         for _ in range(self.local_steps):
             batch = f.sample(self.batch, rng)
             local[:, part] -= step * ((f.gradient(local, batch) - f.gradient(z, batch))[:, part] + direction)
@@ -83,10 +84,14 @@ class FedNest(SyncAlgorithm):
         return z
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        inner, x, y, z = f.of("inner"), f.part("x"), f.part("y"), s.x
+        inner = f.of("inner")
+        x = f.part("x")
+        y = f.part("y")
+        z = s.x
         for _ in range(self.inner_rounds):
             z = await self.descended(inner, z, y, await Mean(inner.gradient(z, self.batch, rng)[:, y]), self.beta, rng)
-        direct, term = f.gradient(z, self.batch, rng), torch.zeros_like(z)
+        direct = f.gradient(z, self.batch, rng)
+        term = torch.zeros_like(z)
         term[:, y] = await Mean(direct[:, y]) / self.smoothness
         p = term.clone()
         for _ in range(self.terms - 1):

@@ -21,7 +21,8 @@ class State:
 
 def trusted_mean(changes: torch.Tensor, _: Any) -> tuple[torch.Tensor, None]:
     """Return the mean of the clients' changes, scaled to the length of the server's, which is the first row."""
-    changes, tiny = changes.nan_to_num(0.0, 0.0, 0.0), torch.finfo(changes.dtype).tiny
+    changes = changes.nan_to_num(0.0, 0.0, 0.0)
+    tiny = torch.finfo(changes.dtype).tiny
     norms = changes.norm(dim=1, keepdim=True)
     units = changes / norms.clamp(min=tiny)
     trust = (units[1:] * units[0]).sum(dim=1, keepdim=True).relu()

@@ -290,7 +290,10 @@ class FZooS(Federated):
         moments = self.optimiser.start(x)
         if self.repeat_query:
             clients.ask(x[:, None])
-        phi = self._features(s, x.shape[1]) if k > 0 and self.gamma != 0.0 else None
+        if k > 0 and self.gamma != 0.0:
+            phi = self._features(s, x.shape[1])
+        else:
+            phi = None
         for t in range(self.local_steps):
             x, moments = self.optimiser(x, self._directions(s, t, x, clients, phi), moments, t)
             x = f.inside(x) if self.clip else x
@@ -347,7 +350,10 @@ class FZooS(Federated):
         likelihoods = self._likelihoods(clients, x)
         mean = await self.mean(torch.cat([x, additional, likelihoods], dim=1).to(s.x.dtype), f)
         to, others, joint = mean.split([part.shape[1] for part in (x, additional, likelihoods)], dim=1)
-        scale = torch.full_like(s.scale, best(joint[0].double(), x.shape[1])) if self.length_scale == "fit" else s.scale
+        if self.length_scale == "fit":
+            scale = torch.full_like(s.scale, best(joint[0].double(), x.shape[1]))
+        else:
+            scale = s.scale
         return await self.guarded(to.clone(), s.x, f), scale, others
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
@@ -370,10 +376,17 @@ class FZooS(Federated):
     ) -> torch.Tensor:
         """Return the additional queries around `centre [rows, dim]`, `[rows, count, dim]`."""
         at_server = purpose.startswith("server")
-        many, keep = (self.server_candidates, self.server_active) if at_server else (self.candidates, self.active)
+        if at_server:
+            many = self.server_candidates
+            keep = self.server_active
+        else:
+            many = self.candidates
+            keep = self.active
         many = many if self.selection == "trace" else keep
         drawn = self._around(centre, radius, rng.uniform(purpose, many * centre.shape[1]), f)
-        return clients.most_uncertain(centre, drawn, keep) if self.selection == "trace" else drawn
+        if self.selection == "trace":
+            return clients.most_uncertain(centre, drawn, keep)
+        return drawn
 
     def _around(
         self, centre: torch.Tensor, radius: torch.Tensor | float, uniform: torch.Tensor, f: Oracle
@@ -387,12 +400,16 @@ class FZooS(Federated):
         self, centre: torch.Tensor, s: FZooSState, scale: torch.Tensor, clients: Clients
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the feature weights `[rows, M]` for the clients' queries around `centre`, and the length scales."""
-        wide = scale if self.feature_scale is None else torch.full_like(scale, self.feature_scale)
+        if self.feature_scale is None:
+            wide = scale
+        else:
+            wide = torch.full_like(scale, self.feature_scale)
         phi = self._features(s, centre.shape[1])
 
         def weights(row: int, history: History) -> torch.Tensor:
             points, values, spread, noise = history.normalised(centre[row], self.feature_window)
-            noise = noise if self.feature_noise is None else self.feature_noise
+            if self.feature_noise is not None:
+                noise = self.feature_noise
             own, raised = phi.weights(points, values, float(wide[row]), noise)
             history.raised += raised
             return own * spread

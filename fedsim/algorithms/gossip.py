@@ -134,5 +134,6 @@ class AcceleratedGossip(_Averaging):
 
 def momentum(setting: Setting) -> dict[str, float]:
     """Return `eta, alpha, alpha_t` of A2CiD2, Prop. 3.6, for the Laplacian of the actual rates."""
-    chi1, chi2 = setting.chi1, setting.chi2
+    chi1 = setting.chi1
+    chi2 = setting.chi2
     return {"eta": 1 / (2 * math.sqrt(chi1 * chi2)), "alpha": 0.5, "alpha_t": math.sqrt(chi1 / chi2) / 2}

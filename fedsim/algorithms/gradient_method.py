@@ -85,5 +85,8 @@ class BoundedStep(GradientMethod):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step size and its theoretical bound."""
         largest = self.largest_step(setting)
-        theory = () if largest is None else (Constant("largest eta from theory", largest, self.bound),)
+        if largest is None:
+            theory = ()
+        else:
+            theory = (Constant("largest eta from theory", largest, self.bound),)
         return Constant("eta", self.step, "by default half of the largest step size from theory"), *theory

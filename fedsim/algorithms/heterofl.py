@@ -27,11 +27,14 @@ class State:
 def factors(shapes: list[list[int]], rate: float) -> torch.Tensor:
     """Return the factor of each parameter in a submodel: 0 outside of it, 1 in its last layer, otherwise 1 / rate."""
     last = max(place for place, shape in enumerate(shapes) if len(shape) > 1)
-    parts, kept, units = [torch.zeros(shape, dtype=torch.float64) for shape in shapes], 1, 1
+    parts = [torch.zeros(shape, dtype=torch.float64) for shape in shapes]
+    kept = 1
+    units = 1
     for place, part in enumerate(parts):
         if part.dim() > 1:
             # After a convolution, a layer may have several inputs for each channel.
-            inputs, units = kept * part.shape[1] // units, len(part)
+            inputs = kept * part.shape[1] // units
+            units = len(part)
             kept = units if place == last else math.ceil(rate * units)
             part = part[:, :inputs]
         part[:kept] = 1.0 if place >= last else 1 / rate
@@ -89,9 +92,9 @@ class HeteroFL(SyncAlgorithm):
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64]:
         size = self.participants or n
-        return (
-            (k * size + np.arange(size)) % n if self.order == "turns" else rng.shared("clients").permutation(n)[:size]
-        )
+        if self.order == "turns":
+            return (k * size + np.arange(size)) % n
+        return rng.shared("clients").permutation(n)[:size]
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
         return State(x0[:1])

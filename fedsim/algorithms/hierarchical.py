@@ -77,7 +77,8 @@ class HierarchicalFedAvg(SyncAlgorithm):
         return State(x0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        x, servers = s.x, f.nodes - f.nodes % self.group
+        x = s.x
+        servers = f.nodes - f.nodes % self.group
         for _ in range(self.local_steps):
             x = x - self.eta * f.gradient(x, self.batch, rng)
         at_edge = await Route(x, servers, np.arange(len(x)))

@@ -72,7 +72,10 @@ class IFCA(Personalised):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ClusterState:
         x = await self.begin(x0, f)
         noise = torch.from_numpy(rng.shared("clusters").normal(0, self.spread, (self.clusters, x.shape[1]))).to(x)
-        starts = x + noise if self.starts is None else x.new_tensor(self.starts)
+        if self.starts is None:
+            starts = x + noise
+        else:
+            starts = x.new_tensor(self.starts)
         return ClusterState(torch.cat([starts, f.initial_buffers.to(x).expand(self.clusters, -1)], dim=1)[None])
 
     def chosen(self, s: ClusterState, f: Oracle) -> torch.Tensor:

@@ -94,7 +94,9 @@ class LEAD(GradientMethod):
             return fitted.derived(**automatic)
         if self.gamma == "auto":
             fitted = fitted.derived(gamma=stable_gamma(omega, self.step, setting))
-        return fitted if self.alpha != "auto" else fitted.derived(alpha=min(0.5, 1 / (1 + omega)))
+        if self.alpha != "auto":
+            return fitted
+        return fitted.derived(alpha=min(0.5, 1 / (1 + omega)))
 
     def scheduled(self, rounds: int, setting: Setting) -> Self:
         """Compute gamma from the smallest step size of a schedule, because larger steps allow a larger gamma."""
@@ -103,7 +105,9 @@ class LEAD(GradientMethod):
             return fitted
         least = min(fitted.in_round(k).step for k in range(rounds))
         omega = self.compress.usual_omega(fitted._sizes)
-        return fitted if omega is None else fitted.derived(gamma=stable_gamma(omega, least, setting))
+        if omega is None:
+            return fitted
+        return fitted.derived(gamma=stable_gamma(omega, least, setting))
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step sizes and the quality of the compressor."""
@@ -139,13 +143,15 @@ class LEAD(GradientMethod):
 
     async def round(self, s: LeadState, k: int, f: Oracle, rng: Draws) -> LeadState:
         """Run one round: one gradient, one compressed mixing."""
-        gamma, alpha = float(self.gamma), float(self.alpha)
+        gamma = float(self.gamma)
+        alpha = float(self.alpha)
         g, memory = self.estimator(f, s.x, s.memory, k + 1, self.batch, rng)
         packet = compressed(self.compress, s.x - self.step * (g + s.d) - s.h, rng, "lead", self._sizes)
         mixed = await Mix(packet)
         apart = s.h - s.hw + packet.dense - mixed
         d = s.d + gamma / (2 * self.step) * apart
-        h, hw = s.h + alpha * packet.dense, s.hw + alpha * mixed
+        h = s.h + alpha * packet.dense
+        hw = s.hw + alpha * mixed
         return LeadState(s.x - self.step * (g + d), d, h, hw, memory)
 
 
@@ -154,7 +160,10 @@ def stable_gamma(omega: float, eta: float, setting: Setting) -> float:
 
     def largest(b: float) -> float:
         e = eta * (setting.mu or 0.0) * (2 - eta * (setting.mu or 0.0))
-        theorem = min(2 / ((3 * omega + 1) * b), 2 * e / ((2 - e) * omega * b)) if 0 < e < 2 else 0.0
+        if 0 < e < 2:
+            theorem = min(2 / ((3 * omega + 1) * b), 2 * e / ((2 - e) * omega * b))
+        else:
+            theorem = 0.0
         return min(1.0, max(theorem, 3 / (b * omega * (2 + omega) ** 2)))
 
     # Fine compressors do not need the eigenvalues, which are expensive to compute for large graphs.

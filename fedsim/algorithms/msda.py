@@ -79,7 +79,8 @@ class MSDA(SyncAlgorithm):
         assert setting.L is not None
         assert setting.mu is not None
         chebyshev = _coefficients(*setting.laplacian_eigenvalues, len(setting.edges))
-        q, root = chebyshev.q, math.sqrt(setting.L / setting.mu)
+        q = chebyshev.q
+        root = math.sqrt(setting.L / setting.mu)
         eta = setting.mu * (1 + q**2) / (1 + q) ** 2
         m = ((1 + q) * root - 1 + q) / ((1 + q) * root + 1 - q)
         return self.derived(_chebyshev=chebyshev, _eta=eta, _m=m)
@@ -116,7 +117,8 @@ class MSDA(SyncAlgorithm):
         if math.isinf(c.c2):  # all positive eigenvalues are equal: I - c3 W is the average itself
             return c.c3 / c.scale * (await Mix(x, "laplacian"))
         a_before, a = 1.0, c.c2
-        before, now = x, c.c2 * (x - c.c3 / c.scale * (await Mix(x, "laplacian")))
+        before = x
+        now = c.c2 * (x - c.c3 / c.scale * (await Mix(x, "laplacian")))
         for _ in range(c.K - 1):
             a_before, a = a, 2 * c.c2 * a - a_before
             mixed = now - c.c3 / c.scale * (await Mix(now, "laplacian"))

@@ -120,14 +120,20 @@ class SGD(_Rule):
         if moments is None and not self.weight_decay:
             return descended(x, g, step, reuse), None
         after = _rows_for(x, g, reuse)
-        buffers = moments if reuse or moments is None else moments.new_empty(len(after), *moments.shape[1:])
+        if reuse or moments is None:
+            buffers = moments
+        else:
+            buffers = moments.new_empty(len(after), *moments.shape[1:])
         for part in parts(after):
             point, direction = x[:, part], g[:, part]
             if self.weight_decay:
                 direction = direction + self.weight_decay * point
             if moments is not None and buffers is not None:
                 buffer = torch.add(self.momentum * moments[:, 0, part], direction, out=buffers[:, 0, part])
-                direction = direction + self.momentum * buffer if self.nesterov else buffer
+                if self.nesterov:
+                    direction = direction + self.momentum * buffer
+                else:
+                    direction = buffer
             torch.sub(point, step * direction, out=after[:, part])
         return after, buffers
 
@@ -174,7 +180,8 @@ class Adam(_Rule):
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
-        step, missing = _warmed_up(step, self.warm_up_steps, k, x), _bias_corrections(self, k, x)
+        step = _warmed_up(step, self.warm_up_steps, k, x)
+        missing = _bias_corrections(self, k, x)
         after = _rows_for(x, moments[:, 0], reuse)
         new = moments if reuse else moments.new_empty(moments.shape)
         for part in parts(after):
@@ -257,7 +264,8 @@ class Muon(_Rule):
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
-        step, dim = _warmed_up(step, self.warm_up_steps, k, x), x.shape[1]
+        step = _warmed_up(step, self.warm_up_steps, k, x)
+        dim = x.shape[1]
         after = _rows_for(x, moments[:, 0, :dim], reuse)
         new = moments if reuse else moments.new_empty(moments.shape)
         for begin, rows, columns in self._matrices:
@@ -273,7 +281,8 @@ class Muon(_Rule):
             if self.weight_decay:
                 point = point - step * self.weight_decay * point
             torch.sub(point, 0.2 * max(rows, columns) ** 0.5 * step * change, out=after[:, part])
-        place, missing = dim, _bias_corrections(self, k, x)
+        place = dim
+        missing = _bias_corrections(self, k, x)
         for other in self._others(dim):
             for part in parts(x[:, other]):
                 here = slice(other.start + part.start, other.start + part.stop)
@@ -379,12 +388,17 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
     Raises:
         InputError: the problem has no such tensors.
     """
-    places: dict[str, Any] = {"_skipped": problem.skipped_tensors} if problem.skipped_tensors else {}
+    places: dict[str, Any]
+    if problem.skipped_tensors:
+        places = {"_skipped": problem.skipped_tensors}
+    else:
+        places = {}
     if isinstance(optimiser, Adam) and problem.skips_vary:
         places["_counts"] = True
     if isinstance(optimiser, Muon):
         places["_matrices"] = tuple(problem.hidden_matrices)
-        begins, chosen = accumulate(problem.tensor_sizes, initial=0), {begin for begin, _, _ in places["_matrices"]}
+        begins = accumulate(problem.tensor_sizes, initial=0)
+        chosen = {begin for begin, _, _ in places["_matrices"]}
         places["_names"] = tuple(name for name, at in zip(problem.tensor_names, begins, strict=False) if at in chosen)
         if not places["_matrices"]:
             raise InputError(
@@ -398,7 +412,9 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
                 f"algorithm.optimiser.decay_biases: got false, but problem {problem.kind!r} has no biases or norms. "
                 "Remove it"
             )
-    return with_fields(optimiser, **places) if places else optimiser
+    if not places:
+        return optimiser
+    return with_fields(optimiser, **places)
 
 
 def refitted(optimiser: AnyOptimiser, before: SGD | Adam | Muon) -> AnyOptimiser:
@@ -410,7 +426,9 @@ def with_step(optimiser: AnyOptimiser) -> AnyOptimiser:
     """Return the optimiser with a step size. The default of adam, adamw and muon is 0.01."""
     if optimiser.step is None and optimiser.kind == "sgd":
         raise ValueError("step is missing. Set a step size")
-    return optimiser if optimiser.step is not None else replace(optimiser, step=0.01)
+    if optimiser.step is not None:
+        return optimiser
+    return replace(optimiser, step=0.01)
 
 
 def _without_step(optimiser: AnyOptimiser) -> AnyOptimiser:

@@ -83,7 +83,8 @@ class OwnClient(WithServer):
         done = f.delegate(self._work, s.x, self.report)
         mean = await Mean(torch.cat([done.rows, done.metrics.to(done.rows)], dim=1), done.samples)
         dim = s.x.shape[1]
-        to, moments = mean[:, :dim].clone(), s.moments
+        to = mean[:, :dim].clone()
+        moments = s.moments
         if self.server is not None:
             to, moments = moved_towards(self.server, s.x, to, moments, k)
         return OwnState(to, moments, mean[:, dim:].double())

@@ -75,7 +75,9 @@ class PrivateAlgorithm(SyncAlgorithm):
         """Return the counts that reveal how many records or workers were sampled (call it on a resolved instance)."""
         if all(kind.rate == 1 for kind in self.plan(setting)):
             return ()
-        return ("samples",) if self.unit == "record" else ("gradients", "samples", *TRAFFIC)
+        if self.unit == "record":
+            return ("samples",)
+        return ("gradients", "samples", *TRAFFIC)
 
     async def begin(self, x0: torch.Tensor) -> torch.Tensor:
         """Return the server's first point `[1, dim]`: the common start, or the mean of the workers' starts."""
@@ -88,7 +90,8 @@ class PrivateAlgorithm(SyncAlgorithm):
         if p is None:
             return (weight,)
         plan = self.plan(setting)
-        z, counts = multipliers(p, plan), {kind.name: kind.count for kind in plan}
+        z = multipliers(p, plan)
+        counts = {kind.name: kind.count for kind in plan}
         how = "from the scenario"
         if p.epsilon is not None:
             how = f"as epsilon = {p.epsilon:g} needs ({p.calibration} calibration)"
@@ -106,11 +109,21 @@ class PrivateAlgorithm(SyncAlgorithm):
             return ("no privacy section: no noise is added, and the run is not differentially private",)
         found = []
         if setting.privacy.relation == "add_remove":
-            sizes = "number of workers" if self.unit == "user" else "numbers of records"
+            if self.unit == "user":
+                sizes = "number of workers"
+            else:
+                sizes = "numbers of records"
             found.append(f"add_remove: sums are divided by the {sizes}, which therefore count as public")
-        units, delta = setting.n if self.unit == "user" else int(setting.records.sum()), setting.privacy.delta
+        if self.unit == "user":
+            units = setting.n
+        else:
+            units = int(setting.records.sum())
+        delta = setting.privacy.delta
         if units and delta >= 1 / units:
-            what = "all data of one worker" if self.unit == "user" else "one record"
+            if self.unit == "user":
+                what = "all data of one worker"
+            else:
+                what = "one record"
             found.append(
                 f"privacy.delta = {delta:g} is too large: even publishing {what}, sampled at random from {units:,},"
                 f" would satisfy it. Use much less than 1/{units} = {1 / units:.2g}"

@@ -60,7 +60,8 @@ class DPGD(PrivateAlgorithm):
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Take one step along the private gradient."""
-        charge, c = self.charge, radius(self.clip_grad)
+        charge = self.charge
+        c = radius(self.clip_grad)
         await Spend(k, (charge,))
         weights = await Subsample(k, charge) if charge.rate < 1 else None
         v = await Release(k, f.clipped(s.x, Clip(c, self.clipping == "per_layer"), weights=weights), charge, c)
@@ -165,10 +166,12 @@ class DPSRM(PrivateAlgorithm):
 
     async def round(self, s: MomentumState, k: int, f: Oracle, rng: Draws) -> MomentumState:
         """Correct the estimate, then take one step along it."""
-        charge, a = Charge("gradient", rate=self.batch_rate), 1.0 if k == 0 else self.momentum
+        charge = Charge("gradient", rate=self.batch_rate)
+        a = 1.0 if k == 0 else self.momentum
         await Spend(k, (charge,))
         weights = await Subsample(k, charge)
-        layered, at_most = self.clipping == "per_layer", a * radius(self.clip_grad)
+        layered = self.clipping == "per_layer"
+        at_most = a * radius(self.clip_grad)
         g = a * f.clipped(s.x, Clip(radius(self.clip_grad), layered), weights=weights)
         if a < 1:
             c2 = radius(self.clip_diff, float(torch.linalg.vector_norm(s.x - s.x_before)))

@@ -30,7 +30,10 @@ class OnFeatures(Personalised):
 
     def resolve(self, setting: Setting) -> Self:
         """Find the head. Raise an error if the problem is no network, or if it has no such layer."""
-        head = setting.problem.tensor_names[-1].rpartition(".")[0] if self.head is None else self.head
+        if self.head is None:
+            head = setting.problem.tensor_names[-1].rpartition(".")[0]
+        else:
+            head = self.head
         setting.problem.mask([head or "*"], "algorithm.head")
         return super().resolve(setting).derived(head=head)
 
@@ -154,7 +157,10 @@ class FedProto(OnFeatures):
         return PrototypeState(x0)
 
     async def round(self, s: PrototypeState, k: int, f: Oracle, rng: Draws) -> PrototypeState:
-        loss = {} if s.prototypes is None else {"loss": self.loss, "given": (s.prototypes,)}
+        if s.prototypes is None:
+            loss = {}
+        else:
+            loss = {"loss": self.loss, "given": (s.prototypes,)}
         own = self.train(s.own, k, f, rng, direction=lambda f, x: self.gradient(f, x, self.batch, **loss)).x
         sums = f.statistic(self.sums, own)
         total = (await Sum((sums / sums[..., -1:].clamp(min=1)).flatten(1))).reshape(1, *sums.shape[1:])
@@ -165,14 +171,14 @@ class FedProto(OnFeatures):
         """Return the clients' models. `-mean((z - c)^2)` is linear in z, apart from a term that all classes share."""
         if self.predict == "head" or s.prototypes is None:
             return s.own
-        x, centres, is_known = s.own.clone(), s.prototypes[0, :, :-1], s.prototypes[0, :, -1] > 0
+        x = s.own.clone()
+        centres = s.prototypes[0, :, :-1]
+        is_known = s.prototypes[0, :, -1] > 0
         weight, bias = map(f.part, self.of_head("weight", "bias"))
         if bias.stop - bias.start != len(centres) or weight.stop - weight.start != centres.numel():
             raise InputError("algorithm.predict: nearest needs a linear head with one output for each class")
-        x[:, weight], x[:, bias] = (
-            2 * centres.flatten() / centres.shape[1],
-            -centres.square().mean(1).where(is_known, FAR),
-        )
+        x[:, weight] = 2 * centres.flatten() / centres.shape[1]
+        x[:, bias] = -centres.square().mean(1).where(is_known, FAR)
         return x
 
     def models(self) -> Mapping[str, Model]:

@@ -48,7 +48,8 @@ class Adaptive:
     def __call__(self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: int) -> tuple[torch.Tensor, Moments]:
         """Return the server's next point `[1, dim]` and the new moments, for `g = -D`."""
         assert moments is not None
-        v, square = moments[:, 1], g * g
+        v = moments[:, 1]
+        square = g * g
         m = self.beta1 * moments[:, 0] + (1.0 - self.beta1) * g
         if self.kind == "adagrad":
             v = v + square
@@ -66,7 +67,8 @@ def moved_towards(
     if x.shape[1] <= PART:
         return optimiser(x, x - to, moments, k)
     # Every part needs little memory for intermediate results.
-    new, after = torch.empty_like(x), None if moments is None else torch.empty_like(moments)
+    new = torch.empty_like(x)
+    after = None if moments is None else torch.empty_like(moments)
     for part in parts(x):
         own = None if moments is None else moments[..., part]
         new[:, part], own = optimiser(x[:, part], x[:, part] - to[:, part], own, k)

@@ -91,7 +91,10 @@ class AllReduceSGD(SyncAlgorithm):
         # All rows are equal, so the optimiser computes only the first one.
         first = None if s.moments is None else s.moments[:1]
         x, moments = self.optimiser(s.x[:1], mean, first, k, self.eta)
-        moments = None if moments is None else moments.expand(len(g), -1, -1)
+        if moments is None:
+            moments = None
+        else:
+            moments = moments.expand(len(g), -1, -1)
         return ModelState(f.prox(x.expand_as(g).clone(), self.eta), moments)
 
 
@@ -144,8 +147,12 @@ class DecentralizedSGD(WithUpdateRule):
     async def round(self, s: HalfState, k: int, f: Oracle, rng: Draws) -> HalfState:
         """Run one round: one gradient, one mixing."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
-        mix_first, last = self.order == "mix_first", f.take_pass()
-        x = await Mix(last.applied(s.x)) if mix_first else last.applied(s.x)
+        mix_first = self.order == "mix_first"
+        last = f.take_pass()
+        if mix_first:
+            x = await Mix(last.applied(s.x))
+        else:
+            x = last.applied(s.x)
         x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last.missing)
         half = f.prox(x, self.eta)
         return HalfState(half if mix_first else await Mix(half), half, moments)
@@ -221,7 +228,8 @@ class Deepstorm(SyncAlgorithm):
         """Run one round: two gradients on one batch, two mixings."""
         x = f.prox(await Mix(s.x) - self.eta * s.y, self.eta)
         batch = f.sample(self.batch, rng)
-        old, new = clipped(f.gradient(s.x, batch), self.clip), clipped(f.gradient(x, batch), self.clip)
+        old = clipped(f.gradient(s.x, batch), self.clip)
+        new = clipped(f.gradient(x, batch), self.clip)
         d = (1.0 - self.beta) * (s.d - old) + new
         return DeepstormState(x, await Mix(s.y + d - s.d), d)
 

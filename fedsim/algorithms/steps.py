@@ -15,7 +15,9 @@ def clipped(g: torch.Tensor, limit: float | None) -> torch.Tensor:
         return g
     norm = squares(g).sqrt()
     factor = torch.where(norm > limit, limit / norm, torch.ones_like(norm))
-    return g if bool((factor == 1).all()) else g * factor[:, None].to(g.dtype)
+    if bool((factor == 1).all()):
+        return g
+    return g * factor[:, None].to(g.dtype)
 
 
 def quality_constants(quality: Quality, of: str = "") -> tuple[Constant, ...]:

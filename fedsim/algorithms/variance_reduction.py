@@ -102,7 +102,8 @@ class SAGA(_Estimator):
         rows = torch.arange(len(x), device=x.device)
         for place in range(drawn.indices.shape[1]):
             one = drawn.indices[:, place : place + 1]
-            g, record = f.gradient(x, Minibatch(one, np.ones(one.shape))), torch.from_numpy(one[:, 0]).to(x.device)
+            g = f.gradient(x, Minibatch(one, np.ones(one.shape)))
+            record = torch.from_numpy(one[:, 0]).to(x.device)
             v += (g - memory[rows, record]) / drawn.indices.shape[1]
             new[:, -1] += (g - new[rows, record]) / _column(f.records, x)
             new[rows, record] = g

@@ -59,7 +59,8 @@ class Dynamics:
     node_clocks: bool = True
 
     def __post_init__(self) -> None:
-        k, counts = self.k, np.shape(self.gradient_jump)[:-1]
+        k = self.k
+        counts = np.shape(self.gradient_jump)[:-1]
         for name, shape in {
             "flow": (k, k), "point": (k,), "residual": (k,), "gradient_jump": (*counts, k), "message": (k,),
             "gossip_jump": (k,), "start": (k, 3), "output": (k,), "gradient_map": (*counts, k, k), "edge_jump": (k,),

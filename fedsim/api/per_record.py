@@ -56,7 +56,8 @@ class Explicit(Gradients):
     """Stored gradients `[m, dim]`, with the sizes of the tensor groups."""
 
     def __init__(self, gradients: torch.Tensor, sizes: list[int]) -> None:
-        self.gradients, self._sizes = gradients, sizes
+        self.gradients = gradients
+        self._sizes = sizes
 
     def squared_norms(self) -> torch.Tensor:
         """Return `[m, groups]`, summed in double precision."""
@@ -95,9 +96,13 @@ class ModuleRecords:
         dtype: torch.dtype = torch.float64,
         together: bool = True,
     ) -> None:
-        self._records, self._sizes = records, sizes
+        self._records = records
+        self._sizes = sizes
         one = grad(loss)
-        self._gradients = vmap(one, in_dims=(None, 0, 0), randomness="error") if together else _each(one)
+        if together:
+            self._gradients = vmap(one, in_dims=(None, 0, 0), randomness="error")
+        else:
+            self._gradients = _each(one)
         self.chunk = max(1, CHUNK_BYTES // (sum(sizes) * dtype.itemsize))
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Explicit:

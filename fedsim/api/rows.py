@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
+from fedsim.system.kernels import njit
 
 
 def repeated(row: torch.Tensor, count: int) -> torch.Tensor:
@@ -27,12 +27,16 @@ def alike(rows: torch.Tensor) -> bool:
 def separate(rows: torch.Tensor) -> torch.Tensor:
     """Return contiguous rows that are all stored, so that each one can change. See `alike`."""
     # `contiguous` would return a single row unchanged.
-    return rows.clone(memory_format=torch.contiguous_format) if alike(rows) else rows.contiguous()
+    if not alike(rows):
+        return rows.contiguous()
+    return rows.clone(memory_format=torch.contiguous_format)
 
 
 def moved(rows: torch.Tensor, device: torch.device | str) -> torch.Tensor:
     """Return the rows on a device. A single row that represents all rows is copied only once."""
-    return repeated(rows[:1].to(device), len(rows)) if alike(rows) else rows.to(device)
+    if not alike(rows):
+        return rows.to(device)
+    return repeated(rows[:1].to(device), len(rows))
 
 
 PART = 1 << 17  # numbers of rows that are computed at a time, so that intermediate results fit into a cache
@@ -50,7 +54,8 @@ def parts(rows: torch.Tensor) -> Iterator[slice]:
 
 def joined(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the rows of all blocks, `[rows, ...]`. This is a view if they are already next to each other in memory."""
-    first, place = blocks[0], blocks[0].data_ptr()
+    first = blocks[0]
+    place = blocks[0].data_ptr()
     if len(blocks) == 1 and first.is_contiguous() and not alike(first):
         return first
     for part in blocks:
@@ -68,7 +73,10 @@ def sums(values):  # pragma: no cover - compiled
     """Return the sum of each row of `[rows, dim]`, in four lanes, in double precision."""
     out = np.empty(values.shape[0], np.float64)
     for row in range(values.shape[0]):
-        a, b, c, d = 0.0, 0.0, 0.0, 0.0
+        a = 0.0
+        b = 0.0
+        c = 0.0
+        d = 0.0
         k = 0
         while k + 4 <= values.shape[1]:
             a += values[row, k]
@@ -85,17 +93,25 @@ def sums(values):  # pragma: no cover - compiled
 
 @njit(inline="always")
 def _square(values, point, row, k):  # pragma: no cover - compiled
-    difference = np.float64(values[row, k]) - point[k] if len(point) else np.float64(values[row, k])
+    if len(point):
+        difference = np.float64(values[row, k]) - point[k]
+    else:
+        difference = np.float64(values[row, k])
     return difference * difference
 
 
 @njit(cache=True)
 def _square_sums(values, points):  # pragma: no cover - compiled
     """Return `sums((values - points) ** 2)` in double precision. Points without columns are the origin."""
-    out, dim = np.empty(values.shape[0], np.float64), points.shape[1] or values.shape[1]
+    out = np.empty(values.shape[0], np.float64)
+    dim = points.shape[1] or values.shape[1]
     for row in range(values.shape[0]):
-        a, b, c, d = 0.0, 0.0, 0.0, 0.0
-        k, point = 0, points[row % len(points)]
+        a = 0.0
+        b = 0.0
+        c = 0.0
+        d = 0.0
+        k = 0
+        point = points[row % len(points)]
         while k + 4 <= dim:
             a += _square(values, point, row, k)
             b += _square(values, point, row, k + 1)
@@ -121,7 +137,9 @@ def squares(values: torch.Tensor) -> torch.Tensor:
     """Return `||v_i||^2` of each row, float64 `[rows]`. Accelerators use the order of summation of torch."""
     if values.device.type != "cpu":
         # A rank may have no client in a round.
-        return torch.stack([(row.double() ** 2).sum() for row in values]) if len(values) else row_sums(values)
+        if not len(values):
+            return row_sums(values)
+        return torch.stack([(row.double() ** 2).sum() for row in values])
     return torch.from_numpy(_square_sums(values.detach().contiguous().numpy(), ORIGIN))
 
 
@@ -159,7 +177,9 @@ def descended(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool = False
     is_alike = is_large and x.dtype == g.dtype and x.shape == g.shape
     if not (is_alike and all(part.is_contiguous() and not part.requires_grad for part in (x, g))):
         change = step * g
-        return torch.sub(x, change, out=change) if change.shape == x.shape else x - change
+        if change.shape == x.shape:
+            return torch.sub(x, change, out=change)
+        return x - change
     out = x if reuse else torch.empty_like(x)
     a, b, c = (part.view(-1).numpy() for part in (x, g, out))
     _descend(a, b, a.dtype.type(step), c)

@@ -37,7 +37,9 @@ class Schedule(ABC):
         """Return the step size of round `k` in a run of `rounds` rounds. Later rounds keep the last value."""
         k = max(0, min(k, rounds - 1))
         rising = math.ceil(_round(self.warm_up, rounds))
-        return self.first * (k + 1) / rising if k < rising else self._after(k, rising, rounds)
+        if k < rising:
+            return self.first * (k + 1) / rising
+        return self._after(k, rising, rounds)
 
     @abstractmethod
     def _after(self, k: int, begin: int, end: int) -> float:
@@ -138,7 +140,9 @@ def _round(place: float, rounds: int) -> float:
 def _form(given: Any) -> str:
     if isinstance(given, dict | Schedule):
         return "schedule"
-    return "list" if isinstance(given, list | tuple | Listed) else "number"
+    if isinstance(given, list | tuple | Listed):
+        return "list"
+    return "number"
 
 
 if TYPE_CHECKING:

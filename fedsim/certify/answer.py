@@ -66,25 +66,40 @@ class Answer:
 
     def about(self, which: str) -> str:
         """Return a description of the problems, networks and starting points: `for every ...` or `for some ...`."""
-        networks = f" and {which} {self.case.networks}" if self.case.networks else ""
-        start = "a common start" if self.case.prepared.setting.common_start else "starts that differ between nodes"
+        if self.case.networks:
+            networks = f" and {which} {self.case.networks}"
+        else:
+            networks = ""
+        if self.case.prepared.setting.common_start:
+            start = "a common start"
+        else:
+            start = "starts that differ between nodes"
         return f"for {which} {self.case.problems}{networks}, from {start}"
 
     def as_dict(self, file: Path | None = None) -> dict[str, Any]:
         """Return the result as plain data for programs."""
-        case, kept = self.case, {name: field_values(self)[name] for name in ("speed", "found", "advice")}
-        proved = None if self.speed is None else case.contraction(self.speed)
+        case = self.case
+        kept = {name: field_values(self)[name] for name in ("speed", "found", "advice")}
+        if self.speed is None:
+            proved = None
+        else:
+            proved = case.contraction(self.speed)
         known = {"problems": case.problems, "networks": case.networks, "proved": proved, "exact": case.rests}
         return {**known, **kept, "nodes": self.instance and self.instance["topology"]["n"], "file": file}
 
 
 def certify(case: Case) -> Answer:
     """Search for a proof and for the slowest instance."""
-    speed, found, instance = case.speed(), None, None
+    speed = case.speed()
+    found = None
+    instance = None
     if isinstance(case, RoundCase) and case.free:
         found, instances = worst(case.claim, case.mean, case.rest)
         instance = _scenario(case, found, instances.curvature[0], instances.mixing[0])
-    advice = () if speed is not None else tuple(_certified_instead(case))
+    if speed is not None:
+        advice = ()
+    else:
+        advice = tuple(_certified_instead(case))
     return Answer(case, None if speed is None else float(speed), found, instance, advice)
 
 
@@ -114,7 +129,10 @@ def slope(p: Prepared) -> Guarantee | None:
     found = at_once(p)
     if found is None or found.speed is None or not found.case.rests:
         return None
-    rate = -2 * math.log(1 - found.speed) if isinstance(found.case, RoundCase) else found.speed
+    if isinstance(found.case, RoundCase):
+        rate = -2 * math.log(1 - found.speed)
+    else:
+        rate = found.speed
     return Guarantee("distance", rate, 1.0, "fedsim certify", ("its prefactor is not known",))
 
 
@@ -150,7 +168,10 @@ def _scenario(case: RoundCase, rate: float, curvatures: Any, mixing: Any) -> dic
 
 def _certified_instead(case: Case) -> Iterator[str]:
     """Yield similar settings that have a certificate: the lazy mixing matrix, or a smaller step size."""
-    low, high = case.claim.spectrum.get("W", (0, 0)) if isinstance(case, RoundCase) else (0, 0)
+    if isinstance(case, RoundCase):
+        low, high = case.claim.spectrum.get("W", (0, 0))
+    else:
+        low, high = (0, 0)
     if isinstance(case, RoundCase) and low < 0:
         spectrum = {**case.claim.spectrum, "W": ((1 + low) / 2, (1 + high) / 2)}
         speed = replace(case, claim=replace(case.claim, spectrum=spectrum)).speed()

@@ -66,7 +66,8 @@ class Case(ABC):
     @property
     def method(self) -> dict[str, Any]:
         """The `algorithm` section of the scenario, with the actual number for each `auto`."""
-        given, used = self.prepared.scenario.make_algorithm(), self.prepared.algorithm
+        given = self.prepared.scenario.make_algorithm()
+        used = self.prepared.algorithm
         values: dict[str, Any] = {f.name: field_values(used)[f.name] for f in fields(given) if f.init}  # type: ignore[arg-type]
         auto = {name: value for name, value in values.items() if field_values(given)[name] == "auto"}
         return {**self.prepared.scenario.algorithm, **auto}
@@ -177,7 +178,10 @@ class RoundCase(Case):
         return next((speed for speed in found if speed is not None), None)
 
     def contraction(self, speed: float) -> str:
-        aim = "" if self.rests else " to a neighbourhood of the minimiser (if the nodes have different data)"
+        if self.rests:
+            aim = ""
+        else:
+            aim = " to a neighbourhood of the minimiser (if the nodes have different data)"
         return f"contracts by {1 - speed:.10g} a round{aim}"
 
     @property
@@ -192,7 +196,10 @@ class RoundCase(Case):
     @property
     def problems(self) -> str:
         kept = {o.delta for o in self.mean.operators if o.kind == "error"}
-        sent = f", messages that keep delta = {float(min(kept)):.4g} in the mean square" if kept else ""
+        if kept:
+            sent = f", messages that keep delta = {float(min(kept)):.4g} in the mean square"
+        else:
+            sent = ""
         return f"{_problem(self.claim.L, self.claim.mu)}{sent}"
 
     @property
@@ -201,13 +208,20 @@ class RoundCase(Case):
             return ""
         kind, (low, high) = list(self.claim.spectrum.items())[-1]
         span = f"eigenvalues in [{float(low):.6g}, {float(high):.6g}]"
-        span = f"|eigenvalues| <= {float(high):.6g}" if low == -high else span
-        changes = ", which may change every round" if self.claim.changing else ""
+        if low == -high:
+            span = f"|eigenvalues| <= {float(high):.6g}"
+        if self.claim.changing:
+            changes = ", which may change every round"
+        else:
+            changes = ""
         if kind == "W":
             return f"network with {span}{changes}"
         # In a regular graph, the step sizes may depend on the number of neighbours.
         degrees = set(_neighbours(self.prepared).tolist())
-        alike = f" of a graph whose nodes have {degrees.pop()} neighbours" if len(degrees) == 1 else ""
+        if len(degrees) == 1:
+            alike = f" of a graph whose nodes have {degrees.pop()} neighbours"
+        else:
+            alike = ""
         return f"Laplacian with {span}{alike}{changes}"
 
     def playing(self, p: Prepared) -> RoundCase:
@@ -319,4 +333,6 @@ def _bound(eigenvalue: float, side: int) -> Fraction:
     Simple fractions such as 1/3 are exact. Other values are moved outwards by 1e-9, to include rounding errors.
     """
     meant = simple(eigenvalue)
-    return Fraction(round(eigenvalue * 10**9) + side, 10**9) if meant is None else meant
+    if meant is not None:
+        return meant
+    return Fraction(round(eigenvalue * 10**9) + side, 10**9)

@@ -56,10 +56,14 @@ def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int =
 
     if not solves(above):
         return None
-    low, high = math.log(above), math.log(inequalities.limit)  # provable and unprovable speeds
+    low = math.log(above)  # a provable speed
+    high = math.log(inequalities.limit)  # an unprovable speed
     while high - low > 10.0**-digits:
         middle = (low + high) / 2
-        low, high = (middle, high) if solves(_cut(math.exp(middle), digits)) else (low, middle)
+        if solves(_cut(math.exp(middle), digits)):
+            low, high = (middle, high)
+        else:
+            low, high = (low, middle)
     return next((speed for speed, theta in reversed(found) if proves(inequalities, speed, theta)), None)
 
 
@@ -76,7 +80,8 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
     """
     parts = list(inequalities.multipliers(speed))
     ends = np.cumsum([0, *(len(part.basis) for part in parts)])
-    sides, others = [np.zeros((ends[-1], size, size)) for size in inequalities.sizes], []
+    sides = [np.zeros((ends[-1], size, size)) for size in inequalities.sizes]
+    others = []
     for part, begin, end in zip(parts, ends, ends[1:], strict=False):
         basis = part.basis.astype(float)
         for place, form in part.forms.items():
@@ -92,7 +97,8 @@ def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float6
     """Return whether the multipliers `theta` prove the speed, in exact arithmetic."""
     sides = [zeros(size, size) for size in inequalities.sizes]
     for part in inequalities.multipliers(speed):
-        own, theta = exactly(theta[: len(part.basis)]), theta[len(part.basis) :]
+        own = exactly(theta[: len(part.basis)])
+        theta = theta[len(part.basis) :]
         matrix = np.tensordot(own, part.basis, axes=1)
         for place, form in part.forms.items():
             sides[place] = sides[place] + form(matrix)

@@ -72,7 +72,8 @@ def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> 
     """
     of_mean = {"W": 1, "mean": 1, "laplacian": 0}
     of_rest = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
-    nothing, shared = np.zeros_like(later.shared), later.shared
+    nothing = np.zeros_like(later.shared)
+    shared = later.shared
     return (
         _smallest(_substituted(first, of_mean, nothing[:1], nothing), _substituted(later, of_mean, nothing, nothing)),
         _smallest(_substituted(first, of_rest, first.shared, shared), _substituted(later, of_rest, shared, shared)),
@@ -89,7 +90,8 @@ def _substituted(
 
     If the result of an operator is a known multiple of its argument, it is substituted. Absent states are 0.
     """
-    count, states = len(recursion.operators), len(recursion.shared)
+    count = len(recursion.operators)
+    states = len(recursion.shared)
     pairs = [row for o in recursion.operators for row in (o.argument, o.value)]
     rows, noise = fractions(np.vstack([recursion.next, recursion.output, *pairs]))
     following, output, pairs = np.split(rows, [len(recursion.next), len(recursion.next) + 1])
@@ -110,9 +112,11 @@ def _substituted(
 
 def _smallest(first: Direction, later: Direction) -> Direction:
     """Remove states that are not reachable, and then states that influence neither an operator nor the output."""
-    size, noise = later.size, max(first.noise, later.noise)
+    size = later.size
+    noise = max(first.noise, later.noise)
     used = np.concatenate([[True], _awake(first, identity(1))])
-    space, awake = invariant_space(later.next[:, :size], first.next[:, used], noise), np.array([])
+    space = invariant_space(later.next[:, :size], first.next[:, used], noise)
+    awake = np.array([])
     while not np.array_equal(awake, found := _awake(later, space)):
         awake = found
         space = invariant_space(later.next[:, :size], np.hstack([space, later.next[:, size:][:, awake]]), noise)
@@ -120,7 +124,8 @@ def _smallest(first: Direction, later: Direction) -> Direction:
     old = _blocks(space, inputs)
     later = later.over(old, _solved(space, later.next @ old, noise))
 
-    size, seen = later.size, np.stack([later.output, *(row for o in later.operators for row in (o.argument, o.value))])
+    size = later.size
+    seen = np.stack([later.output, *(row for o in later.operators for row in (o.argument, o.value))])
     observed = invariant_space(later.next[:, :size].T, seen[:, :size].T, noise).T  # the new state from the old
     old = _blocks(_solved(observed, identity(len(observed)), noise), identity(inputs.shape[1]))
     later = later.over(old, observed @ later.next @ old)
@@ -153,8 +158,10 @@ def _awake(direction: Direction, space: Exact) -> NDArray[np.bool_]:
     Gradients and compression errors can always differ between nodes. The result of mixing is 0 if its argument is 0,
     and subgradients are equal if all nodes apply the prox to the same point.
     """
-    count, own = len(direction.operators), np.ones(space.shape[1], bool)
-    known, awake = _blocks(space, identity(count)), np.zeros(count, bool)
+    count = len(direction.operators)
+    own = np.ones(space.shape[1], bool)
+    known = _blocks(space, identity(count))
+    awake = np.zeros(count, bool)
     for place, operator in enumerate(direction.operators):
         moved = (operator.argument @ known)[np.concatenate([own, awake])]
         awake[place] = operator.kind in ("gradient", "error") or (abs(moved) > direction.noise).any()
@@ -171,7 +178,8 @@ def _solved(matrix: Exact, right: Exact, noise: Fraction) -> Exact:
 def _blocks(state: Exact, inputs: Exact) -> Exact:
     """Return the block diagonal matrix of both."""
     out = zeros(len(state) + len(inputs), state.shape[1] + inputs.shape[1])
-    out[: len(state), : state.shape[1]], out[len(state) :, state.shape[1] :] = state, inputs
+    out[: len(state), : state.shape[1]] = state
+    out[len(state) :, state.shape[1] :] = inputs
     return out
 
 
@@ -204,7 +212,8 @@ def _rests(direction: Direction, point: int, gradient: int, subgradient: int, ei
     `gradient` and `subgradient` are the values at this point.
     """
     size = direction.size
-    rows, values = list(direction.next - identity(direction.next.shape[1])[:size]), [0] * size
+    rows = list(direction.next - identity(direction.next.shape[1])[:size])
+    values = [0] * size
 
     def ask(row: Exact, value: int) -> None:
         rows.append(row)

@@ -158,18 +158,21 @@ class EventInequalities:
 
         The variables are (v, u), (v, u, Lam m, v / Lam), (v, u) and (v, u, v / Lam). The last two are numbers.
         """
-        p, q = len(self.mean.flow), len(self.rest.flow)
+        p = len(self.mean.flow)
+        q = len(self.rest.flow)
         return p + 1, 2 * q + 2, p + 1, 2 * q + 1, 1, 1
 
     def rounded(self) -> EventInequalities:
         return replace(self, network=self.network.rounded(), mean=self.mean.rounded(), rest=self.rest.rounded())
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
-        net, others = self.network, 1 - self.network.share
+        net = self.network
+        others = 1 - self.network.share
         tables = (self.mean, self.rest, self.mean, self.rest)
         sides = tuple(_Side.of(*side) for side in zip(tables, self.sizes, strict=False))
         mean, rest, mean_size, rest_size = sides
-        of_mean, of_rest = self.mean.gradient, self.rest.gradient
+        of_mean = self.mean.gradient
+        of_rest = self.rest.gradient
         # P1 is the weight of the mean. The squared jump of a node counts there with the factor 1/n.
         yield Multiplier(
             symmetric(len(of_mean)),
@@ -217,7 +220,10 @@ class EventInequalities:
         yield self._of_functions(speed, sides)
         # v / Lam and Lam m are related to v and m, because Lam is between its extreme eigenvalues.
         for place, side in ((1, rest), (3, rest_size)):
-            over = np.vstack([side.over, side.m]) if place == 1 else side.over
+            if place == 1:
+                over = np.vstack([side.over, side.m])
+            else:
+                over = side.over
             straight = np.vstack([side.v, side.sent]) if place == 1 else side.v
             interval = 1 / net.chi1, net.largest
             yield Multiplier(symmetric(len(over)), "definite", {place: between(over, straight, *interval)})
@@ -230,13 +236,16 @@ class EventInequalities:
         function values f completely: `speed f` is missing in the first inequality, and f remains in the second one.
         (The inequalities in `functions` contain f times a constant.)
         """
-        L, constants = self.network.L, smooth(self.network.L, self.network.mu)
+        L = self.network.L
+        constants = smooth(self.network.L, self.network.mu)
         basis = np.zeros((3, 5, 5), object)
         basis[0, 0, 1] = basis[0, 1, 0] = basis[1, 2, 3] = basis[1, 3, 2] = basis[2, 4, 4] = 1
-        basis[2, 1, 0], basis[2, 2, 3] = speed / constants[0], 1 / constants[0]
+        basis[2, 1, 0] = speed / constants[0]
+        basis[2, 2, 3] = 1 / constants[0]
 
         def fact(place: int) -> Form:
-            side, part = sides[place], slice(0, 2) if place < 2 else slice(2, 4)
+            side = sides[place]
+            part = slice(0, 2) if place < 2 else slice(2, 4)
             known = functions(side.point[None], side.u[None], constants)
             if place > 1:
                 return lambda flow: known(flow[..., part, part])
@@ -266,7 +275,8 @@ class _Side:
     @classmethod
     def of(cls, table: Table, count: int) -> _Side:
         """Return the rows over `count` variables: (v, u), followed by v / Lam and Lam m if the inequality has them."""
-        every, p = identity(count).astype(table.flow.dtype), len(table.flow)
+        every = identity(count).astype(table.flow.dtype)
+        p = len(table.flow)
         return cls(table, every[:p], every[p], every[-1], every[p + 1 : 2 * p + 1])
 
     @property
@@ -296,7 +306,8 @@ class _Side:
     def values_change(self, L: Any) -> Array:
         """Return an upper bound on the change of the function values, exact for the flow and with L for jumps."""
         t = self.table
-        by_gradient, by_gossip = t.point @ t.gradient, t.point @ t.gossip
+        by_gradient = t.point @ t.gradient
+        by_gossip = t.point @ t.gossip
         straight = np.outer(self.u, t.point @ t.flow @ self.v + by_gradient * self.e)
         by_own = even(straight) + L / 2 * by_gradient**2 * np.outer(self.e, self.e)
         return by_own + by_gossip * even(np.outer(self.sent, self.u + L * by_gossip * self.m))

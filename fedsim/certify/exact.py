@@ -12,7 +12,8 @@ Exact = NDArray[Any]  # of Fraction and int
 SIMPLE = 10**6  # largest denominator of the fraction that replaces a float, such as 1/10 for 0.1
 DIGITS = 12
 NOISE = Fraction(1, 10**9)
-TURNS, ROUNDED = 4, 1e-14  # attempts to prove definiteness, and relative accuracy of eigenvalues
+TURNS = 4  # attempts to prove definiteness
+ROUNDED = 1e-14  # relative accuracy of eigenvalues
 
 
 def simple(value: float) -> Fraction | None:
@@ -91,7 +92,8 @@ def null_space(matrix: Exact, noise: Fraction) -> Exact:
     reduced, pivots = _eliminate(matrix, width, noise)
     free = [column for column in range(width) if column not in pivots]
     basis = zeros(width, len(free))
-    basis[free], basis[pivots] = identity(len(free)), -reduced[: len(pivots), free]
+    basis[free] = identity(len(free))
+    basis[pivots] = -reduced[: len(pivots), free]
     return basis
 
 
@@ -122,7 +124,8 @@ def _independent(columns: Exact, noise: Fraction) -> Exact:
 
 def _eliminate(matrix: Exact, width: int, noise: Fraction) -> tuple[Exact, list[int]]:
     """Return the reduced row echelon form over the first `width` columns, and the columns of the pivots."""
-    rest, pivots = matrix.copy(), []
+    rest = matrix.copy()
+    pivots = []
     for column in range(width):
         row = len(pivots)
         if row == len(rest):

@@ -108,7 +108,8 @@ def skew(size: int) -> Array:
 
 
 def _entries(rows: NDArray[np.int64], columns: NDArray[np.int64], size: int, sign: int) -> Array:
-    basis, every = np.zeros((len(rows), size, size), object), np.arange(len(rows))
+    basis = np.zeros((len(rows), size, size), object)
+    every = np.arange(len(rows))
     basis[every, columns, rows] = sign
     basis[every, rows, columns] = 1
     return basis

@@ -26,7 +26,8 @@ def draw(cases: Sequence[Case], key: str, out: Path) -> list[Path]:
     with panels(1, 1 + networks, (3.5 * (1 + networks), 3.0), sharey=True) as (figure, axes):
         for index, case in enumerate(cases):
             best, _ = tuned(case, key)
-            colour, marker = COLOURS[index % len(COLOURS)], MARKERS[index % len(MARKERS)]
+            colour = COLOURS[index % len(COLOURS)]
+            marker = MARKERS[index % len(MARKERS)]
             steps = best.value(key) * STEPS
             known = [_time(best.having(key, step)) for step in steps]
             axes[0, 0].plot(steps, known, color=colour, marker=marker, markersize=4, label=case.name)

@@ -89,7 +89,8 @@ def extract(
         Unsupported: the rounds are not a linear recursion, or use an operation without a known inequality. The message
             names it.
     """
-    algorithm, width = _with_probes(algorithm), 32
+    algorithm = _with_probes(algorithm)
+    width = 32
     while True:
         try:
             return _extract(algorithm, problem, others, common_start, width)
@@ -101,7 +102,10 @@ def extract(
                     " grows with the dimension. Certificates need few gradients and messages in a round"
                 ) from None
         except Exception as error:
-            where = "" if isinstance(error, Unsupported) else f"one row of unit vectors gives {type(error).__name__}: "
+            if isinstance(error, Unsupported):
+                where = ""
+            else:
+                where = f"one row of unit vectors gives {type(error).__name__}: "
             name = algorithm.called
             raise Unsupported(f"certify: {name}: {where}{error}") from error
 
@@ -137,7 +141,8 @@ def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recur
     """Simulate one round from a state of new vectors."""
     if algorithm.plays_in_cohorts and tape.play(algorithm.cohort(k, tape.n, tape.draws)) is not None:
         raise Unsupported("only some nodes take part in a round. Certificates need all nodes")
-    before, shared = {}, []
+    before = {}
+    shared = []
     for name, value, is_rows in parts_of(state):
         if isinstance(value, torch.Tensor) and value.numel():
             parts = value.numel() // tape.width
@@ -190,16 +195,22 @@ class _Tape:
     """
 
     def __init__(self, width: int, problem: Problem, size: float | None = None, node: int = 0) -> None:
-        self.width, self.n, self.has_composite = width, problem.n, problem.has_composite
-        self.nodes, self.cohort, self.share = np.array([node]), None, 1.0
-        self.draws, self.dim = _NoDraws(self), width
+        self.width = width
+        self.n = problem.n
+        self.has_composite = problem.has_composite
+        self.nodes = np.array([node])
+        self.cohort = None
+        self.share = 1.0
+        self.draws = _NoDraws(self)
+        self.dim = width
         self.may_overwrite = self.has_custom_problem = False
         if np.ptp(problem.shares) < 1e-12:
             self.weights = None
         # If a round depends on the number of records, the two simulations differ, and the method is rejected.
         self.records = np.array([problem.records.min() if size is None else problem.records.max()])
         self.given: list[torch.Tensor] = []
-        self._size, self._rng = size, np.random.default_rng(0)
+        self._size = size
+        self._rng = np.random.default_rng(0)
         self._operators: list[tuple[Any, torch.Tensor, torch.Tensor, float]] = []
 
     def __getattr__(self, name: str) -> Any:
@@ -309,7 +320,11 @@ class _Tape:
         elif isinstance(request, Sum | Mean):
             if request.weight is not None or request.rows is not None:
                 raise Unsupported("its server selects or weights nodes. Certificates need equal means over all nodes")
-            v, kind = request.v if isinstance(request.v, torch.Tensor) else request.v.dense, "mean"
+            if isinstance(request.v, torch.Tensor):
+                v = request.v
+            else:
+                v = request.v.dense
+            kind = "mean"
         else:
             raise Unsupported(f"it uses {type(request).__name__}. Certificates support Mix, Sum and Mean")
         if v.numel() % self.width:
@@ -333,7 +348,8 @@ class _Compressor(Compressor):
     def compress(self, v: torch.Tensor, rng: Any, purpose: str, sizes: Sequence[int]) -> Body:
         """Return v plus an error of which only a bound on the size is known."""
         delta, omega = self.quality(sizes)
-        delta = 1.0 - omega if delta is None and omega is not None else delta
+        if delta is None and omega is not None:
+            delta = 1.0 - omega
         if delta is None or delta <= 0:
             raise Unsupported("its compressor is no contraction. Use more levels, or scaled: true")
         if delta == 1.0:

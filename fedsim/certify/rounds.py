@@ -82,14 +82,18 @@ class Unrolled:
     @classmethod
     def of(cls, direction: Direction, rounds: int) -> Unrolled:
         """Return a number of rounds. `V` includes the results of all but the last one."""
-        p, m = direction.size, direction.next.shape[1] - direction.size
+        p = direction.size
+        m = direction.next.shape[1] - direction.size
         every = identity(p + rounds * m)
         state = every[:p]
         following = every[:0]
         played = []
         for k in range(rounds):
             known = np.vstack([state, every[p + k * m : p + (k + 1) * m]])
-            obeyed = direction.operators if k else (*direction.operators, *direction.remembered)
+            if k:
+                obeyed = direction.operators
+            else:
+                obeyed = (*direction.operators, *direction.remembered)
             played.append(tuple(o.over(known) for o in obeyed))
             state = direction.next @ known
             following = state if k == 0 else following
@@ -101,7 +105,8 @@ class Unrolled:
 
     def rows(self, kind: str, rounds: slice = slice(None)) -> tuple[Array, Array]:
         """Return the arguments and values of these operators, `[count, v]` each."""
-        found, none = self.operators(kind, rounds), self.now[:0]
+        found = self.operators(kind, rounds)
+        none = self.now[:0]
         return np.array([o.argument for o in found] or none), np.array([o.value for o in found] or none)
 
     def rounded(self) -> Unrolled:
@@ -194,7 +199,8 @@ def flows(points: int, past: int, square: Any) -> Array:
     `V` contains f at a past point, `rho^2 f` remains at this point, and f is missing at the next one. If `square`
     (rho^2) is None, `V` contains no function values, and points are compared only with the optimum.
     """
-    found, size = [], points + past + 2
+    found = []
+    size = points + past + 2
     for begin, count in ((0, points), (points + 1, past)):
         end = begin + count
         for a, b in np.ndindex(count, count):
@@ -205,6 +211,7 @@ def flows(points: int, past: int, square: Any) -> Array:
                     found[-1][begin + a, begin + b] = 1
     for a in range(past if square is not None else 0):
         found.append(np.zeros((size, size), object))
-        found[-1][a, points], found[-1][points, a + points - past] = square, 1
+        found[-1][a, points] = square
+        found[-1][points, a + points - past] = 1
         found[-1][points + 1 + a, -1] = 1
     return np.array(found).reshape(-1, size, size)

@@ -56,7 +56,8 @@ def cases(
     Raises:
         InputError: the arguments are incomplete, or a method has no certificate.
     """
-    names, keys = [word for word in what if "=" not in word], [word for word in what if "=" in word]
+    names = [word for word in what if "=" not in word]
+    keys = [word for word in what if "=" in word]
     if len(names) == 1 and names[0].endswith((".yaml", ".yml")):
         if numbers != Numbers():
             raise InputError("certify: a scenario contains L, mu and eigenvalues. Remove these options")
@@ -109,18 +110,23 @@ def from_numbers(algorithm: Mapping[str, Any], numbers: Numbers) -> dict[str, An
     Raises:
         InputError: no problem or network has these constants.
     """
-    L, mu = numbers.L, numbers.mu
+    L = numbers.L
+    mu = numbers.mu
     if L is None or mu is None or not 0 < mu <= L:
         raise InputError(f"certify: got L = {L} and mu = {mu}. Use 0 < mu <= L")
     if numbers.sigma is not None and numbers.eigenvalues is not None:
         raise InputError("certify: got both --sigma and --eigenvalues. Keep one of them")
-    span = numbers.eigenvalues if numbers.sigma is None else (-numbers.sigma, numbers.sigma)
+    if numbers.sigma is None:
+        span = numbers.eigenvalues
+    else:
+        span = (-numbers.sigma, numbers.sigma)
     matrix = None
     if span is not None:
         low, high = span
         if not -1 < low <= high < 1:
             raise InputError(f"certify: got eigenvalues from {low:g} to {high:g}. Use -1 < low <= high < 1")
-        first, second = np.array([1.0, -1.0, 0.0]) / np.sqrt(2), np.array([1.0, 1.0, -2.0]) / np.sqrt(6)
+        first = np.array([1.0, -1.0, 0.0]) / np.sqrt(2)
+        second = np.array([1.0, 1.0, -2.0]) / np.sqrt(6)
         matrix = np.full((3, 3), 1 / 3) + low * np.outer(first, first) + high * np.outer(second, second)
     made = quadratics(algorithm, [mu, L, L], matrix, DIM)
     if numbers.composite:

@@ -60,7 +60,9 @@ def _widest(blocks: list[Array]) -> Array:
     from scipy.sparse import csc_matrix
 
     library: Any = clarabel  # clarabel has no type annotations
-    rows, cones, numbers = [], [], []
+    rows = []
+    cones = []
+    numbers = []
     for block in blocks:
         size = block.shape[1]
         if size == 1:
@@ -73,8 +75,10 @@ def _widest(blocks: list[Array]) -> Array:
     traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
     table = np.vstack([*rows, *numbers, np.append(traces, 0.0)])
     cones.append(library.NonnegativeConeT(len(numbers) + 1))
-    right, goal = np.zeros(len(table)), np.zeros(table.shape[1])
-    right[-1], goal[-1] = 1.0, -1.0
+    right = np.zeros(len(table))
+    goal = np.zeros(table.shape[1])
+    right[-1] = 1.0
+    goal[-1] = -1.0
     settings = library.DefaultSettings()
     settings.verbose = False
     no_squares = csc_matrix((len(goal), len(goal)))

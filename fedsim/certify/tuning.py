@@ -18,7 +18,8 @@ def shortened(case: Case, key: str) -> tuple[Case, Fraction | None]:
 
     The speed is None if no value has a certificate.
     """
-    value, best = case.value(key), case
+    value = case.value(key)
+    best = case
     for _ in range(HALVINGS):
         speed = best.speed()
         if speed is not None:
@@ -39,7 +40,8 @@ def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
         InputError: the method has no such numeric parameter.
     """
     best, speed = shortened(case, key)
-    value, factor = best.value(key), WIDEST
+    value = best.value(key)
+    factor = WIDEST
     while speed is not None and factor > FINEST:
         for near in (value * factor, value / factor):
             try:
@@ -48,7 +50,9 @@ def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
                 continue
             faster = other.speed(above=speed * BETTER)
             if faster is not None:
-                best, speed, value = other, faster, near
+                best = other
+                speed = faster
+                value = near
                 break
         else:
             factor **= 0.5

@@ -12,7 +12,9 @@ from fedsim.certify.rounds import Claim
 
 Array = NDArray[np.float64]
 NODES = (2, 3)
-DRAWN, KEPT, CLIMBS = 400, 8, 25  # random instances, slowest ones that are improved, and steps of the local search
+DRAWN = 400  # random instances
+KEPT = 8  # slowest instances, which are improved
+CLIMBS = 25  # steps of the local search
 
 
 @dataclass(frozen=True, eq=False)

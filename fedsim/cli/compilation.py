@@ -25,7 +25,10 @@ def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
     class Watch(event.Listener):
         """Adds up the compilation time. Compiling a function includes compiling the functions that it calls."""
 
-        depth, began, spent, told = 0, 0.0, 0.0, False
+        depth = 0
+        began = 0.0
+        spent = 0.0
+        told = False
 
         def on_start(self, event: Any) -> None:
             now = time.perf_counter()

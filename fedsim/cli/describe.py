@@ -46,7 +46,8 @@ TRAITS = """To choose a method for a network without a server:
 def names_of() -> dict[str, dict[str, str]]:
     """Return the kinds of every section with one line about each. They come from the schema file, without imports."""
     schema = json.loads(SCHEMA.read_text(encoding="utf-8"))
-    sections, definitions = schema["properties"], schema["$defs"]
+    sections = schema["properties"]
+    definitions = schema["$defs"]
     parts = {name: definitions[name] for name in (*registry.MODULES, "model")}
     found = {
         name: {choice["title"]: choice["description"] for choice in part["anyOf"] if "title" in choice}
@@ -93,13 +94,17 @@ def describe(section: str, kind: str) -> str:
     if section == "topology":
         from fedsim.topology.generators import keys_of_kind, maker
 
-        documented, cls = maker(kind), keys_of_kind(kind)
+        documented = maker(kind)
+        cls = keys_of_kind(kind)
     else:
         if section in PLAIN and kind not in (known := names_of()[section]):
             raise InputError(
                 f"{section}.kind: {kind!r} is not known{did_you_mean(kind, known)}; known: {', '.join(known)}"
             )
-        component = apps.KEYS if (section, kind) == ("problem", apps.KIND) else PLAIN.get(section, kind)
+        if (section, kind) == ("problem", apps.KIND):
+            component = apps.KEYS
+        else:
+            component = PLAIN.get(section, kind)
         documented = cls = registry.find(section, component, Path.cwd())
     lines = []
     for key in keys_of_section(cls):

@@ -78,7 +78,10 @@ def certify(
         best = tuned(case, tune)[0] if tune else case
         answer = fedsim.certify.answer.certify(best)
         place = out or Path("worst.yaml")
-        place = place if len(questions) == 1 else place.with_stem(f"{place.stem}-{answer.case.name}")
+        if len(questions) == 1:
+            place = place
+        else:
+            place = place.with_stem(f"{place.stem}-{answer.case.name}")
         file = write(answer, place if out else _new(place))
         if as_json:
             print(to_json(answer.as_dict(file)))
@@ -139,7 +142,7 @@ def audit(
     """Attack a private run to find a certified lower bound on epsilon. The exit code is 1 if it exceeds the claim."""
     from dataclasses import asdict
 
-    from fedsim.tools.audit import audit_run
+    from fedsim.tools.audit.audit import audit_run
 
     verdict = audit_run(folder, trials, seed)
     print(to_json(asdict(verdict)) if as_json else verdict.text())
@@ -182,7 +185,10 @@ def rates(
     from fedsim.results.figures.draw import draw_rates
 
     drawn = {name: table.schemes[name].rates for name in dict.fromkeys(("uniform", table.best))}
-    pictures = draw_rates(graph, drawn, file.with_suffix("")) if graph.n <= 2000 else []
+    if graph.n <= 2000:
+        pictures = draw_rates(graph, drawn, file.with_suffix(""))
+    else:
+        pictures = []
     print(f"\nrates    {file}   (use it: rates: {{file: {file.name}}})")
     for picture in pictures:
         print(f"figure   {picture}")

@@ -61,7 +61,10 @@ def keys_of_section(cls: type) -> list[Key]:
 
 def _name_in_scenarios(name: str, type_: Any) -> str:
     """Return the name of a key in scenarios, which can be a keyword of Python, such as `from`."""
-    marks = get_args(type_)[1:] if get_origin(type_) is Annotated else ()
+    if get_origin(type_) is Annotated:
+        marks = get_args(type_)[1:]
+    else:
+        marks = ()
     return next((mark.alias for mark in marks if isinstance(mark, FieldInfo) and mark.alias), name)
 
 
@@ -87,7 +90,8 @@ def values_of(type_: Any) -> str:
     type_ = getattr(type_, "__value__", type_)
     if members := _members(type_):
         return _alternatives(members)
-    origin, parts = get_origin(type_), get_args(type_)
+    origin = get_origin(type_)
+    parts = get_args(type_)
     if origin is Annotated:
         inner, *marks = parts
         if registered := [mark.section for mark in marks if isinstance(mark, Registered)]:
@@ -110,7 +114,10 @@ def values_of(type_: Any) -> str:
 def _members(type_: Any) -> list[Any]:
     """Return the members of a union, which may contain other unions, or an empty list for other types."""
     type_ = getattr(type_, "__value__", type_)
-    inner = get_args(type_)[0] if get_origin(type_) is Annotated else type_
+    if get_origin(type_) is Annotated:
+        inner = get_args(type_)[0]
+    else:
+        inner = type_
     if get_origin(inner) not in (Union, UnionType):
         return []
     return [one for part in get_args(inner) if part is not type(None) for one in _members(part) or [part]]
@@ -127,11 +134,15 @@ def _alternatives(types: list[Any]) -> str:
 
 
 def _kinds(type_: Any) -> tuple[str, ...]:
-    return kinds_of(type_) if isinstance(type_, type) and is_dataclass(type_) else ()
+    if isinstance(type_, type) and is_dataclass(type_):
+        return kinds_of(type_)
+    return ()
 
 
 def _name(type_: Any) -> str:
-    return "section" if isinstance(type_, type) and is_dataclass(type_) else values_of(type_)
+    if isinstance(type_, type) and is_dataclass(type_):
+        return "section"
+    return values_of(type_)
 
 
 def _bounds(marks: list[Any]) -> list[str]:
@@ -148,7 +159,10 @@ def _bounds(marks: list[Any]) -> list[str]:
 
 def default_of(f: Field[Any]) -> str:
     """Return a key's default as it is written in a scenario, or an empty text if the key is required."""
-    value = f.default if f.default_factory is MISSING else f.default_factory()
+    if f.default_factory is MISSING:
+        value = f.default
+    else:
+        value = f.default_factory()
     return "" if value is MISSING else _written(value)
 
 
@@ -162,4 +176,8 @@ def _written(value: Any) -> str:
         return "{" + ", ".join(f"{key}: {_written(inner)}" for key, inner in value.items()) + "}"
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_written, value))}]"
-    return "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+    if value is None:
+        return "null"
+    if not isinstance(value, bool):
+        return str(value)
+    return str(value).lower()

@@ -35,7 +35,10 @@ def export(
     if best and node is not None:
         raise InputError("--best selects the mean model of all nodes. Remove --node")
     model = run.model("best" if best else "mean" if node is None else node)
-    tensors = model.state_dict() if isinstance(model, torch.nn.Module) else {"x": torch.from_numpy(model)}
+    if isinstance(model, torch.nn.Module):
+        tensors = model.state_dict()
+    else:
+        tensors = {"x": torch.from_numpy(model)}
     with writing(file), file.open("wb") as opened:
         torch.save(tensors, opened)
     print(f"{len(tensors)} tensors, {sum(t.numel() for t in tensors.values()):,} numbers: {file}")
@@ -163,7 +166,10 @@ def compare(
                 " --reference and --pivot."
             )
         frame = of_clients.compare_clients(folders, columns)
-        text = to_json_text(frame) if as_json else of_clients.written(frame, format)
+        if as_json:
+            text = to_json_text(frame)
+        else:
+            text = of_clients.written(frame, format)
     else:
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
         text = to_json_text(frame) if as_json else written(frame, format)  # type: ignore[arg-type]

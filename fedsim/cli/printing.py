@@ -25,7 +25,8 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
         from fedsim.results.plots import preview  # It imports matplotlib and pandas.
 
         files = preview(result)
-    is_terminal, is_sweep = sys.stdout.isatty(), "sweep" in result.facts
+    is_terminal = sys.stdout.isatty()
+    is_sweep = "sweep" in result.facts
     if is_sweep and not is_terminal:
         _print_cells(result)
     if len(result.runs) > 1:
@@ -90,7 +91,10 @@ def _print_cells(result: Any) -> None:
     print(counts(result))
     for choice in result.facts.get("select", {}).get("choices", ()):
         cell = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
-        edge = f"; at the edge of its grid: {', '.join(choice['edges'])}" if choice["edges"] else ""
+        if choice["edges"]:
+            edge = f"; at the edge of its grid: {', '.join(choice['edges'])}"
+        else:
+            edge = ""
         judged = choice.get("judged", result.facts["select"]["metric"])
         print(f"picked for {choice['variant']}: {cell} ({judged}: {choice['value']:.6g}{edge})")
         if tie_note(choice):

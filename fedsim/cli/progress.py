@@ -53,7 +53,10 @@ def shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
             total = None if math.isinf(horizon) else horizon
             if name not in tasks:
                 tasks[name] = bar.add_task(name, total=total, facts="")
-            facts = _cells(now, horizon, row) if "failed" in row else _facts(now, row)
+            if "failed" in row:
+                facts = _cells(now, horizon, row)
+            else:
+                facts = _facts(now, row)
             bar.update(tasks[name], completed=now, total=total, facts=facts)
 
         with compilation_explained(explain):
@@ -84,7 +87,8 @@ class _SweepDisplay:
         # Runs may take hours, so the speed is not only that of the last seconds.
         columns = BarColumn(24), TextColumn("{task.description}", markup=False), TimeRemainingColumn()
         self._bar = Bar(*columns, speed_estimate_period=math.inf)
-        self._task, self._hint = self._bar.add_task("checking the scenario", total=None), ""
+        self._task = self._bar.add_task("checking the scenario", total=None)
+        self._hint = ""
         self.live = Live(self._bar, console=Console(stderr=True), transient=True)
 
     def start(self, name: str, sweep: dict[str, Any]) -> None:
@@ -100,7 +104,10 @@ class _SweepDisplay:
         self._bar.update(self._task, completed=now, total=total, description=_cells(now, total, row))
         best = [*row.get("best", {}).items()][:12]
         rows = [[variant, cell_text(cell), f"{value:.3g}"] for variant, (cell, value) in best]
-        tables = [Text(), table(["variant", "best so far", row["metric"]], rows, texts=2)] if rows else []
+        if rows:
+            tables = [Text(), table(["variant", "best so far", row["metric"]], rows, texts=2)]
+        else:
+            tables = []
         self.live.update(Group(self._bar, *tables, Text(self._hint)))
 
 
@@ -135,7 +142,10 @@ def _facts(now: float, row: dict[str, Any]) -> str:
     simulated, and for a resumed run.
     """
     events = row["gradients"] + row["dual_gradients"] + row["communications"]
-    speed = f"  {events / row['wall_seconds']:,.0f} events/s" if row["wall_seconds"] > 1e-3 else ""
+    if row["wall_seconds"] > 1e-3:
+        speed = f"  {events / row['wall_seconds']:,.0f} events/s"
+    else:
+        speed = ""
     values = {name: v for name, v in row.items() if isinstance(v, float) and column_of(name).kind == "metric"}
     metrics = [f"{name} {value:.2e}" for name, value in values.items()]
     return f"t={now:g}{speed}  {'  '.join(metrics[:MOST])}"

@@ -96,7 +96,10 @@ def flower(
     from fedsim.scenario.from_app import scenario_of
 
     # Apps may print. With --json, the standard output only contains the result.
-    printed = redirect_stdout(sys.stderr) if as_json else nullcontext()
+    if as_json:
+        printed = redirect_stdout(sys.stderr)
+    else:
+        printed = nullcontext()
     with summarised(as_json), shown(not (no_progress or as_json), silent=as_json) as progress, printed:
         connected()  # Only one process of a job prints errors.
         scenario = scenario_of(app_folder, config or (), clients, seed, processes, client_timeout)

@@ -30,7 +30,11 @@ def table(heads: Sequence[str], rows: Iterable[Sequence[Cell]], texts: int = 1) 
     cells = [[_text(cell) for cell in row] for row in rows]
     for k, head in enumerate(heads):
         least = max((len(line) for row in cells for line in row[k].plain.splitlines()), default=1)
-        side, width = ("left", None) if k < texts else ("right", max(least, *map(len, head.split() or [""])))
+        if k < texts:
+            side, width = ("left", None)
+        else:
+            side = "right"
+            width = max(least, *map(len, head.split() or [""]))
         made.add_column(_text(head), justify=side, min_width=width, overflow="fold")
     for row in cells:
         made.add_row(*row)
@@ -64,7 +68,8 @@ def print_answer(result: Result | StudyResult) -> None:
     from fedsim.results.comparison.tables import short
     from fedsim.results.result import StudyResult
 
-    console, said = Console(highlight=False), answer(result)
+    console = Console(highlight=False)
+    said = answer(result)
     if isinstance(result, StudyResult) and "sweep" in result.facts:
         _say(console, [f"{len(result.cells)} runs: {outcomes(result.cells)}", ""])
     if choices := result.facts.get("select", {}).get("choices"):
@@ -113,4 +118,6 @@ def print_comparison(frame: pd.DataFrame) -> None:
 def _apart(text: str) -> tuple[str, str]:
     """Return a median and its quartiles, or a reason and its details, for two lines."""
     place = max(text.find(" ["), text.find(" ("))
-    return (text, "") if place < 0 else (text[:place], text[place + 1 :])
+    if place < 0:
+        return (text, "")
+    return (text[:place], text[place + 1 :])

@@ -107,16 +107,19 @@ class Activity:
 
     def forget_round(self) -> None:
         """Remove all steps after the last end of a round."""
-        self._gradients[:], self._records[:] = 0, 0
+        self._gradients[:] = 0
+        self._records[:] = 0
         while self._steps and self._steps[-1][0] != ROUND:
             self._steps.pop()
 
     def take(self) -> Ints:
         """Return the data since the last call: numbers of steps and new arrays, then their contents. See `Reader`."""
         self._compute()
-        anew, new = self._handed_over == 0, self._arrays[self._handed_over :]
+        anew = self._handed_over == 0
+        new = self._arrays[self._handed_over :]
         self._handed_over = len(self._arrays)
-        steps, self._steps = np.array(self._steps, np.int64).reshape(-1), []
+        steps = np.array(self._steps, np.int64).reshape(-1)
+        self._steps = []
         lengths = np.array([len(array) for array in new], np.int64)
         if sum(map(len, self._arrays)) > MOST:
             self._forget_arrays()
@@ -148,9 +151,11 @@ class Activity:
     def _compute(self) -> None:
         """Record the computations since the last request. Every rank does this, even without any computation."""
         nodes = np.flatnonzero(self._gradients)
-        gradients, records = self._gradients[nodes], self._records[nodes]
+        gradients = self._gradients[nodes]
+        records = self._records[nodes]
         self._steps.append((COMPUTE, self._place(nodes), self._value(gradients), self._value(records)))
-        self._gradients[nodes], self._records[nodes] = 0, 0
+        self._gradients[nodes] = 0
+        self._records[nodes] = 0
 
     def _value(self, array: Ints) -> int:
         """Store an array. If all its numbers are equal, store only one of them."""

@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 
 from fedsim.cluster.files import table
 from fedsim.cluster.sections import Churn
-from fedsim.components.kernels import njit
-from fedsim.components.text import whole_names
 from fedsim.engine.events.flow import lean
 from fedsim.engine.streams import purpose, uniform
 from fedsim.errors import InputError
+from fedsim.formats.text import whole_names
+from fedsim.system.kernels import njit
 from fedsim.topology.topology import as_number
 
 if TYPE_CHECKING:
@@ -63,7 +63,9 @@ class Presence(NamedTuple):
 def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0) -> Presence:
     """Return the availability at time 0. Its times have a unit of `unit` seconds."""
     nothing = np.zeros(n + 1, np.int64), np.zeros(0), math.inf
-    away, until, changes = np.zeros(n, np.bool_), np.full(n, math.inf), np.zeros(n, np.int64)
+    away = np.zeros(n, np.bool_)
+    until = np.full(n, math.inf)
+    changes = np.zeros(n, np.int64)
     if isinstance(churn, Spells):
         times = churn.times / unit
         until = times[churn.first[:-1]]
@@ -75,13 +77,16 @@ def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0)
     made = Presence(np.uint64(seed), churn.up / unit, churn.down / unit, *nothing, away, until, changes)
     _begin(made)
     stay = _staying(churn, n)
-    away[stay], until[stay] = False, math.inf
+    away[stay] = False
+    until[stay] = math.inf
     return made
 
 
 def _staying(churn: Churn, n: int) -> Ints:
     """Return the nodes that never leave."""
-    return np.zeros(0, np.int64) if churn.nodes is None else np.delete(np.arange(n), np.array(churn.nodes, np.int64))
+    if churn.nodes is None:
+        return np.zeros(0, np.int64)
+    return np.delete(np.arange(n), np.array(churn.nodes, np.int64))
 
 
 @njit(cache=True)
@@ -104,7 +109,8 @@ def back(p, node, t):  # pragma: no cover - compiled
     while p.until[node] <= t:
         p.changes[node] += 1
         p.away[node] = not p.away[node]
-        begin, count = p.first[node], p.first[node + 1] - p.first[node]
+        begin = p.first[node]
+        count = p.first[node + 1] - p.first[node]
         if count > 0:
             turn = p.changes[node] // count
             p.until[node] = p.times[begin + p.changes[node] % count] + turn * p.period

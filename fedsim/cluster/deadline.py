@@ -58,7 +58,8 @@ class Deadline(Feature):
         try:
             yield
         finally:
-            self._is_waiting, self._passes = False, []
+            self._is_waiting = False
+            self._passes = []
 
     def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
         if self._is_waiting:
@@ -86,7 +87,8 @@ class Deadline(Feature):
             in_time, unfinished = self._clock.in_time(network.nodes, lengths(requests))
             gradients, records = self._without_forwards(unfinished)
             # A rank knows the passes of its own nodes, but keeps count of the function values of all nodes.
-            gradients = self._run.total(gradients) if unfinished.any() else gradients
+            if unfinished.any():
+                gradients = self._run.total(gradients)
             for oracle in self._oracles:
                 self._uncount(oracle, gradients, records)
             members = self._members[in_time[self._members]]
@@ -134,7 +136,8 @@ class Deadline(Feature):
             queries = np.minimum(unfinished, block.asked - values.asked)
             block.forget(queries, oracle.nodes)
         queries = queries[oracle.nodes]
-        computed, records = unfinished[oracle.nodes], records[oracle.nodes]
+        computed = unfinished[oracle.nodes]
+        records = records[oracle.nodes]
         counts = oracle.counts
         counts.queries -= int(queries.sum())
         # Gradients of users' own client functions are timed but not counted, so there may be none to subtract.

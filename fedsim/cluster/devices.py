@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.cluster.files import table
-from fedsim.components.text import whole_names
 from fedsim.errors import InputError, did_you_mean
+from fedsim.formats.text import whole_names
 from fedsim.topology.topology import as_number
 
 if TYPE_CHECKING:
@@ -33,7 +33,10 @@ def devices(file: Path, topology: Topology, streams: Streams) -> dict[str, NDArr
     columns = list(rows[0][1]) if rows else []
     strange = [name for name in columns if name not in ("node", *COLUMNS)]
     if strange or not {"sample_ms", "upload_kbps"} <= set(columns):
-        hint = f"unknown column {strange[0]!r}{did_you_mean(str(strange[0]), COLUMNS)}; " if strange else ""
+        if strange:
+            hint = f"unknown column {strange[0]!r}{did_you_mean(str(strange[0]), COLUMNS)}; "
+        else:
+            hint = ""
         raise InputError(
             f"cluster.devices: {file}: {hint}the table needs the columns sample_ms and upload_kbps. "
             "Optional are node, download_kbps and latency_ms"

@@ -50,18 +50,23 @@ class ClusterEvents(Events):
                 "schedule.kind: cluster supports only algorithms with a table of coefficients (Dynamics) and primal "
                 "gradients"
             )
-        self._time, self._bound = time, (named.get("stop") or {}).get("cluster_seconds", math.inf)
+        self._time = time
+        self._bound = (named.get("stop") or {}).get("cluster_seconds", math.inf)
 
     def start(self) -> None:
         super().start()
         self._begin = self._start_seconds()
-        layout, dim, dtype = self._layout, self._problem.dim, self.state.v.dtype
+        layout = self._layout
+        dim = self._problem.dim
+        dtype = self.state.v.dtype
         self._gossip = self._time.gossip(self._node_clocks)
         hosts = self._gossip.hosts
         edges = np.arange(len(hosts.start))
-        self._starts, self._others = hosts.ends[edges, hosts.start], hosts.ends[edges, 1 - hosts.start]
+        self._starts = hosts.ends[edges, hosts.start]
+        self._others = hosts.ends[edges, 1 - hosts.start]
         self._owner = layout.owner(layout.topology.position)
-        here, there = self._owner[self._others] == layout.rank, self._owner[self._starts] == layout.rank
+        here = self._owner[self._others] == layout.rank
+        there = self._owner[self._starts] == layout.rank
         far = np.unique(self._starts[here & ~there])
         self._place = np.full(layout.n, -1)
         self._place[np.concatenate([layout.nodes, far])] = np.arange(layout.rows + len(far))
@@ -70,7 +75,8 @@ class ClusterEvents(Events):
 
     def _start_seconds(self) -> float:
         """Return the duration of the gradients, and of their averaging over a server, that the start needs."""
-        takes, nodes = self._start_takes(), np.arange(self._layout.n)
+        takes = self._start_takes()
+        nodes = np.arange(self._layout.n)
         clocks = NodeClocks(self._time.platform, self._ends, self._seed)
         size = np.full(len(nodes), self._time.size)
         if takes:
@@ -117,14 +123,16 @@ class ClusterEvents(Events):
                 np.zeros(self._layout.n, np.int64), np.zeros(len(self._starts), np.int64),
             )  # fmt: skip
             order = np.flatnonzero(mine)[np.argsort(level[mine], kind="stable")]
-            own, bad = entries.part(order), self._play_passes(entries, order, level)
+            own = entries.part(order)
+            bad = self._play_passes(entries, order, level)
         self._charge(own if bad < 0 else own.part(slice(bad + 1)))
         rows = self._row[own.node]
         self._refuse_divergence(Batch(own.time, rows, rows, own.edge), bad)
 
     def _moves(self, entries: Entries) -> MoveTable:
         edge = np.maximum(entries.edge, 0)
-        place, first = self._place[self._starts[edge]], self._ends[edge, 0] == entries.node
+        place = self._place[self._starts[edge]]
+        first = self._ends[edge, 0] == entries.node
         return MoveTable(entries.time, entries.kind, self._row[entries.node], edge, place, first)
 
     def _play_moves(self, moves: MoveTable) -> int:
@@ -143,7 +151,8 @@ class ClusterEvents(Events):
 
     def _take_gradients(self) -> None:
         """Compute all gradients whose points are known. Nodes compute them at the same time, so they form one batch."""
-        rows, before = np.flatnonzero(~self._underway.known), self.counts.as_dict()
+        rows = np.flatnonzero(~self._underway.known)
+        before = self.counts.as_dict()
         points = self._underway.gradients.reshape(-1, self._problem.dim)
         draws = self.state.gradients[rows]
         points[rows] = self._gradients.primal(rows, torch.from_numpy(points[rows]), draws).numpy()
@@ -155,12 +164,15 @@ class ClusterEvents(Events):
     def _play_passes(self, entries: Entries, order: Ints, level: Ints) -> int:
         """Simulate this rank's entries, and exchange messages after each pass. Return the first bad entry, or -1."""
         told = np.flatnonzero((entries.kind == OFFER) | (entries.kind == ACCEPT))
-        edge, answers = entries.edge[told], entries.kind[told] == ACCEPT
+        edge = entries.edge[told]
+        answers = entries.kind[told] == ACCEPT
         sender = self._owner[entries.node[told]]
         receiver = self._owner[np.where(answers, self._starts[edge], self._others[edge])]
         across = sender != receiver
         told, edge, answers, sender, receiver = (x[across] for x in (told, edge, answers, sender, receiver))
-        moves, own, bad = self._moves(entries.part(order)), level[order], -1
+        moves = self._moves(entries.part(order))
+        own = level[order]
+        bad = -1
         for number in range(int(level.max(initial=0)) + 1):
             begin, end = np.searchsorted(own, [number, number + 1])
             found = self._play_moves(MoveTable(*(column[begin:end] for column in moves)))  # pyright: ignore
@@ -171,7 +183,9 @@ class ClusterEvents(Events):
 
     def _trade(self, starts: Ints, answers: NDArray[np.bool_], sender: Ints, receiver: Ints) -> None:
         """Send messages of exchanges that `starts` have started. Every rank knows all transfers from the schedule."""
-        rank, dim, told = self._layout.rank, self._problem.dim, self._underway
+        rank = self._layout.rank
+        dim = self._problem.dim
+        told = self._underway
         both = [(told.offers.reshape(-1, dim), told.offered), (told.answers.reshape(-1, dim), told.answered)]
         sends, receives = {}, {}
         for peer in np.unique(receiver[sender == rank]):
@@ -194,7 +208,8 @@ class ClusterEvents(Events):
                     body = body[size:]
 
     def _charge(self, entries: Entries) -> None:
-        edges, steps = entries.edge[entries.kind == ACCEPT], int(np.count_nonzero(entries.kind == APPLY))
+        edges = entries.edge[entries.kind == ACCEPT]
+        steps = int(np.count_nonzero(entries.kind == APPLY))
         self._count_exchanges(edges)
         self.counts.gradients += steps
         self.counts.samples += int(self._underway.spent[0])
@@ -265,7 +280,10 @@ class GossipTime:
     def gossip(self, gradients: bool = True) -> Gossip:
         """Return a new simulation of the protocol, at its start."""
         ends = self.layout.topology.edges
-        seconds = self.platform.gradients(self.records) if gradients else None
+        if gradients:
+            seconds = self.platform.gradients(self.records)
+        else:
+            seconds = None
         side = starts(self.layout, ends)
         return Gossip(self.platform, self.unit, seconds, self.size, ends, side, self.rates, self.seed)
 
@@ -273,7 +291,8 @@ class GossipTime:
     def tried(self) -> Gossip:
         """Result of a trial in which all nodes are available and exchange messages for a while."""
         everybody = replace(self, platform=replace(self.platform, churn=None))
-        gossip, end = everybody.gossip(gradients=False), max(LONG, TRIED / self.rates.sum())
+        gossip = everybody.gossip(gradients=False)
+        end = max(LONG, TRIED / self.rates.sum())
         while len(gossip.until(end).time):
             pass
         return gossip
@@ -281,7 +300,8 @@ class GossipTime:
     @cached_property
     def possible(self) -> Reals:
         """float64 `[m]`, planned rates times the fraction that links and absences allow."""
-        ticks, done = self.tried.progress.ticks, self.tried.progress.done
+        ticks = self.tried.progress.ticks
+        done = self.tried.progress.done
         mean = max(int(done.sum()), 1) / max(int(ticks.sum()), 1)
         part = np.where(ticks >= OFTEN, (done + 1) / np.maximum(ticks, 1), mean)
         there = availability(self.platform.churn, self.layout.n)[self.layout.topology.edges].prod(axis=1)
@@ -305,7 +325,8 @@ KEPT = 0.95
 
 def exchanges(gossip: Gossip) -> dict[str, Any]:
     """Return the numbers of planned and completed exchanges, and the completed fraction of the worst edge."""
-    ticks, done = gossip.progress.ticks, gossip.progress.done
+    ticks = gossip.progress.ticks
+    done = gossip.progress.done
     often = ticks >= OFTEN
     worst = float((done[often] / ticks[often]).min(initial=1.0))
     return {"wanted": int(ticks.sum()), "made": int(done.sum()), "worst_edge": worst}

@@ -35,8 +35,12 @@ class Outages:
     """
 
     def __init__(self, what: str, count: int, given: float | Bursts, seed: int) -> None:
-        self._what, self._things, self._given, self._streams = what, np.arange(count), given, Streams(seed)
-        self._round, self._bad = -1, np.zeros(count, bool)
+        self._what = what
+        self._things = np.arange(count)
+        self._given = given
+        self._streams = Streams(seed)
+        self._round = -1
+        self._bad = np.zeros(count, bool)
 
     def at(self, k: int) -> Mask:
         """Return the edges or nodes that fail in round k, bool `[count]`."""
@@ -49,7 +53,10 @@ class Outages:
         while self._round < k:
             self._round += 1
             turn = self._drawn(self._round)[:, 1]
-            begin = g.p / (g.p + g.r) if self._round == 0 else np.where(self._bad, 1.0 - g.r, g.p)
+            if self._round == 0:
+                begin = g.p / (g.p + g.r)
+            else:
+                begin = np.where(self._bad, 1.0 - g.r, g.p)
             self._bad = turn < begin
         return self._drawn(k)[:, 0] < np.where(self._bad, g.bad, g.good)
 

@@ -9,9 +9,9 @@ from typing import Any
 from fedsim.cluster.sections import Cluster
 from fedsim.components.factory import make
 from fedsim.components.parse import read_yaml
-from fedsim.components.text import decoded, records
 from fedsim.errors import InputError, did_you_mean, refusal
 from fedsim.files import shipped_folders
+from fedsim.formats.text import decoded, records
 
 ABOUT = ("name", "description", "source")
 
@@ -56,7 +56,8 @@ def _completed(section: Mapping[str, Any], base: Path) -> dict[str, Any]:
     """
     if "file" not in section:
         return dict(section)
-    name, known = str(section["file"]), shipped()
+    name = str(section["file"])
+    known = shipped()
     place = next((p for p in (base / name, known.get(name)) if p is not None and p.is_file()), None)
     if place is None:
         hint = f"{did_you_mean(name, known)}. Give the path of a file, or one of {', '.join(known)}"

@@ -6,8 +6,8 @@ import math
 
 import numpy as np
 
-from fedsim.components.kernels import njit
 from fedsim.engine.streams import normal, purpose, uniform
+from fedsim.system.kernels import njit
 
 STRAGGLER = purpose("straggler")
 
@@ -27,7 +27,8 @@ def factors(seed, nodes, before, gradients, jitter, probability, multiple):  # p
     """Return the mean factor of the next `gradients` of each node, `[nodes]`; it has taken `before[node]`."""
     found = np.empty(len(nodes))
     for place in range(len(nodes)):
-        node, total = nodes[place], 0.0
+        node = nodes[place]
+        total = 0.0
         for count in range(before[node], before[node] + gradients[place]):
             total += factor(seed, node, count, jitter, probability, multiple)
         found[place] = total / gradients[place]
@@ -39,7 +40,8 @@ def finished(time, usual, seed, nodes, before, gradients, jitter, probability, m
     """Return how many of its `gradients` each node ends within `time [nodes]` s; one usually takes `usual`."""
     found = np.zeros(len(nodes), np.int64)
     for place in range(len(nodes)):
-        node, left = nodes[place], time[place] * (1.0 + 1e-12)
+        node = nodes[place]
+        left = time[place] * (1.0 + 1e-12)
         while found[place] < gradients[place]:
             left -= usual[place] * factor(seed, node, before[place] + found[place], jitter, probability, multiple)
             if left < 0.0:

@@ -88,7 +88,10 @@ def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
     """
     where = (*(at or (section,)), "kind")
     if not isinstance(kind, str):
-        given = MISSING if kind is None else f"got {quoted(kind)}. Use a name"
+        if kind is None:
+            given = MISSING
+        else:
+            given = f"got {quoted(kind)}. Use a name"
         if isinstance(kind, type):
             given = f"got the class {kind.__name__}. Replace the section by an object of this class, or name its file"
         raise refusal([(where, f"{given}; known: {', '.join(registry.kinds(section))}")])
@@ -96,7 +99,10 @@ def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
         cls = registry.find(section, kind, base)
     except InputError as error:
         raise refusal([(where, str(error).partition(": ")[2])]) from error.__cause__
-    wrong = _unusable(cls, registry.base_of(section)) if ":" in kind else ""
+    if ":" in kind:
+        wrong = _unusable(cls, registry.base_of(section))
+    else:
+        wrong = ""
     if wrong:
         raise refusal([(where, f"{kind} {wrong}")])
     return cls
@@ -145,7 +151,10 @@ def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
         InputError: as `build`.
     """
     given = {name: value for name, value in vars(made).items() if isinstance(value, dict)}
-    hints = get_type_hints(type(made), include_extras=True) if given else {}
+    if given:
+        hints = get_type_hints(type(made), include_extras=True)
+    else:
+        hints = {}
     keys = [(name, hints[name]) for name in given if any(dataclasses_in(hints.get(name)))]
     if not keys:
         return {}
@@ -162,7 +171,8 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
     if not is_dataclass(cls):
         raise refusal([(at, f"{cls.__name__} has no keys that a sweep can change. Sweep over a list of objects")])
     names = dict(zip(_keys(cls), (one.name for one in fields(cls) if one.init), strict=True))
-    hints, values = get_type_hints(cls, include_extras=True), {}
+    hints = get_type_hints(cls, include_extras=True)
+    values = {}
     for key in dict.fromkeys(dotted.partition(".")[0] for dotted in changes):
         if key not in names:
             raise refusal([((*at, key), f"unknown key{did_you_mean(key, names)}; known: {', '.join(names)}")])
@@ -203,7 +213,10 @@ def keys_of(
     wanted = list(signature(function, eval_str=typed).parameters.values())[taken:]
     keys = []
     for p in (p for p in wanted if p.name not in hidden):
-        default = field() if p.default is p.empty else field(default_factory=partial(copy, p.default))
+        if p.default is p.empty:
+            default = field()
+        else:
+            default = field(default_factory=partial(copy, p.default))
         keys.append((p.name, p.annotation if typed else Any, default))
     return make_dataclass("Keys", keys, bases=(base,), frozen=True, kw_only=True)
 
@@ -215,8 +228,13 @@ def _whole(value: Any) -> Any:
     if isinstance(value, list | tuple | range):
         return [_whole(inner) for inner in value]
     if isinstance(value, float):
-        return int(value) if value.is_integer() and abs(value) < 2**53 else value
-    return _whole(value.tolist()) if hasattr(value, "tolist") else value  # a value of NumPy or torch
+        if value.is_integer() and abs(value) < 2**53:
+            return int(value)
+        return value
+    # Values of NumPy and torch become those of Python.
+    if not hasattr(value, "tolist"):
+        return value
+    return _whole(value.tolist())
 
 
 @cache
@@ -248,10 +266,12 @@ def _closest(items: list[dict[str, Any]], given: Any) -> list[dict[str, Any]]:
     unions: dict[tuple[Any, ...], dict[Any, tuple[int, int]]] = {}  # maps a location and a type to a distance
     of = []
     for item in items:
-        what, loc = item["type"], item["loc"][: -1 if item["type"] == "missing" else None]
+        what = item["type"]
+        loc = item["loc"][: -1 if item["type"] == "missing" else None]
         depth, inner = 0, given
         while depth < len(loc) and _holds(inner, loc[depth]):
-            inner, depth = inner[loc[depth]], depth + 1
+            inner = inner[loc[depth]]
+            depth = depth + 1
         one = None if depth == len(loc) else (loc[:depth], loc[depth])
         of.append(one)
         if one:
@@ -278,12 +298,16 @@ def _path(given: Any, loc: Sequence[str | int], missing: bool) -> Key:
         if _holds(given, part):
             given = given[part]
             path.append(str(part))
-    return (*path[1:], str(loc[-1])) if missing else tuple(path[1:])
+    if not missing:
+        return tuple(path[1:])
+    return (*path[1:], str(loc[-1]))
 
 
 def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
     """Return the position of an error relative to `path`, and its message."""
-    what, given, loc = item["type"], item["input"], item["loc"][1:]
+    what = item["type"]
+    given = item["input"]
+    loc = item["loc"][1:]
     if what == "missing":
         return (), MISSING
     if what == "unexpected_keyword_argument":
@@ -298,13 +322,19 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
         return ("kind",), f"{tag!r} is not known{did_you_mean(tag, known)}; known: {', '.join(known)}"
     if what in ("dataclass_type", "model_attributes_type"):
         has_kind = path and isinstance(given, str) and any(map(kinds_of, _dataclasses_at(cls, loc)))
-        such = f", such as {path[-1]}: {{kind: {given}}}" if has_kind else ""
+        if has_kind:
+            such = f", such as {path[-1]}: {{kind: {given}}}"
+        else:
+            such = ""
         if isinstance(given, int | float) and (
             needed := [key for one in _dataclasses_at(cls, loc) for key in _keys(one)]
         ):
             such = f", such as {path[-1]}: {{{needed[0]}: {given}}}"
         return (), f"got {quoted(given)}. Write a section with keys{such}"
-    value = json.dumps(given) if isinstance(given, bool) else quoted(given)
+    if isinstance(given, bool):
+        value = json.dumps(given)
+    else:
+        value = quoted(given)
     text = f"{item['msg'][0].lower()}{item['msg'][1:]} ({value} given)"
     if what == "literal_error":
         text += did_you_mean(str(given), re.findall(r"'([^']*)'", item["ctx"]["expected"]))

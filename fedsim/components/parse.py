@@ -11,8 +11,8 @@ from typing import Any
 
 import yaml
 
-from fedsim.components.text import decoded
 from fedsim.errors import InputError
+from fedsim.formats.text import decoded
 
 MOST = 1_000_000  # largest number of keys and values: nested anchors can grow exponentially
 DIGITS = 400  # largest number of digits, which is more than the largest float has
@@ -47,7 +47,8 @@ _Loader.add_constructor("tag:yaml.org,2002:int", _Loader.whole)
 class _QuickLoader(yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader):  # type: ignore[misc]
     """The same with the parser in C. It is several times faster, but its messages are less exact."""
 
-    yaml_implicit_resolvers, yaml_constructors = _Loader.yaml_implicit_resolvers, _Loader.yaml_constructors
+    yaml_implicit_resolvers = _Loader.yaml_implicit_resolvers
+    yaml_constructors = _Loader.yaml_constructors
 
 
 @dataclass
@@ -81,7 +82,8 @@ def read_yaml(
     Raises:
         InputError: there is no such file, it cannot be read, it is too long, not UTF-8, not YAML, or not a mapping.
     """
-    text, lines = _text(file), Lines()
+    text = _text(file)
+    lines = Lines()
     if sum(map(text.count, ",:[{\n")) > min([MOST, *(most or {}).values()]) and yaml.__with_libyaml__:
         _refuse_long(text, str(file), most or {})
     found = _read(text, str(file), lines)
@@ -109,7 +111,9 @@ def _refuse_long(text: str, name: str, most: Mapping[str, int]) -> None:
 
     The parser in C reads a million values in a few seconds. Making Python objects of them takes a minute.
     """
-    section, is_key, nodes_per_entry = "", True, 1
+    section = ""
+    is_key = True
+    nodes_per_entry = 1
     depth = values = entries = 0
     try:
         for event in yaml.parse(text, Loader=yaml.CLoader):
@@ -119,7 +123,11 @@ def _refuse_long(text: str, name: str, most: Mapping[str, int]) -> None:
                 continue
             values += 1
             if depth == 1 and is_key:
-                section, entries = event.value if isinstance(event, yaml.ScalarEvent) else "", 0
+                if isinstance(event, yaml.ScalarEvent):
+                    section = event.value
+                else:
+                    section = ""
+                entries = 0
             elif depth == 1:
                 nodes_per_entry = 2 if isinstance(event, yaml.MappingStartEvent) else 1
             elif depth == 2:
@@ -178,7 +186,10 @@ def _text(file: Path) -> str:
 
 
 def _line_of_error(error: yaml.YAMLError, text: str) -> int:
-    mark = error.problem_mark or error.context_mark if isinstance(error, yaml.MarkedYAMLError) else None
+    if isinstance(error, yaml.MarkedYAMLError):
+        mark = error.problem_mark or error.context_mark
+    else:
+        mark = None
     if mark is not None:
         return mark.line + 1
     return text.count("\n", 0, error.position if isinstance(error, yaml.reader.ReaderError) else 0) + 1
@@ -187,10 +198,18 @@ def _line_of_error(error: yaml.YAMLError, text: str) -> int:
 def _words(error: yaml.YAMLError) -> str:
     """Return the error message of PyYAML on one line."""
     if isinstance(error, yaml.reader.ReaderError):
-        return f"the character {error.character!r} is not allowed" if isinstance(error.character, str) else error.reason
-    parts = (error.context, error.problem) if isinstance(error, yaml.MarkedYAMLError) else ()
+        if not isinstance(error.character, str):
+            return error.reason
+        return f"the character {error.character!r} is not allowed"
+    if isinstance(error, yaml.MarkedYAMLError):
+        parts = (error.context, error.problem)
+    else:
+        parts = ()
     found = ", ".join(part for part in parts if part) or str(error)
-    hint = ". Indent with spaces, not with tabs" if r"'\t'" in found else ""
+    if r"'\t'" in found:
+        hint = ". Indent with spaces, not with tabs"
+    else:
+        hint = ""
     return found + (". Put Windows paths into single quotes" if " escape " in found else hint)
 
 

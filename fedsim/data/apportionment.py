@@ -62,7 +62,10 @@ def draw_classes(
     while counts.sum() < size:
         rest = left - counts
         log_weights = np.where(rest > 0, log_q, -np.inf)
-        weights = rest / rest.sum() if log_weights.max() == -np.inf else np.exp(log_weights - log_weights.max())
+        if log_weights.max() == -np.inf:
+            weights = rest / rest.sum()
+        else:
+            weights = np.exp(log_weights - log_weights.max())
         drawn = rng.multinomial(size - counts.sum(), weights / weights.sum())
         counts += np.minimum(drawn, rest)
     return counts

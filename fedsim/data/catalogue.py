@@ -91,7 +91,8 @@ def files(name: str) -> dict[str, Path]:
         InputError: the data set is not downloaded (the message contains the command that downloads it), or a file has
             changed.
     """
-    origin, paths = origin_of(name), locate(name)
+    origin = origin_of(name)
+    paths = locate(name)
     if paths is None:
         raise InputError(f"data {name!r} is not downloaded ({origin.megabytes:g} MB); run\n  fedsim data get {name}")
     for inside, sha256 in origin.files.items():
@@ -120,7 +121,8 @@ def fetch(name: str) -> Path:
         InputError: the data set is unknown, is already installed, or cannot be downloaded automatically.
         FedsimError: the download failed, or a hash differs.
     """
-    origin, target = origin_of(name), cache_folder() / "data" / name
+    origin = origin_of(name)
+    target = cache_folder() / "data" / name
     if not origin.files:
         raise InputError(f"data {name!r} is part of {origin.package}, which is already installed")
     if not (origin.home or origin.package):
@@ -130,7 +132,10 @@ def fetch(name: str) -> Path:
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=f".{name}-") as temporary:
         fresh = Path(temporary) / "files"
         fresh.mkdir()
-        contents = _from_home(name, origin) if origin.home else _from_package(origin, Path(temporary))
+        if origin.home:
+            contents = _from_home(name, origin)
+        else:
+            contents = _from_package(origin, Path(temporary))
         for file, content in contents.items():
             if _sha256(file, content) != origin.files[file]:
                 raise FedsimError(f"data {name!r}: {file} has another sha256 than expected")
@@ -145,7 +150,10 @@ def fetch(name: str) -> Path:
 def _candidates(name: str, origin: Origin) -> Iterator[dict[str, Path]]:
     """Yield the possible paths of the files, by file name."""
     yield {Path(inside).name: cache_folder() / "data" / name / Path(inside).name for inside in origin.files}
-    spec = importlib.util.find_spec(origin.package.replace("-", "_")) if origin.package else None
+    if origin.package:
+        spec = importlib.util.find_spec(origin.package.replace("-", "_"))
+    else:
+        spec = None
     for root in (spec.submodule_search_locations or []) if spec else []:
         yield {Path(inside).name: Path(root).parent / inside for inside in origin.files}
 

@@ -59,12 +59,23 @@ class Bundled(KnownSource):
         spec = find_spec("sklearn")
         assert spec is not None
         assert spec.origin is not None
-        folder, comma = Path(spec.origin).parent / "datasets" / "data", "," if self.classes else None
+        folder = Path(spec.origin).parent / "datasets" / "data"
+        comma = "," if self.classes else None
         parts = [np.loadtxt(folder / name, delimiter=comma, skiprows=self.header) for name in self.files]
         table = np.column_stack(parts)
-        features, labels = np.ascontiguousarray(table[:, :-1]), table[:, -1].copy()
-        columns = {} if self.constant == "keep" else dict(zip(self.features, features.T, strict=True))
-        task: Task = "regression" if not self.classes else "binary" if len(self.classes) == 2 else "multiclass"
+        features = np.ascontiguousarray(table[:, :-1])
+        labels = table[:, -1].copy()
+        if self.constant == "keep":
+            columns = {}
+        else:
+            columns = dict(zip(self.features, features.T, strict=True))
+        task: Task
+        if not self.classes:
+            task = "regression"
+        elif len(self.classes) == 2:
+            task = "binary"
+        else:
+            task = "multiclass"
         labels = labels.astype(np.int64) if self.classes else labels
         return checked(Data(features, labels, columns, self.kind, task, self.classes, self.features), self.constant)
 
@@ -235,7 +246,9 @@ class Images(KnownSource):
         """
         paths = {name.removesuffix(".gz"): path for name, path in catalogue.files(self.kind).items()}
         train = checked(self._part(paths, "train"), "keep")
-        return train if self.held_out else replace(train, held_out=self._part(paths, "t10k"))
+        if self.held_out:
+            return train
+        return replace(train, held_out=self._part(paths, "t10k"))
 
     def _part(self, paths: dict[str, Path], part: str) -> Data:
         images = read_idx(paths[f"{part}-images-idx3-ubyte"])

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from fedsim.components.generators import seeded
 from fedsim.errors import InputError
+from fedsim.system.generators import seeded
 
 
 def stacked(inputs: Iterable[torch.Tensor], places: Sequence[int], like: Sequence[int] | None = None) -> torch.Tensor:
@@ -54,10 +54,12 @@ class Items:
     """
 
     def __init__(self, read: Any, count: int, device: torch.device | str = "cpu", dtype: Any = None) -> None:
-        self._read, self.device = read, torch.device(device)
+        self._read = read
+        self.device = torch.device(device)
         first, again = (self._seeded(seed) for seed in (0, 1))
         self.dtype = dtype or first.dtype
-        self.shape, self.draws = (count, *first.shape), not torch.equal(first, again)
+        self.shape = (count, *first.shape)
+        self.draws = not torch.equal(first, again)
 
     def _seeded(self, seed: int) -> torch.Tensor:
         with seeded(seed), _following_torch():

@@ -44,7 +44,10 @@ def refuse_missing(columns: Mapping[str, NDArray[Any]], name: str, label: str, r
         for key, bad in gaps.items()
     ]
     features = [key for key in gaps if key != label]
-    dropped = f", or drop the column{'s' * (len(features) > 1)} (drop: [{', '.join(features)}])" if features else ""
+    if features:
+        dropped = f", or drop the column{'s' * (len(features) > 1)} (drop: [{', '.join(features)}])"
+    else:
+        dropped = ""
     infinite = any(a.dtype.kind == "f" and np.isinf(a).any() for a in (columns[key] for key in gaps))
     ways = "set missing: drop (leave out these records) or missing: mean (fill them)" * (remedy and not infinite)
     raise InputError(f"data {name!r}: {few(what)}; {ways or 'fill them, remove those records'}{dropped}")
@@ -64,7 +67,8 @@ def complete_records(
     if infinite:
         raise InputError(f"data {name!r}: column {infinite[0]!r} has infinite values. Correct them, or drop the column"
                          f" (drop: [{infinite[0]}]).")  # fmt: skip
-    gone, notes = missing_cells(columns[label]), list[str]()
+    gone = missing_cells(columns[label])
+    notes = list[str]()
     if gone.any():
         notes.append(f"data: {int(gone.sum())} of {len(gone)} records have no {label!r} and are left out")
     if how == "drop":
@@ -95,7 +99,8 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
     """
     if not data.gaps:
         return data
-    features, other = data.features.copy(), data.held_out
+    features = data.features.copy()
+    other = data.held_out
     held_out = None if other is None else other.features.copy()
     counted = np.zeros(len(data), bool)
     counted[slice(None) if training is None else training] = True
@@ -106,11 +111,17 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
             raise InputError(f"data {data.name!r}: column {gap.name!r} has no value in any training record. Drop it"
                              f" (drop: [{gap.name}]).")  # fmt: skip
         values = data.features[present][:, gap.features]
-        value = np.eye(len(gap.features))[values.sum(axis=0).argmax()] if gap.text else values.mean(axis=0)
+        if gap.text:
+            value = np.eye(len(gap.features))[values.sum(axis=0).argmax()]
+        else:
+            value = values.mean(axis=0)
         features[np.ix_(gap.records, gap.features)] = value
         if held_out is not None and other is not None:
             held_out[np.ix_(other.gaps[place].records, gap.features)] = value
-    rest = None if other is None or held_out is None else replace(other, features=held_out)
+    if other is None or held_out is None:
+        rest = None
+    else:
+        rest = replace(other, features=held_out)
     return replace(data, features=features, held_out=rest)
 
 

@@ -45,7 +45,10 @@ def packed(inputs: Mapping[str, torch.Tensor], like: Sequence[NamedInput]) -> to
             float32.
     """
     for name, shape, whole, is_mask in like:
-        found = list(inputs[name].shape[1:]) if name in inputs else "missing"
+        if name in inputs:
+            found = list(inputs[name].shape[1:])
+        else:
+            found = "missing"
         if found != list(shape):
             raise InputError(
                 f"data: input {name!r} of a record has the shape {found}, but that of the first one "

@@ -112,7 +112,8 @@ class SyntheticRegression(Synthetic):
     shift: NonNegativeFloat = 0.0
 
     def draw_all(self, a: Features, seed: int) -> Labels:
-        own, noise = np.empty((len(a), 2, self.dim)), np.empty((len(a), self.samples))
+        own = np.empty((len(a), 2, self.dim))
+        noise = np.empty((len(a), self.samples))
         fill_with_normals(seed, self.kind, (own, a, noise))
         w = self.shared(seed).standard_normal(self.dim) + self.heterogeneity * own[:, 0]
         if self.shift:
@@ -144,8 +145,10 @@ class SyntheticClassification(Synthetic):
         return self.classes
 
     def draw_all(self, a: Features, seed: int) -> Labels:
-        shape, n = (self.classes, self.dim), len(a)
-        own, noise = np.empty((n, self.classes + 1, self.dim)), np.empty((n, self.samples, self.classes))
+        shape = (self.classes, self.dim)
+        n = len(a)
+        own = np.empty((n, self.classes + 1, self.dim))
+        noise = np.empty((n, self.samples, self.classes))
         for node, rng in self.streams(n, seed):
             rng.standard_normal(out=own[node])
             rng.standard_normal(out=a[node])
@@ -205,7 +208,9 @@ class DadaoRegression(Synthetic):
 
     def draw_all(self, a: Features, seed: int) -> Labels:
         n = len(a)
-        noise, coefficients, factor = np.empty((n, self.samples)), np.empty((n, self.dim)), np.empty((n, 1))
+        noise = np.empty((n, self.samples))
+        coefficients = np.empty((n, self.dim))
+        factor = np.empty((n, 1))
         for node, rng in self.streams(n, seed):
             rng.standard_normal(out=a[node])
             coefficients[node] = rng.uniform(0.0, 100.0, self.dim)

@@ -16,13 +16,13 @@ import numpy as np
 
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count
-from fedsim.components.text import decoded
 from fedsim.data import catalogue
 from fedsim.data.catalogue import Origin
 from fedsim.data.known import KnownSource
 from fedsim.data.source import LoadContext, Source
 from fedsim.data.table import Data
 from fedsim.errors import InputError
+from fedsim.formats.text import decoded
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,7 +62,8 @@ def records(sections: Mapping[str, str], sequence: int, name: str) -> Data:
         longest = max(map(len, sections.values()), default=0)
         raise InputError(f"data {name!r}: sequences of {sequence} characters need {sequence + 1} at least; the longest"
                          f" section has {longest}")  # fmt: skip
-    vocabulary, cut = tuple(sorted(set().union(*map(set, kept.values())))), []
+    vocabulary = tuple(sorted(set().union(*map(set, kept.values()))))
+    cut = []
     code = np.zeros(max(map(ord, vocabulary)) + 1, np.int64)
     code[[ord(c) for c in vocabulary]] = np.arange(len(vocabulary))
     for text in kept.values():
@@ -110,7 +111,12 @@ class TextFile(Text):
 
     def sections(self, around: LoadContext) -> Mapping[str, str]:
         path = around.base / Path(self.file).expanduser()
-        found = sorted(path.glob("*.txt")) if path.is_dir() else [path] if path.is_file() else []
+        if path.is_dir():
+            found = sorted(path.glob("*.txt"))
+        elif path.is_file():
+            found = [path]
+        else:
+            found = []
         if not found:
             raise InputError(f"data.file: there is no text file, and no folder of .txt files, at {path}")
         return {each.stem: decoded(each.read_bytes(), f"data.file: {each}") for each in found}

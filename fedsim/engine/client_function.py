@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.components.generators import seeded
-from fedsim.components.modules import copied
 from fedsim.data.named_inputs import apart
 from fedsim.errors import RunError, own_line
+from fedsim.system.generators import seeded
+from fedsim.system.modules import copied
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -44,7 +44,8 @@ Work = Callable[[Any, ClientData | None, np.random.Generator], Any]
 
 def train_rows(oracle: Block, work: Work, x: torch.Tensor, metrics: Sequence[str]) -> Worked:
     """Have `work` train the models of a block's rows, which all start at `x [1, dim]`."""
-    problem, nodes = oracle.problem, oracle.nodes
+    problem = oracle.problem
+    nodes = oracle.nodes
     rows = torch.cat([oracle.with_layers(x), oracle.buffers.to(x)], dim=1).cpu()
     seeds = oracle.streams.seeds("client", nodes, oracle.next_draws())
     done = delegate(work, problem, nodes, rows, seeds, metrics)
@@ -72,14 +73,18 @@ def delegate(
     found = []
     for row, node in enumerate(nodes.tolist()):
         rng = np.random.Generator(np.random.Philox(key=int(seeds[row])))
-        where, given = f"algorithm.client: client {node}", (_model(problem, rows[row]), _records(problem, node))
+        where = f"algorithm.client: client {node}"
+        given = (_model(problem, rows[row]), _records(problem, node))
         try:
             with seeded(int(seeds[row])):
                 answer = work(*given, rng)
         except Exception as error:
             raise RunError(f"{where}: {type(error).__name__}: {error} ({own_line(error)})") from error
         if not isinstance(answer, tuple | list) or len(answer) not in (2, 3):
-            what = f"{len(answer)} values" if isinstance(answer, tuple | list) else type(answer).__name__
+            if isinstance(answer, tuple | list):
+                what = f"{len(answer)} values"
+            else:
+                what = type(answer).__name__
             raise RunError(f"{where}: returned {what}. Return {NEEDED}")
         try:
             model, count, metrics = (*answer, {}) if len(answer) == 2 else answer
@@ -89,7 +94,10 @@ def delegate(
                 raise ValueError(f"{count} samples returned. Return a number of at least 0")
             found.append([float(metrics[name]) for name in names])
         except Exception as error:
-            hint = f". Return {NEEDED}" if isinstance(error, TypeError) else ""
+            if isinstance(error, TypeError):
+                hint = f". Return {NEEDED}"
+            else:
+                hint = ""
             raise RunError(f"{where}: {type(error).__name__}: {error}{hint}") from error
     metrics = torch.tensor(found, dtype=torch.float64).reshape(len(rows), len(names))
     return Worked(new, samples, metrics)
@@ -98,7 +106,8 @@ def delegate(
 def _model(problem: Problem, row: torch.Tensor) -> Any:
     if problem.module is None:
         return row.clone()
-    module, (tensors, _) = copied(problem.module)[0], problem.tensors()
+    module = copied(problem.module)[0]
+    (tensors, _) = problem.tensors()
     own = {t["name"]: row[t["begin"] : t["end"]].reshape(t["shape"]) for t in tensors if "begin" in t}
     module.load_state_dict(own, strict=False)
     return module
@@ -106,7 +115,10 @@ def _model(problem: Problem, row: torch.Tensor) -> Any:
 
 def _row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Tensor:
     """Return a model as a row."""
-    state = model.state_dict() if isinstance(model, torch.nn.Module) else model
+    if isinstance(model, torch.nn.Module):
+        state = model.state_dict()
+    else:
+        state = model
     if not isinstance(state, Mapping):
         return torch.as_tensor(np.asarray(state)).to(like).reshape(like.shape)
     new = like.clone()

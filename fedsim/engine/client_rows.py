@@ -35,7 +35,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.rows import repeated
 from fedsim.errors import RunError
-from fedsim.files import memory
+from fedsim.system.memory import memory
 
 Ints = NDArray[np.int64]
 SMALL = 1 << 20  # bytes below which an ordinary array is used
@@ -77,12 +77,16 @@ class ClientRows:
     """
 
     def __init__(self, store: Store, version: int, rows: Ints, latest: Sequence[torch.Tensor]) -> None:
-        self._store, self._version, self._rows, self.latest = store, version, rows, latest
+        self._store = store
+        self._version = version
+        self._rows = rows
+        self.latest = latest
 
     @staticmethod
     def of(parts: Sequence[torch.Tensor]) -> ClientRows:
         """Return the field of all nodes, given by block. If all rows are the same expanded row, it takes no memory."""
-        nodes, first = sum(map(len, parts)), parts[0][:1]
+        nodes = sum(map(len, parts))
+        first = parts[0][:1]
         if nodes == 1 or all(part.stride(0) == 0 and torch.equal(part[:1], first) for part in parts):
             return ClientRows(Store(nodes, _sparing(first)), 0, np.empty(0, np.int64), [])
         return ClientRows(Store(nodes, _sparing(torch.zeros_like(first))), 1, np.arange(nodes), parts)
@@ -122,8 +126,12 @@ class ClientRows:
         """Return all rows that were written. They are valid until the next round has ended."""
         if not self._is_pending or len(self._rows) < self._store.nodes:
             return self._settled().kept()
-        rows = torch.cat(list(self.latest)) if len(self.latest) > 1 else self.latest[0]
-        order, by_row = np.arange(len(rows)), rows.detach().cpu().numpy()
+        if len(self.latest) > 1:
+            rows = torch.cat(list(self.latest))
+        else:
+            rows = self.latest[0]
+        order = np.arange(len(rows))
+        by_row = rows.detach().cpu().numpy()
         if not np.array_equal(self._rows, order):
             by_row = by_row[np.argsort(self._rows)]
         return Kept(order, by_row, self._store.first_like(by_row))
@@ -158,7 +166,9 @@ class Store:
     """
 
     def __init__(self, nodes: int, first: torch.Tensor) -> None:
-        self.device, self._first, self.version = first.device, first.cpu().numpy(), 0
+        self.device = first.device
+        self._first = first.cpu().numpy()
+        self.version = 0
         self._shape: tuple[int, ...] = tuple(first.shape[1:])
         self._space = Space((nodes, *self._shape), self._first.dtype)
         self._written = np.zeros(nodes, bool)
@@ -176,14 +186,17 @@ class Store:
     def emptied(self) -> Store:
         """Return another store of the same size, before its rows are written."""
         other = copy(self)
-        other._space, other._written = Space((self.nodes, *self._shape), self._first.dtype), np.zeros(self.nodes, bool)
+        other._space = Space((self.nodes, *self._shape), self._first.dtype)
+        other._written = np.zeros(self.nodes, bool)
         other.version = 0
         return other
 
     def first_like(self, rows: NDArray) -> NDArray:
         """Return the value of rows that were never written, extended by zeros to the length of other rows."""
         shape = tuple(max(pair) for pair in zip(self._shape, rows.shape[1:], strict=True))
-        return self._first if shape == self._shape else self._extended(shape)
+        if shape == self._shape:
+            return self._first
+        return self._extended(shape)
 
     def write(self, rows: Ints, parts: Sequence[torch.Tensor]) -> None:
         """Write the rows that blocks returned. If they are longer than before, zeros extend all others."""
@@ -213,7 +226,8 @@ class Store:
         if self.nodes == 1 and not self._written[0]:
             # A checkpoint contains the value of other rows only once, and this row may differ from it.
             return Kept(np.zeros(1, np.int64), self._first, self._first)
-        at, array = np.flatnonzero(self._written), self._space.array[(slice(None), *self._inside)]
+        at = np.flatnonzero(self._written)
+        array = self._space.array[(slice(None), *self._inside)]
         if len(at) == len(array):
             return Kept(at, array, self._first)
         rows = zeros((len(at), *self._shape), array.dtype)
@@ -235,7 +249,8 @@ class Store:
             rows = np.flatnonzero(self._written)
             self._space.reserve(rows)
             self._space.array[(rows, *self._inside)] = before[(rows, *self._inside)]
-        self._first, self._shape = self._extended(shape), shape
+        self._first = self._extended(shape)
+        self._shape = shape
 
     def _extended(self, shape: tuple[int, ...]) -> NDArray:
         longer = [(0, max(0, new - old)) for new, old in zip(shape, self._shape, strict=True)]
@@ -257,7 +272,8 @@ class Space:
 
     def __init__(self, shape: tuple[int, ...], dtype: np.dtype) -> None:
         size = math.prod(shape) * dtype.itemsize
-        self._row, self._file = size // max(shape[0], 1), -1
+        self._row = size // max(shape[0], 1)
+        self._file = -1
         self.is_file = size > max(SMALL, memory() // 2)
         if size <= SMALL:
             self.array = np.zeros(shape, dtype)
@@ -284,7 +300,10 @@ class Space:
         """
         if self._file < 0 or not hasattr(os, "posix_fallocate"):
             return
-        runs = [np.arange(len(self.array))] if rows is None else np.split(rows, np.flatnonzero(np.diff(rows) != 1) + 1)
+        if rows is None:
+            runs = [np.arange(len(self.array))]
+        else:
+            runs = np.split(rows, np.flatnonzero(np.diff(rows) != 1) + 1)
         for run in runs:
             if len(run) and self._row:
                 with self._reporting(len(run) * self._row):

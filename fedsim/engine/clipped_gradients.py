@@ -47,7 +47,10 @@ def clipped_means(
     for row, node in enumerate(oracle.nodes.tolist()):
         if rows is not None and not rows[node]:
             continue
-        weight = np.full(oracle.records[row], 1.0 / oracle.records[row]) if weights is None else weights[row]
+        if weights is None:
+            weight = np.full(oracle.records[row], 1.0 / oracle.records[row])
+        else:
+            weight = weights[row]
         records = np.flatnonzero(weight)
         old = None if before is None else before[row]
         means[row] = clipped_sum(gradients, node, records, weight[records], x[row], clip.of_row(row), old)

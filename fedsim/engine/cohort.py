@@ -23,10 +23,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
 from fedsim.engine.sums import combine, intervals
 from fedsim.errors import InputError
 from fedsim.parallel.transport import as_bytes
+from fedsim.system.kernels import njit
 
 if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
@@ -55,7 +55,8 @@ class Cohort:
     """
 
     def __init__(self, layout: Layout, members: Ints, work: Ints | None = None, shared: bool = False) -> None:
-        self._layout, self.members = layout, members
+        self._layout = layout
+        self.members = members
         positions = layout.topology.position[members]
         order = np.argsort(positions, kind="stable")
         self._positions = positions[order]
@@ -73,7 +74,8 @@ class Cohort:
         self.rows = self._positions[held[layout.rank] : held[layout.rank + 1]] - layout.lo
         if not self.moves:
             self.rows = self.rows[self._order]
-        self._held, self._played = held, played
+        self._held = held
+        self._played = played
 
     def fetched(self, rows: torch.Tensor) -> torch.Tensor:
         """Return the rows of the clients that this rank runs, given those that it holds (`self.rows`)."""
@@ -90,12 +92,14 @@ class Cohort:
 
     def _moved(self, rows: torch.Tensor, here: Ints, there: Ints) -> torch.Tensor:
         """Move rows: rank r has those of members `here[r]..here[r + 1]`, and gets `there[r]..there[r + 1]`."""
-        rank, size = self._layout.rank, self._layout.size
+        rank = self._layout.rank
+        size = self._layout.size
         array = np.ascontiguousarray(rows.detach().cpu().numpy())
         each = array.itemsize * math.prod(array.shape[1:])
 
         def common(mine: Ints, theirs: Ints) -> list[int]:
-            low, high = np.maximum(mine[rank], theirs[:size]), np.minimum(mine[rank + 1], theirs[1:])
+            low = np.maximum(mine[rank], theirs[:size])
+            high = np.minimum(mine[rank + 1], theirs[1:])
             return (np.maximum(high - low, 0) * each).tolist()
 
         came = self._layout.transport.all_to_all(as_bytes(array), common(here, there), common(there, here))
@@ -121,7 +125,8 @@ class Cohort:
         tiles = [(height, a - self._first, b - self._first) for (height, _), a, b in self._tiles[self._layout.rank]]
         places = self._positions[self._first : self._first + len(row)]
         heights = np.repeat([height for height, _, _ in tiles], [b - a for _, a, b in tiles])
-        levels, left = [], np.arange(len(row))
+        levels = []
+        left = np.arange(len(row))
         for level in range(int(heights.max(initial=0))):
             above = places[left] >> (level + 1)
             pairs = np.flatnonzero((above[1:] == above[:-1]) & (heights[left[:-1]] > level))
@@ -153,7 +158,9 @@ class Cohort:
         known = {tile: next(row) if b > a else None for tiles in self._tiles for tile, a, b in tiles}
         total = combine(known, self._layout.n)
         # Clients that skip the round would add 0.0, which turns a sum of -0.0 into 0.0.
-        return total + 0 if len(self.members) < self._layout.n else total
+        if len(self.members) < self._layout.n:
+            return total + 0
+        return total
 
     def counts(self) -> list[int]:
         """Return the number of such tiles of each rank."""
@@ -192,6 +199,7 @@ def _add(values, into, other):  # pragma: no cover - compiled
     """Add rows `other` of `values [rows, d]` to rows `into`."""
     for begin in range(0, values.shape[1], COLUMNS):
         for pair in range(len(into)):
-            to, what = values[into[pair], begin : begin + COLUMNS], values[other[pair], begin : begin + COLUMNS]
+            to = values[into[pair], begin : begin + COLUMNS]
+            what = values[other[pair], begin : begin + COLUMNS]
             for c in range(len(to)):
                 to[c] += what[c]

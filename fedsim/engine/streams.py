@@ -15,11 +15,14 @@ import torch
 from numba import uint32, uint64
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
+from fedsim.system.kernels import njit
 
-_M0, _M1 = np.uint64(0xD2511F53), np.uint64(0xCD9E8D57)
-_W0, _W1 = np.uint32(0x9E3779B9), np.uint32(0xBB67AE85)
-_LOW, _32 = np.uint64(0xFFFFFFFF), np.uint64(32)
+_M0 = np.uint64(0xD2511F53)
+_M1 = np.uint64(0xCD9E8D57)
+_W0 = np.uint32(0x9E3779B9)
+_W1 = np.uint32(0xBB67AE85)
+_LOW = np.uint64(0xFFFFFFFF)
+_32 = np.uint64(32)
 _TO_UNIT = 2.0**-53
 START = 0xFFFFFFFF  # the step of random draws before round 0
 
@@ -32,16 +35,17 @@ def purpose(name: str) -> int:
 @njit(inline="always")
 def philox(c0, c1, c2, c3, k0, k1):  # pragma: no cover - compiled
     """Return four uint32 numbers for a counter of four, and a key of two, uint32 numbers."""
-    c0, c1, c2, c3 = uint32(c0), uint32(c1), uint32(c2), uint32(c3)
+    c0 = uint32(c0)
+    c1 = uint32(c1)
+    c2 = uint32(c2)
+    c3 = uint32(c3)
     k0, k1 = uint32(k0), uint32(k1)
     for _ in range(10):
         p0, p1 = _M0 * uint64(c0), _M1 * uint64(c2)
-        c0, c1, c2, c3 = (
-            uint32(uint32(p1 >> _32) ^ c1 ^ k0),
-            uint32(p1 & _LOW),
-            uint32(uint32(p0 >> _32) ^ c3 ^ k1),
-            uint32(p0 & _LOW),
-        )
+        c0 = uint32(uint32(p1 >> _32) ^ c1 ^ k0)
+        c1 = uint32(p1 & _LOW)
+        c2 = uint32(uint32(p0 >> _32) ^ c3 ^ k1)
+        c3 = uint32(p0 & _LOW)
         k0, k1 = uint32(k0 + _W0), uint32(k1 + _W1)
     return c0, c1, c2, c3
 
@@ -66,7 +70,8 @@ def uniform(seed, what, node, step, draw):  # pragma: no cover - compiled
 def normal_pair(seed, what, node, step, draw):  # pragma: no cover - compiled
     """Return two independent standard normals for one counter (Box and Muller)."""
     first, second = pair(seed, what, node, step, draw)
-    radius, angle = math.sqrt(-2.0 * math.log(1.0 - first)), 2.0 * math.pi * second
+    radius = math.sqrt(-2.0 * math.log(1.0 - first))
+    angle = 2.0 * math.pi * second
     return radius * math.cos(angle), radius * math.sin(angle)
 
 
@@ -142,7 +147,10 @@ class RoundDraws:
     def __init__(
         self, streams: Streams, nodes: NDArray[np.int64], step: int, device: torch.device | None = None
     ) -> None:
-        self.streams, self.nodes, self.step, self._device = streams, nodes, step, device
+        self.streams = streams
+        self.nodes = nodes
+        self.step = step
+        self._device = device
 
     def uniform(self, purpose: str, count: int) -> torch.Tensor:
         return self._there(self.streams.uniform(purpose, self.nodes, self.step, count))

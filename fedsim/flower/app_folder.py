@@ -78,7 +78,8 @@ def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
         raise InputError(f"problem.app: {path} has no {PROJECT}. Give the folder of a Flower app")
     content = read_toml(file, "problem.app")
     flower = content.get("tool", {}).get("flwr", {})
-    app, federations = flower.get("app", {}), flower.get("federations", {})
+    app = flower.get("app", {})
+    federations = flower.get("federations", {})
     components = app.get("components", {})
     if missing := [name for name in COMPONENTS if ":" not in str(components.get(name))]:
         raise InputError(
@@ -105,10 +106,16 @@ def _changed(config: dict[str, Any], changes: Mapping[str, Any]) -> dict[str, An
     """Return the configuration with changes. Like Flower, it accepts values of other types than the defaults."""
     for key, value in changes.items():
         if key not in config:
-            known = f"It has {few(sorted(config))}" if config else "It has no configuration"
+            if config:
+                known = f"It has {few(sorted(config))}"
+            else:
+                known = "It has no configuration"
             raise InputError(f"problem.config.{key}: the app has no such key{did_you_mean(key, config)}. {known}")
         kind = type(config[key])
-        converted = float(value) if kind is float and type(value) is int else value
+        if kind is float and type(value) is int:
+            converted = float(value)
+        else:
+            converted = value
         usual = WORDS.get(kind, kind.__name__)
         if type(converted) not in (*WORDS, kind):
             raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {usual}")
@@ -122,5 +129,8 @@ def flat(section: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return nested sections as one dictionary with dotted keys, as Flower does."""
     dotted: dict[str, Any] = {}
     for key, value in section.items():
-        dotted |= flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
+        if isinstance(value, Mapping):
+            dotted |= flat(value, f"{prefix}{key}.")
+        else:
+            dotted |= {f"{prefix}{key}": value}
     return dotted

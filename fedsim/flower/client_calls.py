@@ -11,11 +11,11 @@ from typing import Any, NamedTuple, Protocol
 
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from fedsim.components.generators import seeded
 from fedsim.flower import internals
 from fedsim.flower.app_folder import AppFolder
 from fedsim.flower.components import Component
 from fedsim.flower.scratch_files import writing_to_copies
+from fedsim.system.generators import seeded
 
 FIRST = 1000  # number of the node that has partition 0
 
@@ -123,7 +123,10 @@ class FirstCalls:
             is_new = (call.client, kind) not in self._made and (call.client, kind) not in silent
             if earlier < call.earlier and kind in messages and is_new:
                 # The records of the client before its first message are known, and those before others are not saved.
-                state = call.state if earlier else internals.packed(internals.RecordDict())
+                if earlier:
+                    state = call.state
+                else:
+                    state = internals.packed(internals.RecordDict())
                 changes = {"client": call.client, "earlier": earlier, "state": state, "rehearsal": True}
                 repeated.append(messages[kind]._replace(**changes))
             self._made.add((call.client, kind))
@@ -148,8 +151,12 @@ class ClientCalls(Caller):
     """
 
     def __init__(self, component: Component, clients: int, app: AppFolder, seed: int) -> None:
-        self._component, self._clients, self._app, self._seed = component, clients, app, seed
-        self._steps, self._rehearses = 0, False
+        self._component = component
+        self._clients = clients
+        self._app = app
+        self._seed = seed
+        self._steps = 0
+        self._rehearses = False
         self._depth = 0  # number of steps of optimisers that have begun inside each other
         self._hooks = (
             register_optimizer_step_pre_hook(self._begin_step),
@@ -173,15 +180,23 @@ class ClientCalls(Caller):
             return self._reply(call)._replace(seconds=time.perf_counter() - begun), self._trace
 
     def _reply(self, call: Call) -> Reply:
-        message, node = internals.decoded(call.message), FIRST + call.client
+        message = internals.decoded(call.message)
+        node = FIRST + call.client
         partition: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._clients}
         for key, value in self._app.node_config.items():
-            partition[key] = value.replace("{node}", str(call.client)) if isinstance(value, str) else value
+            if isinstance(value, str):
+                partition[key] = value.replace("{node}", str(call.client))
+            else:
+                partition[key] = value
         context = internals.Context(
             internals.RUN, node, partition, internals.unpacked(call.state), dict(self._app.config)
         )
-        self._steps, self._trace, state, error = 0, "", call.state, ""
-        self._rehearses, self._depth = call.rehearsal, 0
+        self._steps = 0
+        self._trace = ""
+        state = call.state
+        error = ""
+        self._rehearses = call.rehearsal
+        self._depth = 0
         internals.act_as(node)
         try:
             with seeded(seed_of(self._seed, "client", call.client, call.earlier)):
@@ -191,13 +206,15 @@ class ClientCalls(Caller):
             return Reply(b"", b"", 0, 0, 0, "")
         # Flower reports it to the strategy, which continues without this client.
         except (Exception, SystemExit) as failure:
-            error, self._trace = f"{type(failure).__name__}: {failure}", traceback.format_exc()
+            error = f"{type(failure).__name__}: {failure}"
+            self._trace = traceback.format_exc()
             reply = internals.decoded(internals.failure(message, error))
         finally:
             internals.act_as(internals.SERVER)
         size = samples = 0
         if reply.has_content():
-            size, samples = len(internals.packed(reply.content)), internals.examples_in(reply.content)
+            size = len(internals.packed(reply.content))
+            samples = internals.examples_in(reply.content)
         return Reply(internals.encoded(reply), state, size, self._steps, samples, error)
 
     def close(self) -> None:

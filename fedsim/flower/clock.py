@@ -31,7 +31,9 @@ class AppClock:
     def __init__(self, platform: Platform, topology: Topology, seed: int) -> None:
         self._clocks = NodeClocks(platform, topology.edges, seed)
         self._by_samples = bool(platform.record.any())
-        self.late, self.idle, self.has_waited = 0, False, False
+        self.late = 0
+        self.idle = False
+        self.has_waited = False
         self._begun = 0.0  # when the server has sent its last messages
 
     @property
@@ -43,7 +45,8 @@ class AppClock:
         """Return which replies come after the timeout, `[messages]`. The app continues without them."""
         clients = np.array([call.client for call in exchange.calls], np.int64)
         order = np.argsort(clients)
-        who, nothing = clients[order], np.zeros(0, np.int64)
+        who = clients[order]
+        nothing = np.zeros(0, np.int64)
         steps, samples, sizes = np.array([(r.steps, r.samples, r.size) for r in replies], np.int64)[order].T.copy()
         before = self._clocks.server
         begun = self._begun = self._clocks.server = self._begun if exchange.follows else before
@@ -54,7 +57,10 @@ class AppClock:
         if works.any():
             self._clocks.play(Step(COMPUTE, who[works], np.maximum(steps, 1)[works], samples[works]))
         self._clocks.play(Step(UP, who, nothing, sizes))
-        limit = math.inf if exchange.timeout is None else exchange.timeout
+        if exchange.timeout is None:
+            limit = math.inf
+        else:
+            limit = exchange.timeout
         is_late = np.empty(len(who), bool)
         is_late[order] = self._clocks.now[who] - begun > limit
         if is_late.any():

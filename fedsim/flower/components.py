@@ -10,9 +10,9 @@ from operator import attrgetter
 from types import ModuleType
 from typing import Any
 
-from fedsim.components.generators import seeded
 from fedsim.errors import InputError, own_line
 from fedsim.flower.app_folder import PROJECT, AppFolder
+from fedsim.system.generators import seeded
 
 
 class Component:
@@ -34,7 +34,8 @@ class Component:
     """
 
     def __init__(self, app: AppFolder, name: str, seed: int) -> None:
-        self._path, self._packages = str(app.path), app.packages
+        self._path = str(app.path)
+        self._packages = app.packages
         self._modules: dict[str, ModuleType] = {}
         importlib.invalidate_caches()
         module, _, attribute = app.components[name].partition(":")
@@ -47,7 +48,8 @@ class Component:
     @staticmethod
     def _explained(app: AppFolder, name: str, error: BaseException) -> str:
         """Return the message for a component that cannot be imported."""
-        line, text = own_line(error), f"{type(error).__name__}: {error}"
+        line = own_line(error)
+        text = f"{type(error).__name__}: {error}"
         if str(app.path) not in line:  # The module, or the object in it, does not exist.
             text += f". Correct this entry in {app.path / PROJECT}"
         else:

@@ -66,15 +66,25 @@ class SimulatedGrid(internals.Grid):
     """
 
     def __init__(self, clients: int, answer: Callable[[Exchange], Sequence[Reply]], results: Sequence[Any]) -> None:
-        self._results, self._strategies = results, 0
-        self._answer, self._nodes = answer, {FIRST + client: client for client in range(clients)}
-        self._states, self._received = [internals.packed(internals.RecordDict())] * clients, [0] * clients
+        self._results = results
+        self._strategies = 0
+        self._answer = answer
+        self._nodes = {FIRST + client: client for client in range(clients)}
+        self._states = [internals.packed(internals.RecordDict())] * clients
+        self._received = [0] * clients
         self._firsts: list[dict[str, int]] = [{} for _ in range(clients)]
-        self._hash, self._exchanges, self._round, self._label = hashlib.sha256(), 0, 0, ""
+        self._hash = hashlib.sha256()
+        self._exchanges = 0
+        self._round = 0
+        self._label = ""
         self._replies: dict[str, Any] = {}
-        self._server, self._asked, self._last = threading.current_thread(), 0, 0.0
+        self._server = threading.current_thread()
+        self._asked = 0
+        self._last = 0.0
         self._gathered = threading.Condition()
-        self._expected, self._batch, self._of_batch = 0, [], {}
+        self._expected = 0
+        self._batch = []
+        self._of_batch = {}
         self.public = hashlib.sha256()
         self.averages: dict[str, float] = {}
         self.answered: dict[str, bool] = {}
@@ -95,7 +105,8 @@ class SimulatedGrid(internals.Grid):
         now = time.monotonic()
         # The older strategies also ask regularly from a thread of their own.
         if threading.current_thread() is self._server and now - self._last > PAUSE:
-            self._asked, self._last = self._asked + 1, now
+            self._asked = self._asked + 1
+            self._last = now
         if self._asked > PATIENCE:
             internals.refuse_too_few(None, len(self._nodes))
         return list(self._nodes)
@@ -111,11 +122,15 @@ class SimulatedGrid(internals.Grid):
 
     def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> list[Any]:
         sent = list(messages)
-        return self._in_company(sent) if self._expected else self._exchange(sent, timeout)
+        if self._expected:
+            return self._in_company(sent)
+        return self._exchange(sent, timeout)
 
     def gather(self, count: int) -> None:
         """Treat the next `count` messages, each from a separate thread, as one exchange."""
-        self._expected, self._batch, self._of_batch = count, [], {}
+        self._expected = count
+        self._batch = []
+        self._of_batch = {}
 
     def _in_company(self, messages: list[Any]) -> list[Any]:
         with self._gathered:
@@ -156,15 +171,20 @@ class SimulatedGrid(internals.Grid):
         calls, sizes = [], []
         for number, message in enumerate(messages):
             internals.address(message, f"{self._exchanges}.{number}")
-            client, content = self._client(message), internals.packed(message.content)
+            client = self._client(message)
+            content = internals.packed(message.content)
             self._note(f"{client} {message.metadata.message_type}", message, content)
-            kind, earlier = message.metadata.message_type, self._received[client]
+            kind = message.metadata.message_type
+            earlier = self._received[client]
             self._firsts[client].setdefault(kind, earlier)
             firsts = self._firsts[client]
             calls.append(Call(client, kind, earlier, firsts, internals.encoded(message), self._states[client]))
             sizes.append(len(content))
             self._received[client] += 1
-        label = int(self._label) if self._label.isdigit() else self._round
+        if self._label.isdigit():
+            label = int(self._label)
+        else:
+            label = self._round
         trains = messages[0].metadata.message_type.startswith("train")
         asked = self._hash.hexdigest()
         exchange = Exchange(
@@ -174,7 +194,8 @@ class SimulatedGrid(internals.Grid):
         replies = {}
         for call, message, reply in zip(calls, messages, self._answer(exchange), strict=True):
             self._states[call.client] = reply.state
-            received, kind = internals.decoded(reply.message), call.kind.partition(".")[0]
+            received = internals.decoded(reply.message)
+            kind = call.kind.partition(".")[0]
             self.answered[kind] = self.answered.get(kind, False) or received.has_content()
             if reply.late:
                 self._note("late", message, b"")
@@ -212,4 +233,5 @@ class SimulatedGrid(internals.Grid):
         is_new = label != self._label or self._strategies < len(self._results)
         self._strategies = len(self._results)
         if is_new if label else message.metadata.message_type.startswith("train"):
-            self._round, self._label = self._round + 1, label
+            self._round = self._round + 1
+            self._label = label

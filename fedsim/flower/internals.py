@@ -108,7 +108,9 @@ def act_as(node: int) -> None:
         identity: Any = importlib.import_module("flwr.supercore.task_identity").TaskIdentity
     except ImportError:
         return
-    identity.run_id, identity.node_id, identity.task_id = RUN, node, 1
+    identity.run_id = RUN
+    identity.node_id = node
+    identity.task_id = 1
 
 
 def address(message: Any, number: str) -> None:
@@ -135,7 +137,8 @@ def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
         clients: number of clients.
     """
     originals = {name: _first(f"flwr.server.server:{name}") for name in ("fit_clients", "evaluate_clients")}
-    server, manager = importlib.import_module("flwr.server.server"), _first("flwr.server:SimpleClientManager")
+    server = importlib.import_module("flwr.server.server")
+    manager = _first("flwr.server:SimpleClientManager")
     wait_for = manager.wait_for
 
     def ordered(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -160,7 +163,10 @@ def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
 def refuse_too_few(needed: int | None, clients: int) -> None:
     """Raise an error if the app would wait for clients that do not exist. None: their number is unknown."""
     if needed is None or needed > clients:
-        what = "more clients" if needed is None else f"{needed} clients"
+        if needed is None:
+            what = "more clients"
+        else:
+            what = f"{needed} clients"
         raise InputError(f"topology.n: got {clients}, but the app waits for {what}. Use more clients (--clients)")
 
 

@@ -12,7 +12,10 @@ LOG = "app.log"
 
 def last_error(file: Path, start: int) -> str:
     """Return the first line of the last error that flwr has written after the byte `start`, or an empty text."""
-    text = file.read_bytes()[start:].decode(errors="replace") if file.is_file() else ""
+    if file.is_file():
+        text = file.read_bytes()[start:].decode(errors="replace")
+    else:
+        text = ""
     return next(reversed(re.findall(r"^[\d :,-]+ ERROR (.*)", text, re.MULTILINE)), "")
 
 
@@ -25,7 +28,10 @@ def log_to(file: Path) -> Callable[[], None]:
     logger = logging.getLogger("flwr")
     # Processes on other hosts may not have the folder of the run.
     exists = file.parent.is_dir()
-    handler = logging.FileHandler(file, "a", encoding="utf-8") if exists else logging.NullHandler()
+    if exists:
+        handler = logging.FileHandler(file, "a", encoding="utf-8")
+    else:
+        handler = logging.NullHandler()
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
     before = list(logger.handlers)
     logger.handlers[:] = [handler]

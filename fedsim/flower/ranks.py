@@ -33,7 +33,8 @@ class Ranks(Caller):
     """
 
     def __init__(self, transport: Transport, local: Caller) -> None:
-        self._transport, self._local = transport, local
+        self._transport = transport
+        self._local = local
         self._openers: list[Call] = []  # as all ranks know them
 
     def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
@@ -68,7 +69,8 @@ class Ranks(Caller):
             content = self._transport.broadcast_object(None)
             if not isinstance(content, _Share):
                 return content
-            self._openers = self._openers if content.openers is None else content.openers
+            if content.openers is not None:
+                self._openers = content.openers
             part = np.empty(content.lengths[self._transport.rank], np.uint8)
             self._transport.exchange({}, {0: part})
             replies = pickled(self._replies_or_error(pickle.loads(part.data), self._openers))

@@ -31,8 +31,12 @@ class ReplyLog:
     """
 
     def __init__(self, folder: Path, app: str, again: bool) -> None:
-        self._path, self._place = folder / REPLIES, 0
-        kept = self._path.read_bytes() if again and self._path.exists() else b""
+        self._path = folder / REPLIES
+        self._place = 0
+        if again and self._path.exists():
+            kept = self._path.read_bytes()
+        else:
+            kept = b""
         self._known, length = _entries(kept)
         if self._known and self._known.pop(0)[0] != app:
             raise InputError(
@@ -85,10 +89,12 @@ class ReplyLog:
 
 def _entries(data: bytes) -> tuple[list[tuple[str, list[Reply]]], int]:
     """Return all complete entries, and their length in bytes."""
-    entries, end = [], 0
+    entries = []
+    end = 0
     while end + LENGTH <= len(data):
         place = end + LENGTH
-        start, place = place, place + int.from_bytes(data[end:place], "little")
+        start = place
+        place = place + int.from_bytes(data[end:place], "little")
         if place > len(data):
             break
         asked, sizes = json.loads(data[start:place])

@@ -21,7 +21,6 @@ import numpy as np
 import torch
 
 from fedsim.columns import Counts
-from fedsim.components.generators import seeded
 from fedsim.engine.runner import Runner
 from fedsim.errors import FedsimError, RunError, own_line
 from fedsim.flower import internals
@@ -37,6 +36,7 @@ from fedsim.flower.workers import Setup, Workers
 from fedsim.parallel.collectives import compute_on_root
 from fedsim.parallel.layout import Layout
 from fedsim.parallel.signals import interruptible
+from fedsim.system.generators import seeded
 
 ENDED = "the app has ended"
 SECONDS = 10.0  # to wait for the end of a server whose run has ended
@@ -67,8 +67,13 @@ class AppRunner(Runner):
         client_timeout: float | None = None,
         clock: AppClock | None = None,
     ) -> None:
-        self._app, self._layout, self._seed, self._data_seed = app, layout, seed, data_seed
-        self._processes, self._client_timeout, self._clock = processes, client_timeout, clock
+        self._app = app
+        self._layout = layout
+        self._seed = seed
+        self._data_seed = data_seed
+        self._processes = processes
+        self._client_timeout = client_timeout
+        self._clock = clock
         self._exchanges: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
         self._replies: SimpleQueue[Sequence[Reply] | None] = SimpleQueue()
         self._next: Exchange | None = None
@@ -185,7 +190,10 @@ class AppRunner(Runner):
             "the app polls for replies with pull_messages, but fedsim delivers those of one push_messages together,"
             " when the last one has arrived. An asynchronous server therefore runs synchronously"
         )
-        of_clock = [] if self._clock is None else [idle] * self._clock.idle + [waited] * self._clock.has_waited
+        if self._clock is None:
+            of_clock = []
+        else:
+            of_clock = [idle] * self._clock.idle + [waited] * self._clock.has_waited
         return [*failed, *missing, *of_clock, *([self._overdue] if self._overdue else [])]
 
     def close(self) -> None:
@@ -249,7 +257,8 @@ class AppRunner(Runner):
             if exchange.round > self._round:
                 self._next = exchange
                 return
-            self._label, self._strategies = exchange.label, exchange.strategies
+            self._label = exchange.label
+            self._strategies = exchange.strategies
             self._replies.put(self._call(exchange))
 
     def _call(self, exchange: Exchange) -> list[Reply]:
@@ -275,7 +284,8 @@ class AppRunner(Runner):
                     f"client {call.client} took longer than the app's timeout of {exchange.timeout:g} s, which refers"
                     " to simulated time, so fedsim has waited for it. To limit the real time, use --client-timeout"
                 )
-        sent, received = sum(exchange.sizes), sum(reply.size for reply in replies)
+        sent = sum(exchange.sizes)
+        received = sum(reply.size for reply in replies)
         self.counts.charge_sum(len(replies), len(replies), received, sent)
         self.counts.exchanges += 2
         self.counts.gradients += sum(reply.steps for reply in replies)
@@ -298,19 +308,26 @@ class AppRunner(Runner):
     def _collected_metrics(self) -> dict[str, float | None]:
         """Return the app's metrics of the current round. Columns that have existed once remain."""
         # A strategy that has started since the last messages belongs to the next round.
-        results = self._results if self.reason or not self._round else self._results[: self._strategies]
+        if self.reason or not self._round:
+            results = self._results
+        else:
+            results = self._results[: self._strategies]
         rows = (internals.metrics_of(result, self._label) for result in reversed(results or self._results))
         row = next(filter(None, rows), {})
         if not self._results:
             # The app has no strategy that averages the metrics of its clients.
-            row, self._grid.averages = self._grid.averages, {}
+            row = self._grid.averages
+            self._grid.averages = {}
         numbers = {name: float(value) for name, value in row.items() if isinstance(value, int | float | np.number)}
         finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
         self._not_finite |= numbers.keys() - finite.keys()
         self._names |= dict.fromkeys(numbers)
         self._grid.public.update(repr(sorted(numbers.items())).encode())
         clock = self._clock
-        simulated = {} if clock is None else {"cluster_seconds": clock.seconds, "late": clock.late}
+        if clock is None:
+            simulated = {}
+        else:
+            simulated = {"cluster_seconds": clock.seconds, "late": clock.late}
         return {name: finite.get(name) for name in self._names} | simulated
 
     def _explained(self, error: BaseException) -> FedsimError:
@@ -325,7 +342,10 @@ class AppRunner(Runner):
         """Return a sentence about the most frequent error of a client, or an empty text if none has failed."""
         for (client, error), _ in self._failures.most_common(1):
             lacks_key = error.startswith("KeyError") and b"node_config[" in self._messages[0].read_bytes()
-            advice = ". If this is a key of context.node_config, set problem.node_config" if lacks_key else ""
+            if lacks_key:
+                advice = ". If this is a key of context.node_config, set problem.node_config"
+            else:
+                advice = ""
             return f". Client {client} failed with {error} (see {LOG}){self._app.advice(error) or advice}"
         return ""
 
@@ -338,7 +358,10 @@ class AppRunner(Runner):
         if self.reason == ENDED and not self._round:
             error = last_error(*self._messages)
             if error or not answered:
-                reported = f"Flower reports: {error}" if error else "It has sent no message to a client"
+                if error:
+                    reported = f"Flower reports: {error}"
+                else:
+                    reported = "It has sent no message to a client"
                 return f"the app has ended without a round. {reported} (see {LOG})"
         return ""
 

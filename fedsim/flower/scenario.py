@@ -52,8 +52,11 @@ class FlowerProblem(Problem):
     def __init__(
         self, app: AppFolder, n: int, seed: int, processes: int = 1, client_timeout: float | None = None
     ) -> None:
-        self.app, self.n, self.seed = app, n, seed
-        self.processes, self.client_timeout = processes, client_timeout
+        self.app = app
+        self.n = n
+        self.seed = seed
+        self.processes = processes
+        self.client_timeout = client_timeout
         self.records = np.zeros(n, np.int64)
 
     @classmethod

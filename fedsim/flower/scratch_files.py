@@ -25,7 +25,8 @@ CACHES = {".cache", "Caches"}
 @contextmanager
 def writing_to_copies() -> Iterator[None]:
     """Let `open` and `torch.save` write to temporary copies. Within the context, `open` also reads these."""
-    real_open, real_save = builtins.open, torch.save
+    real_open = builtins.open
+    real_save = torch.save
     copies: dict[Path, Path] = {}
     written: list[tuple[IO[Any], Path]] = []
 
@@ -44,7 +45,10 @@ def writing_to_copies() -> Iterator[None]:
 
     def opened(file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
         # A function that opens the file itself, as that of `tempfile` does, knows its place.
-        target = file if options.get("opener") else place(file, not set(mode).isdisjoint("wax+"))
+        if options.get("opener"):
+            target = file
+        else:
+            target = place(file, not set(mode).isdisjoint("wax+"))
         stream = real_open(target, mode, *arguments, **options)
         if target is not file and stream.writable():
             written.append((stream, Path(file).resolve()))

@@ -12,7 +12,6 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import IO, Any
 
-from fedsim.components.processes import Child, pipes_to_parent, send
 from fedsim.errors import InputError, RunError
 from fedsim.flower import internals
 from fedsim.flower.app_folder import AppFolder
@@ -20,6 +19,7 @@ from fedsim.flower.client_calls import Call, Caller, ClientCalls, FirstCalls, Re
 from fedsim.flower.components import Component
 from fedsim.flower.log import log_to
 from fedsim.parallel.machine import prepare
+from fedsim.system.processes import Child, pipes_to_parent, send
 
 KILLED = -9  # exit code of a process that the system has killed
 
@@ -61,7 +61,8 @@ class Workers(Caller):
     """
 
     def __init__(self, setup: Setup, count: int, timeout: float | None = None, share: int = 1) -> None:
-        self._share, self._timeout = share, timeout
+        self._share = share
+        self._timeout = timeout
         self._workers = [_Worker(setup) for _ in range(count)]
         self._threads = ThreadPoolExecutor(count)
         self._silent: set[tuple[int, str]] = set()  # clients and kinds of messages without a reply in time
@@ -107,7 +108,9 @@ class _Worker:
 
     def _start(self) -> None:
         self._child = Child(f"from {__name__} import serve; serve()")
-        self.first, self._is_ready, self._closed = FirstCalls(), False, False
+        self.first = FirstCalls()
+        self._is_ready = False
+        self._closed = False
         self._child.send(self.setup)
 
     def reply(self, call: Call, timeout: float | None) -> tuple[Reply, str]:
@@ -120,7 +123,8 @@ class _Worker:
         except (EOFError, TimeoutError) as failure:
             if self._closed:
                 raise
-            has_hung, code = isinstance(failure, TimeoutError), self._child.process.wait()
+            has_hung = isinstance(failure, TimeoutError)
+            code = self._child.process.wait()
             self._child.end()
             if code == KILLED and not has_hung:
                 raise RunError(
@@ -128,7 +132,10 @@ class _Worker:
                     "memory is full. Use fewer processes"
                 ) from None
             self._start()
-        error = f"no reply within {timeout:g} s" if has_hung else f"its process has ended with exit code {code}"
+        if has_hung:
+            error = f"no reply within {timeout:g} s"
+        else:
+            error = f"its process has ended with exit code {code}"
         message = internals.failure(internals.decoded(call.message), error)
         return Reply(message, call.state, 0, 0, 0, error, silent=True), ""
 
@@ -161,7 +168,8 @@ def _received(source: IO[bytes], questions: SimpleQueue[Any]) -> None:
 
 def serve() -> None:
     """Call clients until the parent process ends, or closes the connection."""
-    (source, answers), questions = pipes_to_parent(), SimpleQueue[Any]()
+    (source, answers) = pipes_to_parent()
+    questions = SimpleQueue[Any]()
     threading.Thread(target=_received, args=(source, questions), daemon=True).start()
     prepare()
     setup: Setup = questions.get()

@@ -68,7 +68,8 @@ class _Play:
             compute = {"gradient_seconds": 0.1, "speed": {"lognormal": 0.5}}
             scenario["cluster"] = {"compute": compute, "links": {"upload": 100}}
         prepared = prepare(load_study(scenario).runs[0], self._shared)
-        self.prepared, self.nodes = prepared, prepared.layout.nodes
+        self.prepared = prepared
+        self.nodes = prepared.layout.nodes
         made = prepared.runner()
         if self.rounds:
             generators = made.feature("global_generators")  # pyright: ignore[reportAttributeAccessIssue]
@@ -89,7 +90,8 @@ class _Play:
 
     def states(self, length: int, **engine: Any) -> list[State]:
         """Simulate up to `length`. Return state, output and counts at the start and after every unit of length."""
-        made, found = self.runner(**engine), []
+        made = self.runner(**engine)
+        found = []
         for until in range(length + 1):
             with no_own_generators(), _one_law():
                 made.advance(until)
@@ -178,7 +180,8 @@ def _check_states(play: _Play, report: Report) -> None:
     runner: Any = play.runner()
     for until in (1, 2):
         # Rounds may delete fields of the state, but not modify their values.
-        before, bits = [copy(state) for state in runner._states], runner.save()
+        before = [copy(state) for state in runner._states]
+        bits = runner.save()
         runner.advance(until)
         runner._states, after = before, runner._states
         for name, value in runner.save().items():
@@ -207,8 +210,12 @@ def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows
         return (sizes * draws.normal(name, problem.dim)).to(problem.dtype)
 
     v = {name: drawn(name) for name in algorithm.variables}
-    x0, g, other, mean = drawn("start"), drawn("gradient"), drawn("message"), drawn("mean")[:1]
-    time, count = draws.uniform("elapsed", 1), draws.integers("count", 1, 100)
+    x0 = drawn("start")
+    g = drawn("gradient")
+    other = drawn("message")
+    mean = drawn("mean")[:1]
+    time = draws.uniform("elapsed", 1)
+    count = draws.integers("count", 1, 100)
     calls: dict[str, tuple[Argument, ...]] = {
         "start": (x0, *({"gradient": g, "mean_gradient": mean}[taken] for taken in gradients_taken(algorithm))),
         "flow": (v, time),
@@ -250,7 +257,9 @@ def _part(argument: Argument, rows: slice) -> Argument:
     """Return copies of some rows. An argument with a single row, such as a mean, is used for all rows."""
     if isinstance(argument, dict):
         return {name: value[rows].clone() for name, value in argument.items()}
-    return argument[rows].clone() if len(argument) > 1 else argument.clone()
+    if len(argument) > 1:
+        return argument[rows].clone()
+    return argument.clone()
 
 
 def _resumed(play: _Play, length: int) -> Runner:
@@ -275,7 +284,10 @@ def _same(play: _Play, expected: list[State], got: list[State], how: str) -> Non
     for now, (one, other) in enumerate(zip(expected, got, strict=True)):
         for name, value in one.items():
             if value.tobytes() != other[name].tobytes():
-                when = f"after {unit} {now}" if len(expected) > 1 else "at the end"
+                if len(expected) > 1:
+                    when = f"after {unit} {now}"
+                else:
+                    when = "at the end"
                 raise AssertionError(f"{_difference(name, value, other[name], play.nodes)} {when} {how}")
 
 
@@ -285,7 +297,10 @@ def _difference(name: str, one: NDArray, other: NDArray, nodes: NDArray[np.int64
     if name.startswith("count of "):
         return f"the {name} is {other[0]} instead of {one[0]}"
     rows = [row for row in range(len(one)) if one[row].tobytes() != other[row].tobytes()]
-    where = f" of node {nodes[rows[0]]}" if len(one) == len(nodes) else ""
+    if len(one) == len(nodes):
+        where = f" of node {nodes[rows[0]]}"
+    else:
+        where = ""
     size = float(np.abs(one[rows[0]].astype(float) - other[rows[0]].astype(float)).max())
     return f"{name}{where} is different (by {size:.2g}, {len(rows)} of {len(one)} rows)"
 
@@ -318,7 +333,9 @@ def _parts(answer: Any) -> list[torch.Tensor | NDArray[Any]]:
         return [answer]
     if isinstance(answer, tuple):
         return [part for each in answer for part in _parts(each)]
-    return list(field_values(answer).values()) if isinstance(answer, Gathered | Routed) else []
+    if not isinstance(answer, Gathered | Routed):
+        return []
+    return list(field_values(answer).values())
 
 
 def _version(array: torch.Tensor | NDArray[Any]) -> int:

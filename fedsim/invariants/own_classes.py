@@ -23,7 +23,11 @@ from fedsim.errors import MissingModel
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
-ROWS, POINTS, SEEDS, ROUNDS = 7, 4, 32, 4  # enough to find a last bit that differs in one of a hundred numbers
+# These sizes are enough to find a last bit that differs in one of a hundred numbers.
+ROWS = 7
+POINTS = 4
+SEEDS = 32
+ROUNDS = 4
 CALLS, SECONDS = 4, 2.0  # number of gradients per row and point, and time limit for checking a problem
 SMALL = 100_000  # largest state (in numbers) of a problem for checking an algorithm; otherwise use the default problem
 
@@ -52,7 +56,8 @@ def _of_problem(problem: Problem) -> str | None:
 
 def _seconds(problem: Problem) -> float:
     """Return the time of the second gradient of one row, or infinity if it fails."""
-    x, took = torch.zeros(1, problem.dim, dtype=problem.dtype), 0.0
+    x = torch.zeros(1, problem.dim, dtype=problem.dtype)
+    took = 0.0
     for _ in range(2):
         begin = time.perf_counter()
         try:
@@ -70,7 +75,10 @@ def _of_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
     from fedsim.invariants.problems import default_problem
 
     small = problem.has_gradient and problem.n * problem.dim <= SMALL  # values of a black box may be expensive
-    own = [problem] if small and _seconds(problem) * problem.n * SEEDS < SECONDS else []
+    if small and _seconds(problem) * problem.n * SEEDS < SECONDS:
+        own = [problem]
+    else:
+        own = []
     if isinstance(algorithm, EventAlgorithm):
         on = (own or [default_problem(ROWS)])[0]
         return _words(lambda: [check_functions(algorithm, on, seed, min(ROWS, on.n)) for seed in range(SEEDS)])

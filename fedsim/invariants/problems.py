@@ -55,7 +55,8 @@ def check_problem(problem: Problem, seed: int) -> Report:
 
 def check_rows(problem: Problem, x: torch.Tensor) -> None:
     """Check that gradients of the first nodes at `x [rows, dim]` are identical in blocks of 1, 2, 3 and all rows."""
-    streams, nodes = Streams(0), np.arange(len(x))
+    streams = Streams(0)
+    nodes = np.arange(len(x))
 
     def gradient(chosen: NDArray[np.int64]) -> torch.Tensor:
         return BlockOracle(problem, chosen, streams, Counts()).gradient(x[torch.from_numpy(chosen)])
@@ -78,18 +79,25 @@ class _Subject:
     """A problem with points, directions and minibatches for the checks."""
 
     def __init__(self, problem: Problem, seed: int) -> None:
-        self.problem, self._streams = problem, Streams(seed)
+        self.problem = problem
+        self._streams = Streams(seed)
         self.all = np.arange(problem.n, dtype=np.int64)
         self.x, self.y = self._normal("x"), self._normal("y")
         self._rng = self._streams.shared("blocks", 0)
-        self.gradients = self.gradient(self.all) if problem.has_gradient else torch.zeros_like(self.x)
+        if problem.has_gradient:
+            self.gradients = self.gradient(self.all)
+        else:
+            self.gradients = torch.zeros_like(self.x)
         if self.gradients.shape != self.x.shape or self.gradients.dtype != problem.dtype:
             raise AssertionError(
                 f"the gradient has shape {tuple(self.gradients.shape)} and type {self.gradients.dtype};"
                 f" {tuple(self.x.shape)} and {problem.dtype} are needed (n, dim and dtype of the problem)"
             )
         has_records = problem.records.min() > 0
-        self.sampled = draw(Sampling(3), self._streams.seed, self.all, 0, problem.records) if has_records else None
+        if has_records:
+            self.sampled = draw(Sampling(3), self._streams.seed, self.all, 0, problem.records)
+        else:
+            self.sampled = None
         self.has_dual = self._dual_exists()
 
     def _normal(self, what: str) -> torch.Tensor:
@@ -145,7 +153,10 @@ class _Subject:
             yield from (self.all[begin : begin + size] for begin in range(0, len(self.all), size))
         for _ in range(3):
             order = self._rng.permutation(self.all)
-            cuts = np.sort(self._rng.integers(1, len(order), 3)) if len(order) > 1 else []
+            if len(order) > 1:
+                cuts = np.sort(self._rng.integers(1, len(order), 3))
+            else:
+                cuts = []
             yield from (part for part in np.split(order, cuts) if len(part))
 
     def _dual_exists(self) -> bool:
@@ -188,7 +199,8 @@ def _refuse_writes(s: _Subject) -> None:
 
 def _refuse_own_points_only(s: _Subject) -> None:
     """Raise an error if the loss does not accept a single point for all nodes, `[1, dim]`."""
-    x, what = s.x[:1].contiguous(), "the loss at a point that all nodes share, x [1, dim]"
+    x = s.x[:1].contiguous()
+    what = "the loss at a point that all nodes share, x [1, dim]"
     own = s.problem.loss(x.expand(len(s.all), -1).contiguous(), s.all)
     try:
         shared = s.problem.loss(x, s.all)
@@ -231,7 +243,8 @@ def _derivative(s: _Subject) -> str | None:
         return None
     d = s.y / s.y.norm(dim=1, keepdim=True)
     h = 1e-5 * (1 + s.x.norm(dim=1, keepdim=True))
-    ahead, behind = s.problem.loss(s.x + h * d, s.all), s.problem.loss(s.x - h * d, s.all)
+    ahead = s.problem.loss(s.x + h * d, s.all)
+    behind = s.problem.loss(s.x - h * d, s.all)
     expected = (s.gradients * d).sum(dim=1)
     scale = s.gradients.norm(dim=1) + (ahead - behind).abs()
     _close("the gradient is not that of the loss", (ahead - behind) / (2 * h[:, 0]), expected, 1e-5, scale)
@@ -267,8 +280,10 @@ def _compiled(s: _Subject) -> str | None:
     objective = s.problem.compiled(nodes)
     if objective is None:
         return None
-    scratch, got = np.empty(max(1, objective.scratch)), np.empty((len(nodes), s.problem.dim))
-    none, nothing = np.empty(0, np.int64), np.empty(0)
+    scratch = np.empty(max(1, objective.scratch))
+    got = np.empty((len(nodes), s.problem.dim))
+    none = np.empty(0, np.int64)
+    nothing = np.empty(0)
     for slot, node in enumerate(nodes):
         x = s.x[int(node)].numpy()
         objective.gradient(slot, x, none, nothing, objective.reals, objective.ints, scratch, got[slot])
@@ -282,7 +297,10 @@ def _constants(s: _Subject) -> str | None:
     if s.problem.L is None:
         return None
     L = torch.from_numpy(np.asarray(s.problem.L, dtype=np.float64))
-    mu = None if s.problem.mu is None else torch.from_numpy(np.asarray(s.problem.mu, dtype=np.float64))
+    if s.problem.mu is None:
+        mu = None
+    else:
+        mu = torch.from_numpy(np.asarray(s.problem.mu, dtype=np.float64))
     size = (s.x - s.y).norm(dim=1, keepdim=True)
     for towards_least in (False, True) if mu is not None else (False,):
         step = s.x - s.y
@@ -312,7 +330,10 @@ def _optimum(s: _Subject) -> str | None:
         return None
     x = best.expand(s.problem.n, -1).contiguous()
     own = s.problem.gradient(x, s.all)
-    step = 1.0 if s.problem.L is None else 1.0 / float(np.mean(s.problem.L))
+    if s.problem.L is None:
+        step = 1.0
+    else:
+        step = 1.0 / float(np.mean(s.problem.L))
     common = s.problem.dim - private_dim(s.problem)
     direction = torch.cat([own[:, :common].mean(dim=0).expand(len(x), -1), own[:, common:]], dim=1)
     moved = s.problem.prox(x - step * direction, step)

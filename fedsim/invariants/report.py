@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.components.generators import seeded, states
+from fedsim.system.generators import seeded, states
 
 
 @dataclass
@@ -24,7 +24,10 @@ class Report:
     certificate: str = ""
 
     def __str__(self) -> str:
-        proved = [f"  {self.certificate}. `fedsim certify` can prove more"] if self.certificate else []
+        if self.certificate:
+            proved = [f"  {self.certificate}. `fedsim certify` can prove more"]
+        else:
+            proved = []
         return "\n".join([self.subject, *(f"  holds: {sentence}" for sentence in self.held), *proved])
 
 
@@ -49,7 +52,8 @@ def no_own_generators() -> Iterator[None]:
     find here.
     """
     makers = [(np.random, "default_rng"), (np.random, "RandomState"), (torch, "Generator"), (random, "Random")]
-    before, playing = [getattr(module, name) for module, name in makers], [True]
+    before = [getattr(module, name) for module, name in makers]
+    playing = [True]
 
     def guarded(made: Any, called: str) -> Any:
         def refuse() -> None:
@@ -67,7 +71,9 @@ def no_own_generators() -> Iterator[None]:
             refuse()
             return made(*args, **kwargs)
 
-        return type(made.__name__, (made,), {"__new__": new}) if isinstance(made, type) else call
+        if not isinstance(made, type):
+            return call
+        return type(made.__name__, (made,), {"__new__": new})
 
     try:
         for (module, name), made in zip(makers, before, strict=True):

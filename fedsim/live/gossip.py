@@ -57,14 +57,22 @@ class Gossip:
         self, layout: Layout, row: Ints, ends: Ints, side: Ints, moves: Moves, log: Log, connections: Mesh,
         lock: threading.Lock,
     ) -> None:  # fmt: skip
-        self._row, self._ends, self._side, self._moves, self._log = row, ends, side, moves, log
-        self._mesh, self._lock, self._nodes = connections, lock, layout.nodes
+        self._row = row
+        self._ends = ends
+        self._side = side
+        self._moves = moves
+        self._log = log
+        self._mesh = connections
+        self._lock = lock
+        self._nodes = layout.nodes
         self._owner = layout.owner(layout.topology.position[ends])
         self._closed = np.zeros(layout.rows, bool)
         self._offers: list[deque[Frame]] = [deque() for _ in range(layout.rows)]
         self._due: list[deque[int]] = [deque() for _ in range(layout.rows)]
         self._number = np.zeros(len(ends), np.int64)
-        self.done, self.finite, self.given_up = np.zeros(len(ends), np.int64), True, False
+        self.done = np.zeros(len(ends), np.int64)
+        self.finite = True
+        self.given_up = False
 
     def serve(self, ticks: Batch, now: Callable[[], float], until: float, unit: float) -> None:
         """Exchange messages until the time is up, and then until no node waits for another one.
@@ -76,7 +84,10 @@ class Gossip:
             now: this rank's clock, in units of time.
             unit: seconds of one unit.
         """
-        self._now, quiet, place, ended = now, set(), 0, False
+        self._now = now
+        quiet = set()
+        place = 0
+        ended = False
         while not self.given_up:
             t = now()
             while place < len(ticks.time) and ticks.time[place] <= t < until:  # not those of meanwhile: others wait
@@ -92,8 +103,14 @@ class Gossip:
                         self._mesh.send(rank, Frame(mesh.QUIET, 0, 0, 0, np.empty(0)))
             if ended and quiet >= set(self._mesh.peers):
                 return
-            following = ticks.time[place] if place < len(ticks.time) and t < until else until
-            wait = 0.05 if t >= until else (min(following, until) - t) * unit
+            if place < len(ticks.time) and t < until:
+                following = ticks.time[place]
+            else:
+                following = until
+            if t >= until:
+                wait = 0.05
+            else:
+                wait = (min(following, until) - t) * unit
             for rank, frame in self._mesh.arrived(min(wait, LOOK)):
                 if frame.kind == mesh.QUIET:
                     quiet.add(rank)
@@ -137,7 +154,8 @@ class Gossip:
             self._accept(row, frame)
 
     def _accept(self, row: int, frame: Frame) -> None:
-        edge, first = frame.edge, bool(self._side[frame.edge] == 1)  # whether this end is the edge's first
+        edge = frame.edge
+        first = bool(self._side[frame.edge] == 1)  # whether this end is the edge's first
         with self._lock:
             t = self._now()
             m = self._own(row, edge)
@@ -153,7 +171,8 @@ class Gossip:
             self._mesh.send(int(self._owner[edge, self._side[edge]]), answer)
 
     def _answered(self, frame: Frame) -> None:
-        edge, first = frame.edge, bool(self._side[frame.edge] == 0)
+        edge = frame.edge
+        first = bool(self._side[frame.edge] == 0)
         row = int(self._row[self._ends[edge, self._side[edge]]])
         with self._lock:
             t = self._now()

@@ -22,7 +22,9 @@ from fedsim.parallel.transport import Transport
 
 # Kind, edge, number of the offer, and depth. The padding aligns the numbers that follow.
 FRAME = struct.Struct("<c3xiqq")
-OFFER, ANSWER, QUIET = b"o", b"a", b"q"
+OFFER = b"o"
+ANSWER = b"a"
+QUIET = b"q"
 # Bytes of a connection's buffer within a host, so that it fits into a cache. Linux would use far larger buffers.
 BUFFER = 1 << 19
 
@@ -46,7 +48,8 @@ class Mesh:
     """
 
     def __init__(self, transport: Transport, peers: list[int], dim: int, dtype: np.dtype) -> None:
-        self._dim, self._dtype = dim, dtype
+        self._dim = dim
+        self._dtype = dtype
         self._size = FRAME.size + dim * dtype.itemsize
         self.slots: Slots = {}
         self._connections = {peer: end.connection for peer, end in meet(transport, peers).items()}
@@ -58,7 +61,10 @@ class Mesh:
         # `select` only supports file numbers below 1024.
         few = all(connection.fileno() < 1024 for connection in self._connections.values())
         # epoll only waits for whole milliseconds, so an exchange that is due earlier would be late.
-        self._selector = selectors.SelectSelector() if few else selectors.DefaultSelector()
+        if few:
+            self._selector = selectors.SelectSelector()
+        else:
+            self._selector = selectors.DefaultSelector()
         self._inbox = {rank: (np.empty(self._size, np.uint8), 0) for rank in self._connections}
         self._ready: deque[tuple[int, Frame]] = deque()
         for rank, connection in self._connections.items():
@@ -89,8 +95,12 @@ class Mesh:
             RunError: the peer has exited, or an error of `arrived` occurs.
         """
         head = FRAME.pack(frame.kind, frame.edge, frame.number, frame.depth)
-        left = [memoryview(head)] if self._bare(frame.kind, frame.edge) else [memoryview(head), frame.m.data.cast("B")]
-        connection, size = self._connections[rank], sum(map(len, left))
+        if self._bare(frame.kind, frame.edge):
+            left = [memoryview(head)]
+        else:
+            left = [memoryview(head), frame.m.data.cast("B")]
+        connection = self._connections[rank]
+        size = sum(map(len, left))
         while size:
             try:
                 begun = connection.sendmsg(left)
@@ -107,7 +117,8 @@ class Mesh:
 
     def _wait_for(self, rank: int) -> None:
         """Block until a peer accepts more data, and receive meanwhile. The job's watch detects peers that never do."""
-        connection, both = self._connections[rank], selectors.EVENT_READ | selectors.EVENT_WRITE
+        connection = self._connections[rank]
+        both = selectors.EVENT_READ | selectors.EVENT_WRITE
         self._selector.modify(connection, both, rank)
         ready: list[tuple[selectors.SelectorKey, int]] = []
         try:
@@ -155,7 +166,10 @@ class Mesh:
             rest = np.empty(self._size, np.uint8)
             rest[: filled - size] = buffer[size:filled]
             self._inbox[rank] = rest, filled - size
-            m = self.slots[edge][1] if edge in self.slots else buffer[FRAME.size : size].view(self._dtype)
+            if edge in self.slots:
+                m = self.slots[edge][1]
+            else:
+                m = buffer[FRAME.size : size].view(self._dtype)
             yield Frame(kind, edge, number, depth, m)
             buffer, filled = self._inbox[rank]
 

@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
 from fedsim.engine.events.kernel import (
     Scratch,
     State,
@@ -20,11 +19,16 @@ from fedsim.engine.events.kernel import (
     start_remote_exchange,
     to_time,
 )
+from fedsim.system.kernels import njit
 
 if TYPE_CHECKING:
     from fedsim.engine.events.gradients import RowGradients
 
-READ, APPLY, OFFER, ACCEPT, ANSWER = 0, 1, 2, 3, 4
+READ = 0
+APPLY = 1
+OFFER = 2
+ACCEPT = 3
+ANSWER = 4
 """Kinds of entries in a trace: for gradients, read the point and apply the result. An exchange has the other three."""
 
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
 from fedsim.engine.events.flow import lean
 from fedsim.engine.events.kernel import apply, compute, finish_remote_exchange, read, start_remote_exchange, to_time
 from fedsim.errors import RunError
 from fedsim.live.node_events import ACCEPT, ANSWER, APPLY, OFFER, READ, gradient_of
+from fedsim.system.kernels import njit
 
 if TYPE_CHECKING:
     from fedsim.engine.events.gradients import RowGradients
@@ -107,14 +107,17 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     order = _messages_first(trace.kind, trace.edge, trace.number, by_node, begins, len(ends))
     if missing := len(by_node) - len(order):
         raise RunError(f"the trace is incomplete: {missing} entries wait for messages that no entry sends")
-    node, kind, time = trace.node[order], trace.kind[order], trace.time[order]
+    node = trace.node[order]
+    kind = trace.kind[order]
+    time = trace.time[order]
     edge = np.maximum(trace.edge[order], 0).astype(np.int64)
     first = ends[edge, 0] == node
     starter = np.where(kind == ACCEPT, np.where(first, ends[edge, 1], ends[edge, 0]), node)
     table = MoveTable(time, kind.astype(np.int64), row[node], edge, row[starter], first)
     dim = len(moves.room.x)
     underway = Underway.empty(len(row), len(row), dim, moves.state.v.dtype)
-    points, m = underway.gradients.reshape(-1, dim), 0
+    points = underway.gradients.reshape(-1, dim)
+    m = 0
     while m < len(time):
         m, is_finite = play_on(moves.state, moves.table, moves.room, underway, table, m)
         if not is_finite:
@@ -141,10 +144,14 @@ def _messages_first(kind, edge, number, by_node, begins, edges):  # pragma: no c
         edges: the number of edges.
     """
     n, count = len(begins) - 1, len(begins) - 1
-    result, done = np.empty(len(kind), np.int64), 0
-    place, ready = begins[:-1].copy(), np.arange(n)
+    result = np.empty(len(kind), np.int64)
+    done = 0
+    place = begins[:-1].copy()
+    ready = np.arange(n)
     # Of each edge: the kind and number of the entry that sent the message under way, and the node that waits for one.
-    sent, sent_number, waiting = np.full(edges, -1), np.full(edges, -1), np.full(edges, -1)
+    sent = np.full(edges, -1)
+    sent_number = np.full(edges, -1)
+    waiting = np.full(edges, -1)
     while count > 0:
         count -= 1
         i = ready[count]
@@ -157,7 +164,8 @@ def _messages_first(kind, edge, number, by_node, begins, edges):  # pragma: no c
                     break
                 sent[e] = -1
             if kind[x] == OFFER or kind[x] == ACCEPT:
-                sent[e], sent_number[e] = kind[x], number[x]
+                sent[e] = kind[x]
+                sent_number[e] = number[x]
                 if waiting[e] >= 0:
                     ready[count] = waiting[e]
                     count += 1
@@ -208,8 +216,13 @@ def play_on(state, table, room, underway, moves, m):  # pragma: no cover - compi
 @lean
 def _move(state, table, room, underway, moves, m):  # pragma: no cover - compiled
     """Apply a gradient, or one side of an exchange. Return whether the result is finite."""
-    dim, i, t, edge, place = len(room.x), moves.row[m], moves.time[m], moves.edge[m], moves.place[m]
-    at, sign = place * dim, 1.0 if moves.first[m] else -1.0
+    dim = len(room.x)
+    i = moves.row[m]
+    t = moves.time[m]
+    edge = moves.edge[m]
+    place = moves.place[m]
+    at = place * dim
+    sign = 1.0 if moves.first[m] else -1.0
     if moves.kind[m] == APPLY:
         to_time(state, table, room, i, t)
         underway.spent[0] += underway.records[i]

@@ -54,9 +54,15 @@ class LiveEvents(Events):
                 "schedule.kind: live supports only algorithms with a table of coefficients "
                 "(DynamicsAlgorithm) and primal gradients"
             )
-        self._unit, self._given, self._pace, self.stretched = unit or 0.0, unit is not None, pace, 1.0
-        self._lock, self._log, self._mesh = threading.Lock(), Log(), None
-        self._part, self._done = 0, np.zeros(len(self._ends), np.int64)
+        self._unit = unit or 0.0
+        self._given = unit is not None
+        self._pace = pace
+        self.stretched = 1.0
+        self._lock = threading.Lock()
+        self._log = Log()
+        self._mesh = None
+        self._part = 0
+        self._done = np.zeros(len(self._ends), np.int64)
 
     def start(self) -> None:
         """Set the state, connect to the neighbours' ranks, and choose the unit of time."""
@@ -91,14 +97,16 @@ class LiveEvents(Events):
         touching = self._rates[(self._row[self._ends] >= 0).any(axis=1)].sum()
         mine = np.array([gradient * self._layout.rows, exchange * touching])
         computing, gossiping = np.stack(self._layout.transport.gather(mine), axis=1)
-        wanted, least = float(computing.mean()) or 1e-3, float(gossiping.max()) / BUSY
+        wanted = float(computing.mean()) or 1e-3
+        least = float(gossiping.max()) / BUSY
         if not self._given:
             self._unit = max(wanted, least)
         self.stretched = self._unit / wanted
 
     def _gradient_seconds(self) -> float:
         """Return the duration of one gradient on this rank, without its simulated slowness."""
-        before, best = self.counts.as_dict(), float("inf")
+        before = self.counts.as_dict()
+        best = float("inf")
         for row in [0, 0, min(1, self._layout.rows - 1)]:
             clock = time.perf_counter()
             gradient_of(self._gradients, row, self._x0[0].numpy().copy(), self.moves)
@@ -111,7 +119,8 @@ class LiveEvents(Events):
         v, last, gradients, depth = self.moves.state
         state = kernel.State(v.copy(), last.copy(), gradients.copy(), depth.copy())
         copy = Moves(state, self.moves.table, kernel.scratch(self.state.v), self.moves.messages.copy())
-        theirs, transport = np.zeros(self._problem.dim, self.state.v.dtype), self._layout.transport
+        theirs = np.zeros(self._problem.dim, self.state.v.dtype)
+        transport = self._layout.transport
         # Compile the functions now, so that the measurement does not include it.
         copy.read(0, 0.0)
         copy.apply(0, 0.0, theirs)
@@ -142,7 +151,8 @@ class LiveEvents(Events):
         """
         if until <= self._now:
             return
-        ticks, begin = self._clocks.until(until), self._now
+        ticks = self._clocks.until(until)
+        begin = self._now
         self._layout.transport.barrier()
         origin = time.perf_counter()
 
@@ -183,8 +193,10 @@ class LiveEvents(Events):
 
     def _end(self, until: float) -> None:
         """Update the counts, check that all values are finite, and increase the unit if the rates were too low."""
-        elapsed, self._now = until - self._now, until
-        done, self._gossip.done = self._gossip.done, np.zeros_like(self._gossip.done)
+        elapsed = until - self._now
+        self._now = until
+        done = self._gossip.done
+        self._gossip.done = np.zeros_like(self._gossip.done)
         self._charge(done)
         got, finite = np.sum(self._layout.transport.gather(np.array([done.sum(), self._gossip.finite])), axis=0)
         wanted = self._rates.sum() * elapsed
@@ -192,7 +204,8 @@ class LiveEvents(Events):
             raise Diverged(f"at time {until:g}, a value is not finite")
         if not self._given and wanted > ENOUGH and got < SUSTAINED * wanted:
             factor = min(wanted / max(got, 1.0), 4.0)
-            self._unit, self.stretched = self._unit * factor, self.stretched * factor
+            self._unit = self._unit * factor
+            self.stretched = self.stretched * factor
 
     def _charge(self, done: NDArray[np.int64]) -> None:
         self._count_exchanges(np.repeat(np.arange(len(done)), done))
@@ -217,7 +230,8 @@ class LiveEvents(Events):
         """Return the unit of time and the achieved rates. All ranks call this."""
         assert self._mesh is not None
         total = np.sum(self._layout.transport.gather(np.append(self._done, len(self._mesh.slots))), axis=0)
-        done, ends = total[:-1], total[-1]
+        done = total[:-1]
+        ends = total[-1]
         used = self._rates > 0
         achieved = done[used] / np.maximum(self._rates[used] * max(self._now, 1e-9), 1e-300)
         return {

@@ -89,8 +89,13 @@ class LoadBalancer(torch.nn.Module):
                 raise InputError(f"LoadBalancer: {key} is only available in scenarios. Remove it")
         if score_func not in ("sigmoid", "softmax", "sqrtsoftplus"):
             raise InputError(f"LoadBalancer: got score_func {score_func!r}. Use sigmoid, softmax or sqrtsoftplus")
-        self.top_k, self.score_func, self.groups, self.limited, self.shared = top_k, score_func, groups, limited, shared
-        self.route_norm, self.route_scale = route_norm, route_scale
+        self.top_k = top_k
+        self.score_func = score_func
+        self.groups = groups
+        self.limited = limited
+        self.shared = shared
+        self.route_norm = route_norm
+        self.route_scale = route_scale
         self._scores: torch.Tensor | None = None  # of the last micro-batch, for qb
         self.register_buffer("bias", torch.zeros(num_experts))
         self.register_buffer("velocity", torch.zeros(num_experts))
@@ -114,10 +119,16 @@ class LoadBalancer(torch.nn.Module):
             raise InputError(f"LoadBalancer: got logits of {logits.shape[-1]} experts, but it has {len(self.bias)}")
         wide = logits.float()  # in half precision, different experts could have equal scores
         with torch.no_grad():
-            scores = wide.sigmoid() if self.score_func == "sigmoid" else scores_of(wide, self.score_func)
+            if self.score_func == "sigmoid":
+                scores = wide.sigmoid()
+            else:
+                scores = scores_of(wide, self.score_func)
             if self.training and self.rule.bias_rule == "qb":
                 every = scores.flatten(0, -2)
-                self._scores = every.clone() if mask is None else every[mask.flatten().bool()]
+                if mask is None:
+                    self._scores = every.clone()
+                else:
+                    self._scores = every[mask.flatten().bool()]
             experts = self._choose(scores)
             if self.training:
                 counted = torch.ones((), dtype=torch.int64, device=logits.device)
@@ -139,7 +150,10 @@ class LoadBalancer(torch.nn.Module):
 
     def _choose(self, biased: torch.Tensor) -> torch.Tensor:
         """Return the experts with the largest biased scores. The function overwrites the scores."""
-        biased = biased.mul_(1 + self.bias) if self.rule.bias_rule == "mult" else biased.add_(self.bias)
+        if self.rule.bias_rule == "mult":
+            biased = biased.mul_(1 + self.bias)
+        else:
+            biased = biased.add_(self.bias)
         if self.groups > self.limited:
             grouped = biased.unflatten(-1, (self.groups, -1))
             best = grouped.topk(min(2, grouped.shape[-1]), dim=-1).values.sum(dim=-1)

@@ -103,17 +103,25 @@ class ByteLanguage(Problem):
     has_gradient = False
 
     def __init__(self, p: ByteLanguageParameters, n: int, seed: int, text: NDArray[np.uint8]) -> None:
-        self.p, self.n, self.shape = p, n, p.shape()
+        self.p = p
+        self.n = n
+        self.shape = p.shape()
         self._refuse(text)
         held = p.validation * (p.sequence + 1)
-        self.text, end = torch.from_numpy(text.astype(np.int64)), len(text) - held
+        self.text = torch.from_numpy(text.astype(np.int64))
+        end = len(text) - held
         self.held_out = self.text[end:].view(p.validation, p.sequence + 1)
-        parts = [(0, end)] * n if p.shard == "shared" else [(end * i // n, end * (i + 1) // n) for i in range(n)]
+        if p.shard == "shared":
+            parts = [(0, end)] * n
+        else:
+            parts = [(end * i // n, end * (i + 1) // n) for i in range(n)]
         self.parts = np.array(parts, dtype=np.int64)
         self.records = self.parts[:, 1] - self.parts[:, 0] - p.sequence
         rng = np.random.default_rng(seed)
-        common, one = self.shape.common(), self.shape.one_expert()
-        self.common, self.per_host = model.count(common), model.count(one) * self.shape.layers * p.moe_num_experts // n
+        common = self.shape.common()
+        one = self.shape.one_expert()
+        self.common = model.count(common)
+        self.per_host = model.count(one) * self.shape.layers * p.moe_num_experts // n
         self.dim = self.common + n * self.per_host
         experts = [model.initial(one, rng) for _ in range(self.shape.layers * p.moe_num_experts)]
         whole = np.concatenate([model.initial(common, rng), *experts])
@@ -122,7 +130,9 @@ class ByteLanguage(Problem):
 
     @property
     def dtype(self) -> torch.dtype:
-        return torch.float32 if self.p.dtype == "float32" else torch.float64
+        if self.p.dtype == "float32":
+            return torch.float32
+        return torch.float64
 
     def start(self, nodes: Nodes) -> torch.Tensor:
         return self.initial.expand(len(nodes), -1).clone()
@@ -172,7 +182,8 @@ class ByteLanguage(Problem):
         return {**names, "layers": self.shape.layers, **sizes}
 
     def _refuse(self, text: NDArray[np.uint8]) -> None:
-        p, s = self.p, self.shape
+        p = self.p
+        s = self.shape
         refuse_impossible(s.experts, s.top_k, s.groups, s.limited)
         if s.experts % self.n:
             raise InputError(

@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.text import utf8
 from fedsim.errors import InputError
+from fedsim.formats.text import utf8
 
 
 def load(name: str, base: Path) -> NDArray[np.uint8]:

@@ -59,8 +59,13 @@ class Host:
         capacity: int | None,
         policy: str,
     ) -> None:
-        self.shape, self.weights, self.experts, self.bias, self.rule = shape, weights, experts, bias, rule
-        self._capacity, self._policy = capacity, policy
+        self.shape = shape
+        self.weights = weights
+        self.experts = experts
+        self.bias = bias
+        self.rule = rule
+        self._capacity = capacity
+        self._policy = policy
         self.loads = np.zeros((shape.layers, shape.experts), np.int64)
         self.sent = np.zeros_like(self.loads)
 
@@ -117,10 +122,12 @@ class Host:
         outputs = [cut.sent, cut.x, cut.gating.gates]
         gradients = [sent, _gradient(cut.x_leaf), _gradient(cut.gates_leaf)]
         if bool(aux.any()):
-            outputs, gradients = [*outputs, cut.gating.mean], [*gradients, aux.to(cut.gating.mean.dtype)]
+            outputs = [*outputs, cut.gating.mean]
+            gradients = [*gradients, aux.to(cut.gating.mean.dtype)]
         own = losses.of(self.shape, cut.gating, self.weights[f"{layer + 1}.router"], len(self._targets))
         if own is not None:
-            outputs, gradients = [*outputs, own], [*gradients, torch.full_like(own, share)]
+            outputs = [*outputs, own]
+            gradients = [*gradients, torch.full_like(own, share)]
         torch.autograd.backward(outputs, gradients)
 
     def play_experts(self, layer: int, received: torch.Tensor, counts: NDArray[np.int64]) -> torch.Tensor:
@@ -164,4 +171,6 @@ def _by_expert(gating: Gating, shape: Shape) -> NDArray:
 
 
 def _gradient(leaf: torch.Tensor) -> torch.Tensor:
-    return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
+    if leaf.grad is not None:
+        return leaf.grad
+    return torch.zeros_like(leaf)

@@ -17,9 +17,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
 from fedsim.errors import InputError, RunError
 from fedsim.moe.oracle import Assignment, dual_value
+from fedsim.system.kernels import njit
 
 Floats = NDArray[np.float64]
 MOST = 2000  # largest number of ways to select M of G groups
@@ -59,7 +59,10 @@ def limited_assignment(scores: NDArray, top_k: int, groups: int, limited: int) -
     slack = 1e-3 * float(gamma.std())
     while True:
         chosen = _solved(gamma, top_k, groups, limited, _allowed(gamma + prices, choices, opened, groups, slack))
-        missing = np.inf if chosen is None else bound - float(gamma[chosen].sum())
+        if chosen is None:
+            missing = np.inf
+        else:
+            missing = bound - float(gamma[chosen].sum())
         if chosen is not None and missing <= slack + 1e-9:
             return Assignment(float(gamma[chosen].sum()), bound, prices, chosen, chosen.sum(axis=0))
         if slack > 2 * np.ptp(gamma) * top_k:
@@ -72,8 +75,11 @@ def _prices(gamma: Floats, top_k: int, groups: int, opened: NDArray[np.int64]) -
 
     They are the best point of a subgradient method.
     """
-    prices, best, least = np.zeros(gamma.shape[1]), np.zeros(gamma.shape[1]), np.inf
-    target, step = len(gamma) * top_k / gamma.shape[1], 0.5 * float(gamma.std())
+    prices = np.zeros(gamma.shape[1])
+    best = np.zeros(gamma.shape[1])
+    least = np.inf
+    target = len(gamma) * top_k / gamma.shape[1]
+    step = 0.5 * float(gamma.std())
     group = np.arange(gamma.shape[1]) * groups // gamma.shape[1]
     for n in range(1, STEPS + 1):
         biased = gamma + prices
@@ -92,10 +98,12 @@ def _allowed(
     biased: Floats, choices: Choices, opened: NDArray[np.int64], groups: int, slack: float
 ) -> NDArray[np.bool_]:
     """Return the experts `[T, E]` with which a token loses at most `slack` against its best choice."""
-    best, found = choices.value.max(axis=1, keepdims=True), np.zeros(biased.shape, np.bool_)
+    best = choices.value.max(axis=1, keepdims=True)
+    found = np.zeros(biased.shape, np.bool_)
     width = biased.shape[1] // groups
     for place, chosen in enumerate(opened):
-        value, least = choices.value[:, place, None], choices.least[:, place, None]
+        value = choices.value[:, place, None]
+        least = choices.least[:, place, None]
         for group in chosen:
             part = slice(group * width, (group + 1) * width)
             found[:, part] |= value + np.minimum(0.0, biased[:, part] - least) >= best - slack
@@ -165,4 +173,5 @@ def _merge(ordered, opened, top_k, value, least):  # pragma: no cover - compiled
                 last = ordered[i, best, taken[best]]
                 total += last
                 taken[best] += 1
-            value[i, s], least[i, s] = total, last
+            value[i, s] = total
+            least[i, s] = last

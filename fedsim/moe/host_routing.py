@@ -28,15 +28,23 @@ class Part:
         self, rule: Balancing, s: RouterScores, batch: Batch, node: int, layer: int, bias: NDArray[np.float64]
     ) -> None:
         tokens = batch.hosts[node]
-        self.rule, self.s, self.layer, self.bias = rule, s, layer, bias
+        self.rule = rule
+        self.s = s
+        self.layer = layer
+        self.bias = bias
         self.scores = batch.scores[layer][tokens]
-        self.logits = None if batch.logits is None else batch.logits[layer][tokens]
+        if batch.logits is None:
+            self.logits = None
+        else:
+            self.logits = batch.logits[layer][tokens]
         self._routed = len(self.scores)  # number of tokens with at least one expert
         first = int(s.records[:node].sum())
         self.selected = self._selected(first)
 
     def _selected(self, first: int) -> Selected:
-        rule, s, scores = self.rule, self.s, self.scores
+        rule = self.rule
+        s = self.s
+        scores = self.scores
         if rule.bias_rule == "force_balanced":
             return self._of(rules.forced(len(scores), first, s.experts, s.top_k, s.n))
         if rule.bias_rule == "bip":
@@ -72,9 +80,13 @@ class Part:
 
     def sums(self, best: NDArray[np.float64] | None) -> dict[str, float]:
         """Return this host's contribution to every sum over tokens."""
-        s, found = self.s, self.selected
+        s = self.s
+        found = self.selected
         values = {"score": found.score, "biased": found.biased, "kept": found.score}
-        chosen = np.take_along_axis(self.scores, found.experts, axis=1) if s.p.route_norm or self._drops else None
+        if s.p.route_norm or self._drops:
+            chosen = np.take_along_axis(self.scores, found.experts, axis=1)
+        else:
+            chosen = None
         values["gate"] = found.score * s.p.route_scale
         if s.p.route_norm and s.top_k > 1:
             values["gate"] = s.p.route_scale * self._routed
@@ -82,7 +94,8 @@ class Part:
             assert chosen is not None
             capacity = math.ceil(self.rule.capacity_factor * s.top_k * len(self.scores) / s.experts)  # type: ignore[operator]
             fits = kept(found.experts, self.scores, capacity, self.rule.drop_policy)
-            values["dropped"], values["kept"] = float((~fits).sum()), float((chosen * fits).sum())
+            values["dropped"] = float((~fits).sum())
+            values["kept"] = float((chosen * fits).sum())
         if self.rule.bias_rule == "aux_loss":
             values["aux"] = rules.aux_loss(self._shifted(), found.loads, s.top_k)[0] * len(self.scores)
         if best is not None:

@@ -111,7 +111,10 @@ def initial(sizes: Sizes, generator: np.random.Generator) -> NDArray[np.float64]
     """Return the initial weights as a flat vector: matrices N(0, 1/inputs), embeddings N(0, 0.02^2), norms 1."""
     parts = []
     for name, size in sizes.items():
-        scale = 0.02 if name in ("embedding", "position") else size[0] ** -0.5
+        if name in ("embedding", "position"):
+            scale = 0.02
+        else:
+            scale = size[0] ** -0.5
         parts.append(generator.standard_normal(math.prod(size)) * scale if len(size) > 1 else np.ones(size))
     return np.concatenate(parts)
 
@@ -212,7 +215,8 @@ def dense_loss(
     rule: str = "",
 ) -> tuple[torch.Tensor, NDArray[np.int64]]:
     """Return the loss with all experts in one place, and the loads `[layers, E]`, for `text [B, S + 1]`."""
-    x, loads = embed(w, text[:, :-1]), []
+    x = embed(w, text[:, :-1])
+    loads = []
     x, _ = before_experts(shape, w, 0, x)
     for layer in range(shape.layers):
         x, h = before_experts(shape, w, layer + 1, x)

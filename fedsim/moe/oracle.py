@@ -15,9 +15,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
 from fedsim.errors import RunError
 from fedsim.moe.selection import select
+from fedsim.system.kernels import njit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -83,13 +83,17 @@ def exact_prices(scores: NDArray, top_k: int) -> Floats:
 
 def _warm(gamma: Floats, top_k: int, rounds: int) -> Floats:
     """Return biases near the dual optimum: the best point of a subgradient method with steps `spread / sqrt(n)`."""
-    bias, best, least = np.zeros(gamma.shape[1]), np.zeros(gamma.shape[1]), np.inf
-    target, step = len(gamma) * top_k / gamma.shape[1], 0.5 * float(gamma.std())
+    bias = np.zeros(gamma.shape[1])
+    best = np.zeros(gamma.shape[1])
+    least = np.inf
+    target = len(gamma) * top_k / gamma.shape[1]
+    step = 0.5 * float(gamma.std())
     for n in range(1, rounds + 1):
         found = select(gamma, bias, top_k)
         value = found.biased - target * bias.sum()
         if value < least:
-            best, least = bias.copy(), value
+            best = bias.copy()
+            least = value
         if (found.loads == target).all():
             break
         bias = bias + step / n**0.5 * (target - found.loads) / max(target, 1.0)
@@ -101,13 +105,15 @@ def _cheapest(gamma, chosen, k, cost, token):  # pragma: no cover - compiled
     """Write the smallest loss from moving one token from k to each other expert, and the number of that token."""
     experts = gamma.shape[1]
     for other in range(experts):
-        cost[k, other], token[k, other] = np.inf, -1
+        cost[k, other] = np.inf
+        token[k, other] = -1
     for i in range(gamma.shape[0]):
         if chosen[i, k]:
             for other in range(experts):
                 loss = gamma[i, k] - gamma[i, other]
                 if loss < cost[k, other] and not chosen[i, other]:
-                    cost[k, other], token[k, other] = loss, i
+                    cost[k, other] = loss
+                    token[k, other] = i
 
 
 @njit(cache=True)
@@ -116,7 +122,8 @@ def _gained(gamma, chosen, i, k, cost, token):  # pragma: no cover - compiled
     for other in range(gamma.shape[1]):
         loss = gamma[i, k] - gamma[i, other]
         if not chosen[i, other] and loss < cost[k, other]:
-            cost[k, other], token[k, other] = loss, i
+            cost[k, other] = loss
+            token[k, other] = i
 
 
 @njit(cache=True)
@@ -124,10 +131,12 @@ def _bellman(cost, pooled, sources, distance, before):  # pragma: no cover - com
     """Compute the shortest distances from the sources. Node E is a pool that lends one place beyond floor(L)."""
     experts = len(pooled)
     for k in range(experts + 1):
-        distance[k], before[k] = (0.0 if sources[k] else np.inf), -1
+        distance[k] = 0.0 if sources[k] else np.inf
+        before[k] = -1
     changed, sweeps = True, 0
     while changed and sweeps <= 2 * experts:
-        changed, sweeps = False, sweeps + 1
+        changed = False
+        sweeps = sweeps + 1
         for k in range(experts + 1):
             if distance[k] == np.inf:
                 continue
@@ -141,7 +150,8 @@ def _bellman(cost, pooled, sources, distance, before):  # pragma: no cover - com
                 else:
                     step = cost[k, other]
                 if distance[k] + step < distance[other] - 1e-15:
-                    distance[other], before[other] = distance[k] + step, k
+                    distance[other] = distance[k] + step
+                    before[other] = k
                     changed = True
 
 
@@ -149,11 +159,13 @@ def _bellman(cost, pooled, sources, distance, before):  # pragma: no cover - com
 def _paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
     """Move tokens along shortest paths until every load is `low`, or `low + 1` if pooled, and return the prices."""
     experts = gamma.shape[1]
-    cost, token = np.full((experts, experts), np.inf), np.full((experts, experts), -1)
+    cost = np.full((experts, experts), np.inf)
+    token = np.full((experts, experts), -1)
     for k in range(experts):
         _cheapest(gamma, chosen, k, cost, token)
     loads = chosen.sum(axis=0)
-    distance, before = np.empty(experts + 1), np.empty(experts + 1, np.int64)
+    distance = np.empty(experts + 1)
+    before = np.empty(experts + 1, np.int64)
     sources = np.zeros(experts + 1, np.bool_)
     while True:
         for k in range(experts):
@@ -161,15 +173,18 @@ def _paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
         if not sources.any():
             break
         _bellman(cost, pooled, sources, distance, before)
-        end, least = -1, np.inf
+        end = -1
+        least = np.inf
         for k in range(experts):
             if loads[k] - low - pooled[k] < 0 and distance[k] < least:
-                end, least = k, distance[k]
+                end = k
+                least = distance[k]
         node = end
         moves = 0
         path = np.empty((2 * experts + 2, 2), np.int64)
         while before[node] >= 0:
-            path[moves, 0], path[moves, 1] = before[node], node
+            path[moves, 0] = before[node]
+            path[moves, 1] = node
             node = before[node]
             moves += 1
         _shift(gamma, chosen, pooled, loads, path[:moves], cost, token)
@@ -190,7 +205,9 @@ def _shift(gamma, chosen, pooled, loads, path, cost, token):  # pragma: no cover
         elif k == experts:
             pooled[other] = False
         else:
-            moved[m, 0], moved[m, 1], moved[m, 2] = token[k, other], k, other
+            moved[m, 0] = token[k, other]
+            moved[m, 1] = k
+            moved[m, 2] = other
     for m in range(len(moved)):
         if moved[m, 0] >= 0:
             chosen[moved[m, 0], moved[m, 1]] = False

@@ -134,7 +134,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
                 "all hosts. Use bias_rule sign, prop, tanh, qb or none, bias_sync global, and no "
                 "group limits"
             )
-        return ready.derived(_best=ready._comparator()) if self.regret else ready
+        if not self.regret:
+            return ready
+        return ready.derived(_best=ready._comparator())
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return L, the floor of maxvio, the curvature at the optimal biases, the stable rate, and the regret."""
@@ -158,19 +160,26 @@ class RouterReplay(Balancing, SyncAlgorithm):
         ]
         growth = self._growth
         if growth is not None:
-            value = growth.power if growth.rate is None else growth.rate * s.layers
+            if growth.rate is None:
+                value = growth.power
+            else:
+                value = growth.rate * s.layers
             found.append(Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}"))
         return tuple(found)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        s, u = self._problem, self.bias_update_rate
+        s = self._problem
+        u = self.bias_update_rate
         found = [*rules.notes(self, s.p.score_func)]
         constant = self.bias_rule == "prop" and self.bias_schedule == "const" and self._is_dual
         if constant and s.bends and u > self._limit:
             found.append(f"bias_update_rate {u:g} is above prop_limit {self._limit:.3g}: loads will swing")
         if self.oracle == "auto" and not self._has_optimum:
             size = f"{s.layers} x {s.tokens} x {s.experts} scores"
-            why = "are new in every step" if not s.limited_groups else "with group limits are a long integer program"
+            if not s.limited_groups:
+                why = "are new in every step"
+            else:
+                why = "with group limits are a long integer program"
             found.append(f"no optimum: {size} {why}; oracle: each computes it")
         return tuple(found)
 
@@ -225,7 +234,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
             left_out |= {"maxvio_global"}
         if not self._is_dual:
             left_out |= {"gap", "lagrangian", "benefit", "penalty"}
-        left_out |= {"maxvio_floor"} if s.stationary else {"benefit", "penalty"}
+        if s.stationary:
+            left_out |= {"maxvio_floor"}
+        else:
+            left_out |= {"benefit", "penalty"}
         left_out |= {"aux"} if self.bias_rule != "aux_loss" else set()
         if not self._has_optimum:
             left_out |= {"gap", "score_ratio"}
@@ -247,7 +259,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def _has_optimum(self) -> bool:
         s = self._problem
         size = s.layers * s.tokens * s.experts
-        small = size <= LIMITED if s.limited_groups else s.stationary or size <= EVERY_BATCH
+        if s.limited_groups:
+            small = size <= LIMITED
+        else:
+            small = s.stationary or size <= EVERY_BATCH
         return self.oracle == "each" or (self.oracle == "auto" and small)
 
     def _comparator(self) -> NDArray[np.float64]:
@@ -262,8 +277,12 @@ class RouterReplay(Balancing, SyncAlgorithm):
     async def _updated(self, s: ReplayState, n: int) -> tuple[torch.Tensor, torch.Tensor]:
         if self.bias_rule not in ("qb", "aux_loss"):
             return rules.updated(self, s.bias, s.velocity, s.known[:, -1], self._problem.top_k, n)
-        proposal = await Mean(s.proposal.flatten(1)) if self.bias_sync == "global" else s.proposal
-        proposal, rate = proposal.reshape(-1, *s.bias.shape[1:]), self.rate(n)
+        if self.bias_sync == "global":
+            proposal = await Mean(s.proposal.flatten(1))
+        else:
+            proposal = s.proposal
+        proposal = proposal.reshape(-1, *s.bias.shape[1:])
+        rate = self.rate(n)
         if self.bias_rule == "aux_loss":
             return s.bias - rate * proposal, s.velocity
         return (self.ema * s.bias + (1 - self.ema) * proposal if rate > 0 else s.bias), s.velocity
@@ -279,11 +298,13 @@ class RouterReplay(Balancing, SyncAlgorithm):
     ) -> ReplayState:
         """Route the hosts' tokens, and return the state that follows `last`, which is None for the first batch."""
         p: RouterScores = self._problem
-        own, proposal = torch.zeros_like(bias, dtype=torch.int64), torch.zeros_like(bias)
+        own = torch.zeros_like(bias, dtype=torch.int64)
+        proposal = torch.zeros_like(bias)
         sums = bias.new_zeros(len(bias), len(SUMS), p.layers)
         for row, layer in np.ndindex(len(bias), p.layers):
             part = Part(self, p, batch, int(f.nodes[row]), layer, bias[row, layer].numpy())
-            own.numpy()[row, layer], proposal.numpy()[row, layer] = part.selected.loads, part.proposal()
+            own.numpy()[row, layer] = part.selected.loads
+            proposal.numpy()[row, layer] = part.proposal()
             values = part.sums(self._best)
             if last is not None:
                 values["benefit"] = values["biased"] - float((bias[row, layer] * last.own[row, layer]).sum())
@@ -293,7 +314,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
         if last is None:
             known = newest.repeat(1, self.bias_delay + 1, 1, 1)
         else:
-            known, before = torch.cat([newest, last.known[:, :-1]], dim=1), last.sums.reshape(sums.shape)
+            known = torch.cat([newest, last.known[:, :-1]], dim=1)
+            before = last.sums.reshape(sums.shape)
             sums[:, SUMS.index("benefit")] -= before[:, SUMS.index("score")]
             sums[:, SUMS.index("penalty")] = self._penalty(last, bias)
             sums[:, SUMS.index("regret")] += before[:, SUMS.index("regret")]

@@ -19,7 +19,9 @@ class View:
     """Parts of the mean of all hosts' output vectors."""
 
     def __init__(self, mean: NDArray[np.float64], s: RouterScores) -> None:
-        self.s, n, size = s, s.n, s.layers * s.experts
+        self.s = s
+        n = s.n
+        size = s.layers * s.experts
         whole = mean * n
         parts = np.split(whole, np.cumsum([n * size, size, len(SUMS) * s.layers]))
         self.bias = parts[0].reshape(n, s.layers, s.experts)

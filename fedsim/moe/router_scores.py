@@ -92,7 +92,9 @@ class Batch:
     """
 
     def __init__(self, logits: NDArray | None, scores: NDArray, hosts: list[NDArray[np.int64] | slice]) -> None:
-        self.logits, self.scores, self.hosts = logits, scores, hosts
+        self.logits = logits
+        self.scores = scores
+        self.hosts = hosts
         self.optimum: float | None = None
 
 
@@ -103,11 +105,18 @@ class RouterScores(Problem):
     has_gradient = False
 
     def __init__(self, p: RouterScoresParameters, n: int, seed: int, base: Path) -> None:
-        self.p, self.n, self._seed, self._base = p, n, seed, base
+        self.p = p
+        self.n = n
+        self._seed = seed
+        self._base = base
         self._recorded = None if p.file is None else recorded(base / p.file)
         self.steps, self.layers, self.tokens, self.experts = self._sizes()
-        self.top_k, self.groups = p.moe_top_k, p.num_expert_groups
-        self.limited = self.groups if p.num_limited_groups is None else p.num_limited_groups
+        self.top_k = p.moe_top_k
+        self.groups = p.num_expert_groups
+        if p.num_limited_groups is None:
+            self.limited = self.groups
+        else:
+            self.limited = p.num_limited_groups
         refuse_impossible(self.experts, self.top_k, self.groups, self.limited)
         if self.tokens < n:
             raise InputError(f"problem.tokens: got {self.tokens} tokens for {n} hosts. Use at least one for each host")
@@ -138,7 +147,9 @@ class RouterScores(Problem):
     @property
     def stationary(self) -> bool:
         """Whether every step has the same batch."""
-        return self.steps == 1 if self._recorded is not None else not (self.moving or self.p.fresh)
+        if self._recorded is not None:
+            return self.steps == 1
+        return not (self.moving or self.p.fresh)
 
     @property
     def iid(self) -> bool:
@@ -158,7 +169,12 @@ class RouterScores(Problem):
     def batch(self, step: int, fresh: np.random.Generator) -> Batch:
         """Return the global batch of a step. `fresh` samples new batches. The last batch is cached."""
         drawn = self._recorded is None and self.p.fresh
-        key = tuple(fresh.bit_generator.state["state"]["key"]) if drawn else 0 if self.stationary else step
+        if drawn:
+            key = tuple(fresh.bit_generator.state["state"]["key"])
+        elif self.stationary:
+            key = 0
+        else:
+            key = step
         if self._last is None or self._last[0] != key:
             self._last = key, self._made(step, fresh if drawn else None)
         return self._last[1]
@@ -173,7 +189,10 @@ class RouterScores(Problem):
         from fedsim.moe.oracle import exact_assignment
 
         if batch.optimum is None:
-            limits = (self.groups, self.limited) if self.limited < min(self.groups, self.top_k) else ()
+            if self.limited < min(self.groups, self.top_k):
+                limits = (self.groups, self.limited)
+            else:
+                limits = ()
             find = limited_assignment if limits else exact_assignment
             batch.optimum = sum(find(s, self.top_k, *limits).value for s in batch.scores)
         return batch.optimum
@@ -191,8 +210,14 @@ class RouterScores(Problem):
         if self.stationary:
             return self.batch(0, generator(self._seed, "router scores")).scores
         if self.moving:
-            parts = max(parts, min(self.p.period, 32)) if self.p.fresh else min(parts, self.p.period)
-        streams = generators(self._seed, "router sample", range(parts)) if self.p.fresh else [None] * parts
+            if self.p.fresh:
+                parts = max(parts, min(self.p.period, 32))
+            else:
+                parts = min(parts, self.p.period)
+        if self.p.fresh:
+            streams = generators(self._seed, "router sample", range(parts))
+        else:
+            streams = [None] * parts
         logits = [self._drawn(k * self.p.period // parts, fresh) for k, fresh in enumerate(streams)]
         return to_scores(np.concatenate([part[:, : -(-tokens // parts)] for part in logits], axis=1), self.p.score_func)
 
@@ -206,7 +231,10 @@ class RouterScores(Problem):
         """The bias `[layers, E]` that balances a large sample of the stream, or all recorded scores."""
         from fedsim.moe.theory import best_fixed
 
-        tokens = self.steps * self.tokens if self.steps > 1 else max(1, SAMPLED // self.dim)
+        if self.steps > 1:
+            tokens = self.steps * self.tokens
+        else:
+            tokens = max(1, SAMPLED // self.dim)
         return np.stack([best_fixed(part, self.top_k) for part in self.sample(tokens)])
 
     @cached_property
@@ -218,12 +246,17 @@ class RouterScores(Problem):
         from fedsim.moe.oracle import exact_prices
         from fedsim.moe.theory import curvature
 
-        layers = self.held_out if self._recorded is not None else self.held_out[:1]
+        if self._recorded is not None:
+            layers = self.held_out
+        else:
+            layers = self.held_out[:1]
         if self.top_k == self.experts or layers.shape[1] < 40 * self.experts:
             return []
         prices = [exact_prices(part, self.top_k) for part in layers]
         found = [(p, curvature(part, p, self.top_k)) for p, part in zip(prices, layers, strict=True)]
-        return [] if any(bend.largest == 0 for _, bend in found) else found
+        if any(bend.largest == 0 for _, bend in found):
+            return []
+        return found
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Raise an error, because biases follow loads, not gradients."""
@@ -248,20 +281,30 @@ class RouterScores(Problem):
         if self._recorded is not None:
             raw = self._recorded[step % self.steps]
             logits = raw if self.p.file_holds == "logits" else None
-            scores = raw if logits is None else to_scores(logits, self.p.score_func)
+            if logits is None:
+                scores = raw
+            else:
+                scores = to_scores(logits, self.p.score_func)
         else:
             logits = self._drawn(step, fresh)
             scores = to_scores(logits, self.p.score_func)
         return Batch(logits, scores, self._hosts(scores))
 
     def _drawn(self, step: int, rng: np.random.Generator | None) -> NDArray[np.float64]:
-        rng = np.random.default_rng(self._seed) if rng is None else rng
+        if rng is None:
+            rng = np.random.default_rng(self._seed)
         shape = (self.layers, self.tokens, self.experts)
-        noise = rng.standard_normal(shape) if self.p.noise == "normal" else rng.uniform(-1, 1, shape)
+        if self.p.noise == "normal":
+            noise = rng.standard_normal(shape)
+        else:
+            noise = rng.uniform(-1, 1, shape)
         return noise + offsets(self.p.workload, self.p.skew, self.experts, self.n, step, self.p.period)
 
     def _shares(self) -> list[NDArray[np.int64]]:
-        weights = np.arange(1, self.n + 1) if self.p.shard == "ragged" else np.ones(self.n)
+        if self.p.shard == "ragged":
+            weights = np.arange(1, self.n + 1)
+        else:
+            weights = np.ones(self.n)
         ends = np.round(np.cumsum(weights) / weights.sum() * self.tokens).astype(np.int64)
         return np.split(np.arange(self.tokens), ends[:-1])
 

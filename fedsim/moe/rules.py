@@ -169,7 +169,8 @@ def sinkhorn_bias(scores: NDArray, rounds: int, tolerance: float = 1e-4) -> NDAr
     C = np.exp(scores)
     d1 = np.ones(C.shape[1])
     for _ in range(rounds):
-        before, d0 = d1, (1 / len(C)) / (C @ d1)
+        before = d1
+        d0 = (1 / len(C)) / (C @ d1)
         d1 = (1 / C.shape[1]) / (d0 @ C)
         if np.abs(d1 - before).mean() < tolerance:
             break

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
 from fedsim.errors import InputError
+from fedsim.system.kernels import njit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -89,11 +89,17 @@ def _insert(value, expert, best, chosen, count, top_k):  # pragma: no cover - co
 
 @njit(cache=True)
 def _plainly(scores, bias, multiply, experts, loads):  # pragma: no cover - compiled
-    top_k, score, biased = experts.shape[1], 0.0, 0.0
-    best, row = np.empty(top_k), np.empty(scores.shape[1])
+    top_k = experts.shape[1]
+    score = 0.0
+    biased = 0.0
+    best = np.empty(top_k)
+    row = np.empty(scores.shape[1])
     for i in range(scores.shape[0]):
         for e in range(scores.shape[1]):
-            row[e] = scores[i, e] * (1.0 + bias[e]) if multiply else scores[i, e] + bias[e]
+            if multiply:
+                row[e] = scores[i, e] * (1.0 + bias[e])
+            else:
+                row[e] = scores[i, e] + bias[e]
         chosen = experts[i]
         for e in range(top_k):
             _insert(row[e], e, best, chosen, e, top_k)
@@ -111,15 +117,22 @@ def _plainly(scores, bias, multiply, experts, loads):  # pragma: no cover - comp
 
 @njit(cache=True)
 def _in_groups(scores, bias, groups, limited, multiply, experts, loads):  # pragma: no cover - compiled
-    top_k, score, biased = experts.shape[1], 0.0, 0.0
+    top_k = experts.shape[1]
+    score = 0.0
+    biased = 0.0
     width = scores.shape[1] // groups
-    best, row = np.empty(top_k), np.empty(scores.shape[1])
-    sums, open_groups = np.empty(limited), np.empty(limited, np.int64)
+    best = np.empty(top_k)
+    row = np.empty(scores.shape[1])
+    sums = np.empty(limited)
+    open_groups = np.empty(limited, np.int64)
     for i in range(scores.shape[0]):
         for g in range(groups):
             first = second = -np.inf
             for e in range(g * width, (g + 1) * width):
-                row[e] = scores[i, e] * (1.0 + bias[e]) if multiply else scores[i, e] + bias[e]
+                if multiply:
+                    row[e] = scores[i, e] * (1.0 + bias[e])
+                else:
+                    row[e] = scores[i, e] + bias[e]
                 if row[e] > first:
                     first, second = row[e], first
                 elif row[e] > second:
@@ -127,7 +140,8 @@ def _in_groups(scores, bias, groups, limited, multiply, experts, loads):  # prag
             total = first + second if width > 1 else first
             if g < limited or total > sums[limited - 1]:
                 _insert(total, g, sums, open_groups, min(g, limited), limited)
-        found, chosen = 0, experts[i]
+        found = 0
+        chosen = experts[i]
         for g in np.sort(open_groups):
             for e in range(g * width, (g + 1) * width):
                 if found < top_k or row[e] > best[top_k - 1]:
@@ -149,7 +163,10 @@ def kept(experts: Ints, scores: NDArray, capacity: int, policy: str) -> NDArray[
     """
     tokens, top_k = experts.shape
     flat = experts.ravel()
-    value = np.take_along_axis(scores, experts, axis=1).ravel() if policy == "probs" else np.zeros(len(flat))
+    if policy == "probs":
+        value = np.take_along_axis(scores, experts, axis=1).ravel()
+    else:
+        value = np.zeros(len(flat))
     order = np.lexsort((np.arange(len(flat)), -value, flat))
     starts = np.searchsorted(flat[order], np.arange(scores.shape[1]))
     rank = np.arange(len(flat)) - starts[flat[order]]

@@ -76,7 +76,10 @@ def recorded(file: Path) -> NDArray:
         raise InputError(f"problem.file: there is no file {file}. Give a .npy, .npz or .parquet file of router scores")
     if file.suffix not in (".npy", ".npz", ".parquet"):
         raise InputError(f"problem.file: {file.name}: use a .npy, .npz or .parquet file")
-    array = _from_parquet(file) if file.suffix == ".parquet" else _from_numpy(file)
+    if file.suffix == ".parquet":
+        array = _from_parquet(file)
+    else:
+        array = _from_numpy(file)
     if array.ndim not in (2, 3, 4) or 0 in array.shape:
         raise InputError(
             f"problem.file: {file}: got the shape {array.shape}. Use [tokens, experts], [layers, "
@@ -133,7 +136,8 @@ def _from_parquet(file: Path) -> NDArray:
         )
     step, layer, token = (table[k].to_numpy() if k in table.column_names else np.zeros(table.num_rows) for k in KEYS)
     pairs, counts = np.unique(np.stack([step, layer], axis=1), axis=0, return_counts=True)
-    steps, layers = len(np.unique(step)), len(np.unique(layer))
+    steps = len(np.unique(step))
+    layers = len(np.unique(layer))
     if len(set(counts)) > 1 or len(pairs) != steps * layers:
         raise InputError(
             f"problem.file: {file}: has {len(pairs)} pairs (step, layer) with {sorted(set(counts.tolist()))} tokens."

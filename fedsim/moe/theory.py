@@ -112,7 +112,8 @@ def curvature(scores: NDArray, bias: Floats, top_k: int) -> Curvature:
     """
     values = scores + bias
     order = np.argsort(-values, axis=1, kind="stable")[:, : top_k + 1]
-    last, next_ = order[:, top_k - 1], order[:, top_k]
+    last = order[:, top_k - 1]
+    next_ = order[:, top_k]
     rows = np.arange(len(values))
     gap = values[rows, last] - values[rows, next_]
     apart = gap[gap > 1e-12]  # exact prices cause exact ties, which do not belong to the density
@@ -144,7 +145,8 @@ def best_fixed(scores: NDArray, top_k: int) -> Floats:
     for _ in range(8):
         excess = select(scores, bias, top_k).loads / len(scores) - top_k / scores.shape[1]
         if np.abs(excess).max() < least:
-            best, least = bias, float(np.abs(excess).max())
+            best = bias
+            least = float(np.abs(excess).max())
         bias = bias - inverse @ excess
     return best - best.mean()
 
@@ -165,12 +167,16 @@ def predicted_regret(
     It is also None for `prop` with a constant step so large that the bias oscillates (`c lambda_E >= 2`).
     """
     experts = len(found.eigenvalues) + 1
-    share, noise = top_k / experts, top_k * (1 - top_k / experts)
-    lam, var = found.eigenvalues, found.variances
+    share = top_k / experts
+    noise = top_k * (1 - top_k / experts)
+    lam = found.eigenvalues
+    var = found.variances
     if rule == "prop":
         c = rate * {"relative": 1 / share, "fraction": 1.0, "tokens": tokens}[unit]
         if schedule == "const":
-            return Growth("N", float((c * var / 4 / (1 - c * lam / 2)).sum())) if c * found.largest < 2 else None
+            if c * found.largest < 2:
+                return Growth("N", float((c * var / 4 / (1 - c * lam / 2)).sum()))
+            return None
         if schedule == "inv_sqrt":
             return Growth("sqrt N", c * noise / 2)
         if c * found.smallest <= 0.5:

@@ -150,7 +150,8 @@ class MoETraining(Step, SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the target load, the sampling floor, and the size of a balanced all-to-all exchange."""
         p = self._problem
-        s, tokens = p.shape, self.tokens(p)
+        s = p.shape
+        tokens = self.tokens(p)
         width = s.d * (4 if p.p.dtype == "float32" else 8)
         crossing = tokens / self.accumulation * s.top_k * width * (1 - 1 / p.n)
         return (
@@ -163,12 +164,16 @@ class MoETraining(Step, SyncAlgorithm):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrainingState:
         """Start from the problem's initial weights, with biases of 0. The scenario's `start` is not used."""
         p: ByteLanguage = self._problem
-        rows, s = len(f.nodes), p.shape
-        weights, experts = p.initial[None, : p.common].clone(), p.initial[p.common :].view(p.n, -1)[f.nodes].clone()
+        rows = len(f.nodes)
+        s = p.shape
+        weights = p.initial[None, : p.common].clone()
+        experts = p.initial[p.common :].view(p.n, -1)[f.nodes].clone()
         bias = torch.zeros(rows, s.layers, s.experts, dtype=torch.float64)
         counts = torch.zeros(rows, self.bias_delay + 1, s.layers, s.experts, dtype=torch.int64)
-        zero, none = torch.zeros_like(weights), torch.zeros_like(experts)
-        loss, own = torch.zeros(rows, 1, dtype=torch.float64), counts[:, 0]
+        zero = torch.zeros_like(weights)
+        none = torch.zeros_like(experts)
+        loss = torch.zeros(rows, 1, dtype=torch.float64)
+        own = counts[:, 0]
         return TrainingState(weights, zero, zero, experts, none, none, bias, bias, own, own, counts, loss)
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
@@ -189,10 +194,16 @@ class MoETraining(Step, SyncAlgorithm):
         own_experts = self._adamw(s.experts, s.m_experts, s.v_experts, experts * scale, k, p.shape.one_expert())
         own = torch.from_numpy(np.stack([host.loads for host in hosts]))
         loads = (await Sum(own.flatten(1))).reshape(1, *own.shape[1:])
-        newest = own if self.bias_sync == "local" else loads.expand_as(own)
+        if self.bias_sync == "local":
+            newest = own
+        else:
+            newest = loads.expand_as(own)
         known = torch.cat([newest[:, None], s.known[:, :-1]], dim=1)
         # Before round `bias_delay`, no loads are known. With equal ones, the error is 0.
-        due = known[:, -1] if k >= self.bias_delay else torch.ones_like(own)
+        if k >= self.bias_delay:
+            due = known[:, -1]
+        else:
+            due = torch.ones_like(own)
         bias, velocity = rules.updated(self, s.bias, s.velocity, due, p.shape.top_k, k + 1)
         sent = torch.from_numpy(np.stack([host.sent for host in hosts]))
         loss = torch.from_numpy(losses)[:, None]
@@ -200,7 +211,8 @@ class MoETraining(Step, SyncAlgorithm):
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
         """Return for each host the common weights, and its experts, biases and loads at its position."""
-        rows, n = len(s.experts), f.n
+        rows = len(s.experts)
+        n = f.n
         parts = [s.weights.expand(rows, -1).double()]
         for value in (s.experts.double(), s.bias.flatten(1), s.own.flatten(1).double(), s.sent.flatten(1).double()):
             placed = torch.zeros(rows, n, value.shape[1], dtype=torch.float64)
@@ -238,7 +250,8 @@ class MoETraining(Step, SyncAlgorithm):
 
         The gradients are added up in the hosts' leaves.
         """
-        share, ways = 1.0 / self.accumulation, []
+        share = 1.0 / self.accumulation
+        ways = []
         for layer in range(self._problem.shape.layers):
             ways.append(await self._forward(hosts, layer, f))
         losses = np.array([host.loss(share) * share for host in hosts])
@@ -255,7 +268,8 @@ class MoETraining(Step, SyncAlgorithm):
 
     async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> tuple[Any, Any]:
         """Send tokens to their experts and back. Return the addresses (destinations, sources) for both directions."""
-        n, each = f.n, self._problem.shape.experts // f.n
+        n = f.n
+        each = self._problem.shape.experts // f.n
         sends = [host.dispatch(layer) for host in hosts]
         row = np.arange(len(hosts))
         table = torch.from_numpy(np.concatenate([counts.reshape(n, each) for _, counts in sends]))
@@ -286,7 +300,10 @@ class MoETraining(Step, SyncAlgorithm):
 
     @property
     def _losses(self) -> Losses:
-        sequence = self.aux_loss_coeff if self.aux_loss_scope == "sequence" else 0.0
+        if self.aux_loss_scope == "sequence":
+            sequence = self.aux_loss_coeff
+        else:
+            sequence = 0.0
         return Losses(self.z_loss_coeff, sequence, self.importance_loss_coeff, self.simbal_coeff)
 
     def rate_of_learning(self, k: int) -> float:
@@ -305,7 +322,9 @@ class MoETraining(Step, SyncAlgorithm):
         """Return the factor that reduces the norm of the gradient to at most `clip`."""
         squares = await Sum((experts * experts).sum(dim=1, keepdim=True))
         norm = math.sqrt(float((common * common).sum()) + float(squares[0, 0]))
-        return 1.0 if self.clip is None or norm <= self.clip else self.clip / norm
+        if self.clip is None or norm <= self.clip:
+            return 1.0
+        return self.clip / norm
 
     def _adamw(
         self, x: torch.Tensor, m: torch.Tensor, v: torch.Tensor, g: torch.Tensor, k: int, sizes: model.Sizes

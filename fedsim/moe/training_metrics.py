@@ -44,11 +44,14 @@ class TrainingView:
     """The model, the biases and loads of all hosts, and sums over the hosts, extracted from the mean `[numbers]`."""
 
     def __init__(self, mean: NDArray[np.float64], problem: ByteLanguage, rule: Step) -> None:
-        self.problem, self.rule = problem, rule
-        n, shape = problem.n, problem.shape
+        self.problem = problem
+        self.rule = rule
+        n = problem.n
+        shape = problem.shape
         size = n * shape.layers * shape.experts
         model, bias, own, sent, loss = np.split(mean, np.cumsum([problem.dim, size, size, size]))
-        self.model, self.train_loss = model, float(loss[0])
+        self.model = model
+        self.train_loss = float(loss[0])
         self.bias = bias.reshape(n, shape.layers, shape.experts)
         self.first_bias = self.bias.mean(axis=0)
         self.loads = np.round(own.reshape(n, shape.layers, shape.experts)).sum(axis=0)
@@ -56,7 +59,8 @@ class TrainingView:
 
     def metric(self, name: str) -> float | None:
         """Return one metric by its name, or None if it belongs to the last step and there is none yet."""
-        problem, rule = self.problem, self.rule
+        problem = self.problem
+        rule = self.rule
         if name in ("val_loss", "maxvio_global"):
             found = problem.evaluate(torch.from_numpy(self.model), self.first_bias, rule.bias_rule)
             if name == "val_loss":
@@ -82,7 +86,8 @@ class TrainingView:
 
     def _between(self) -> NDArray[np.float64]:
         """Return the number of rows sent from host to host in the last step, `[layers, n, n]`, without dropped rows."""
-        n, shape = self.problem.n, self.problem.shape
+        n = self.problem.n
+        shape = self.problem.shape
         return self.sent.reshape(n, shape.layers, n, -1).sum(axis=3).transpose(1, 0, 2)
 
     def _crossing(self) -> NDArray[np.float64]:
@@ -96,7 +101,9 @@ class TrainingView:
         tokens determines the time. The model assumes that all micro-batches of a step are similar, and determines the
         busiest host from the whole step.
         """
-        problem, rule, crossing = self.problem, self.rule, self._crossing()
+        problem = self.problem
+        rule = self.rule
+        crossing = self._crossing()
         shape = problem.shape
         busiest = np.maximum(crossing.sum(axis=2).max(axis=1), crossing.sum(axis=1).max(axis=1)).sum()
         tokens = self._between().sum(axis=1).max(axis=1).sum()

@@ -46,7 +46,10 @@ def choose(wanted: str = "auto", environment: Mapping[str, str] | None = None) -
     if wanted == "auto":
         return next((kind for kind, size in launchers.items() if (kind, size) != ("mpi", 1)), "local")
     if wanted != "local" and wanted not in launchers:
-        starter = "torchrun --nproc-per-node N -m fedsim" if wanted == "torch" else "mpirun -n N fedsim"
+        if wanted == "torch":
+            starter = "torchrun --nproc-per-node N -m fedsim"
+        else:
+            starter = "mpirun -n N fedsim"
         raise InputError(f"engine.transport: got {wanted}, but no such launcher started this process. Use {starter}")
     return wanted
 
@@ -101,7 +104,12 @@ def connect(wanted: str = "auto", timeout: float = 120.0) -> Transport:
     else:
         made = LocalTransport()
     if len(found()) > 1 and made.rank == 0:
-        won = "torchrun" if kind == "torch" else "MPI" if kind == "mpi" else "neither"
+        if kind == "torch":
+            won = "torchrun"
+        elif kind == "mpi":
+            won = "MPI"
+        else:
+            won = "neither"
         print(
             f"fedsim: both torchrun and MPI are present. fedsim uses {won}. Set engine.transport to choose",
             file=sys.stderr,

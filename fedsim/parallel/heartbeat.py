@@ -39,7 +39,9 @@ if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
 
 SIGN = struct.Struct("<cq?i")  # kind, progress, whether it waits for others, length of the text that follows
-ALIVE, FAILED, BYE = b"a", b"f", b"b"
+ALIVE = b"a"
+FAILED = b"f"
+BYE = b"b"
 MOST = 4096  # bytes of a failure's text
 
 
@@ -59,15 +61,21 @@ class Watch:
     """
 
     def __init__(self, transport: Transport, timeout: float) -> None:
-        self._transport, self._timeout, self._host = transport, timeout, socket.gethostname()
-        self._every, self._parent = min(1.0, timeout / 4), os.getppid()
+        self._transport = transport
+        self._timeout = timeout
+        self._host = socket.gethostname()
+        self._every = min(1.0, timeout / 4)
+        self._parent = os.getppid()
         self.on_failure: Callable[[str], None] = lambda message: None
-        self.playing, self._done, self._lock = False, False, threading.Lock()
+        self.playing = False
+        self._done = False
+        self._lock = threading.Lock()
         # Number of signs of life that were sent while a kernel was compiled.
         self._compiled = 0
         self._moved: Callable[[], int] = lambda: 0
         # On rank 0: its number of calls, and the last time at which a rank was not waiting.
-        self._calls, self._stirred = 0, time.monotonic()
+        self._calls = 0
+        self._stirred = time.monotonic()
         self._peers = self._connect()
         elsewhere = transport.rank > 0 and any(peer.host != self._host for peer in self._peers.values())
         self.host = f" ({self._host})" if elsewhere else ""
@@ -76,7 +84,8 @@ class Watch:
 
     def heed(self, timeout: float) -> None:
         """Set the seconds without a sign of life after which a rank counts as failed."""
-        self._timeout, self._every = timeout, min(1.0, timeout / 4)
+        self._timeout = timeout
+        self._every = min(1.0, timeout / 4)
 
     def begin(self, timeout: float, on_failure: Callable[[str], None], moved: Callable[[], int]) -> None:
         """Treat missing progress as a failure from now on. `moved` returns a number that grows with the progress."""
@@ -84,7 +93,9 @@ class Watch:
         for peer in list(self._peers.values()):
             peer.moved = now
         self.heed(timeout)
-        self.on_failure, self._moved, self.playing = on_failure, moved, True
+        self.on_failure = on_failure
+        self._moved = moved
+        self.playing = True
 
     def fail(self, message: str) -> None:
         """Have rank 0 end the job with this message. Return only if rank 0 cannot be reached."""
@@ -106,7 +117,8 @@ class Watch:
 
     def _connect(self) -> dict[int, _Peer]:
         """Connect rank 0 with all others, and print once which of them it cannot reach."""
-        rank, size = self._transport.rank, self._transport.size
+        rank = self._transport.rank
+        size = self._transport.size
         wanted = range(1, size) if rank == 0 else [0]
         found = meet(self._transport, wanted)
         missing = ", ".join(str(peer) for peer in wanted if peer not in found)
@@ -119,7 +131,8 @@ class Watch:
         for peer in self._peers.values():
             peer.connection.settimeout(2.0)
             selector.register(peer.connection, selectors.EVENT_READ, peer)
-        next_sign, looked = 0.0, time.monotonic()
+        next_sign = 0.0
+        looked = time.monotonic()
         while self._peers and not self._done:
             if time.monotonic() >= next_sign:
                 next_sign = time.monotonic() + self._every
@@ -152,7 +165,10 @@ class Watch:
         """Read one sign of life, and return whether the connection is still open."""
         try:
             kind, progress, waits, length = SIGN.unpack(exactly(peer.connection, SIGN.size))
-            text = exactly(peer.connection, length).decode(errors="replace") if 0 < length <= MOST else ""
+            if 0 < length <= MOST:
+                text = exactly(peer.connection, length).decode(errors="replace")
+            else:
+                text = ""
         except (OSError, struct.error):
             if not self._done:
                 # Give the launcher time to end the job itself.
@@ -165,7 +181,9 @@ class Watch:
         if progress != peer.progress or not waits or not self.playing:
             self._stirred = now
         peer.request = text if kind == ALIVE else peer.request
-        peer.progress, peer.seen, peer.said_bye = progress, now, kind == BYE
+        peer.progress = progress
+        peer.seen = now
+        peer.said_bye = kind == BYE
         if kind == FAILED and self._transport.rank > 0:
             os._exit(1)  # rank 0 has said why the job ends
         if kind == FAILED:
@@ -200,9 +218,11 @@ class Watch:
 
     def _judge_all(self) -> None:
         """End a job in which all ranks wait for each other. This only happens if an algorithm made them disagree."""
-        now, calls = time.monotonic(), self._transport.calls
+        now = time.monotonic()
+        calls = self._transport.calls
         if calls != self._calls or not self._transport.waiting or not self.playing:
-            self._calls, self._stirred = calls, now
+            self._calls = calls
+            self._stirred = now
         if now - self._stirred > self._timeout:
             asked = [f"{p.name} in request {p.request}" for p in self._peers.values()]
             own = _words(self._transport.request).decode()
@@ -242,7 +262,10 @@ class _Peer:
     """The other end of a connection, and the time of its last sign of life."""
 
     def __init__(self, rank: int, connection: socket.socket, process: int, host: str) -> None:
-        self.rank, self.connection, self.process, self.host = rank, connection, process, host
+        self.rank = rank
+        self.connection = connection
+        self.process = process
+        self.host = host
         self.near = near(connection)
         self.name = f"rank {rank}" + (f" ({host})" if host != socket.gethostname() else "")
         self.request = ""

@@ -37,16 +37,21 @@ class Layout:
         """
         self.transport: Transport = transport or LocalTransport()
         if transport is not None:
-            rank, size = transport.rank, transport.size
+            rank = transport.rank
+            size = transport.size
         if not 1 <= size <= topology.n:
             raise InputError(
                 f"got {size} processes for {topology.n} nodes. Start at most {topology.n}, because "
                 "every process needs a node"
             )
-        self.topology, self.n, self.rank, self.size = topology, topology.n, rank, size
+        self.topology = topology
+        self.n = topology.n
+        self.rank = rank
+        self.size = size
         share, rest = divmod(self.n, size)
         self.ranges: NDArray[np.int64] = np.cumsum([0] + [share + (r < rest) for r in range(size)]).astype(np.int64)
-        self.lo, self.hi = int(self.ranges[rank]), int(self.ranges[rank + 1])
+        self.lo = int(self.ranges[rank])
+        self.hi = int(self.ranges[rank + 1])
         self.rows = self.hi - self.lo
         self.nodes: NDArray[np.int64] = np.ascontiguousarray(topology.order[self.lo : self.hi])
 

@@ -61,4 +61,6 @@ def _host(tensor: torch.Tensor) -> np.ndarray:
 
 def _like(tensor: torch.Tensor, raw: np.ndarray) -> torch.Tensor:
     """Return bytes as rows of a tensor's type and shape."""
-    return torch.frombuffer(raw, dtype=tensor.dtype).reshape(-1, *tensor.shape[1:]) if len(raw) else tensor[:0].cpu()
+    if not len(raw):
+        return tensor[:0].cpu()
+    return torch.frombuffer(raw, dtype=tensor.dtype).reshape(-1, *tensor.shape[1:])

@@ -11,7 +11,9 @@ from fedsim.parallel.transport import Bytes, Transport
 class LocalTransport(Transport):
     """The transport of a single process, which has no peers."""
 
-    kind, rank, size = "local", 0, 1
+    kind = "local"
+    rank = 0
+    size = 1
 
     def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes]) -> Callable[[], None]:
         """Do nothing; there are no peers."""

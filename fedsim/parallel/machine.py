@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedsim.errors import InputError
-from fedsim.files import M_MMAP_MAX, M_TRIM_THRESHOLD, group_limits, set_allocator
+from fedsim.system.memory import M_MMAP_MAX, M_TRIM_THRESHOLD, group_limits, set_allocator
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
@@ -84,7 +84,9 @@ class Compilation:
     """
 
     def __init__(self) -> None:
-        self.seconds, self._depth, self._since = 0.0, 0, 0.0
+        self.seconds = 0.0
+        self._depth = 0
+        self._since = 0.0
 
     @property
     def active(self) -> bool:
@@ -124,7 +126,10 @@ class Compilation:
 
     def _end(self) -> None:
         self._depth -= 1
-        self.seconds += 0.0 if self._depth else time.perf_counter() - self._since
+        if self._depth:
+            self.seconds += 0.0
+        else:
+            self.seconds += time.perf_counter() - self._since
 
 
 COMPILATION = Compilation()
@@ -151,7 +156,10 @@ def usable(device: str, transport: Transport) -> Device:
     import torch
 
     if not torch.cuda.is_available():
-        built = "built for the CPU" if torch.version.cuda is None else f"built for CUDA {torch.version.cuda}"
+        if torch.version.cuda is None:
+            built = "built for the CPU"
+        else:
+            built = f"built for CUDA {torch.version.cuda}"
         raise InputError(
             f"engine.device: got cuda, but torch {torch.__version__} ({built}) finds no CUDA device "
             "here. Use device: cpu, or install a torch with CUDA on a machine that has a GPU"
@@ -170,7 +178,8 @@ def _forbid_short_products() -> None:
     """Use full float32 precision on CUDA, even if the user's script has enabled shorter products (TF32)."""
     import torch
 
-    cuda, cudnn = torch.backends.cuda, torch.backends.cudnn
+    cuda = torch.backends.cuda
+    cudnn = torch.backends.cudnn
     # Libraries still read the old switches, which raises an error if they contradict the new ones.
     torch.set_float32_matmul_precision("highest")
     torch.backends.cudnn.allow_tf32 = False
@@ -183,7 +192,10 @@ def _forbid_short_products() -> None:
 
 def free_cores() -> int:
     """Return the number of processes that may run in parallel: `FEDSIM_CORES`, or by default the available cores."""
-    usable = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    if sys.platform == "linux":
+        usable = len(os.sched_getaffinity(0))
+    else:
+        usable = os.cpu_count() or 1
     return count_from_environment("FEDSIM_CORES", usable)
 
 
@@ -213,7 +225,9 @@ def _limit_blas(threads: int) -> None:
 
 def _instruction_set() -> str:
     try:
-        return "AVX512" if "avx512f" in Path("/proc/cpuinfo").read_text(encoding="utf-8") else "AVX2"
+        if "avx512f" not in Path("/proc/cpuinfo").read_text(encoding="utf-8"):
+            return "AVX2"
+        return "AVX512"
     except OSError:
         return "AVX2"
 

@@ -53,7 +53,8 @@ class MpiTransport(Transport):
             ) from error
         self._mpi: Any = MPI
         self._comm = MPI.COMM_WORLD.Dup()
-        self.rank, self.size = self._comm.Get_rank(), self._comm.Get_size()
+        self.rank = self._comm.Get_rank()
+        self.size = self._comm.Get_size()
         _wake_promptly()
         # This communicator is only used to leave the job, so that no other message interferes after an error.
         self._leaving = self._comm.Dup()
@@ -86,7 +87,8 @@ class MpiTransport(Transport):
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
         """Send every part as a message, because the collective operation of MPI cannot count large ones."""
         arrived = np.empty(sum(expected), np.uint8)
-        away, here = _parts(sends, lengths), _parts(arrived, expected)
+        away = _parts(sends, lengths)
+        here = _parts(arrived, expected)
         if self.rank in here:
             here.pop(self.rank)[:] = away.pop(self.rank)
         self.start(away, here, tag=1)()
@@ -96,7 +98,10 @@ class MpiTransport(Transport):
         """Send the length, then the buffer."""
         length = np.array([0 if buffer is None else buffer.nbytes], np.int64)
         self._wait([self._comm.Ibcast(length)])
-        data = buffer if self.rank == 0 and buffer is not None else np.empty(int(length[0]), np.uint8)
+        if self.rank == 0 and buffer is not None:
+            data = buffer
+        else:
+            data = np.empty(int(length[0]), np.uint8)
         for piece in _pieces(data):
             self._wait([self._comm.Ibcast([piece, self._mpi.BYTE])])
         self.moved += 0 if self.rank else data.nbytes * (self.size - 1)
@@ -118,9 +123,11 @@ class MpiTransport(Transport):
 
     def _wait(self, requests: list[Any]) -> None:
         """Wait without blocking the core: poll several times in a row, then pause between polls."""
-        looks, self.waiting = 0, True
+        looks = 0
+        self.waiting = True
         while not self._mpi.Request.Testall(requests):
             looks += 1
             if looks > EAGER:
                 time.sleep(NAP)
-        self.calls, self.waiting = self.calls + 1, False
+        self.calls = self.calls + 1
+        self.waiting = False

@@ -17,7 +17,9 @@ def ending_signals() -> list[int]:
     `launch/mpirun.sh` sends SIGUSR1, because Open MPI leaves too little time after SIGTERM.
     """
     is_free = hasattr(signal, "SIGUSR1") and signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL
-    return [signal.SIGTERM, signal.SIGUSR1] if is_free else [signal.SIGTERM]
+    if not is_free:
+        return [signal.SIGTERM]
+    return [signal.SIGTERM, signal.SIGUSR1]
 
 
 @contextmanager

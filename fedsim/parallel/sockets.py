@@ -36,7 +36,8 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     Every process listens, and in each pair the higher rank connects to the lower one. If all of them are on one host,
     they listen on the loopback address only.
     """
-    token, host = transport.broadcast_object(secrets.token_bytes(32)), socket.gethostname()
+    token = transport.broadcast_object(secrets.token_bytes(32))
+    host = socket.gethostname()
     is_local = len(set(transport.gather_objects(_network(host)))) == 1
     with socket.create_server(("127.0.0.1" if is_local else "", 0), backlog=transport.size) as server:
         addresses = [] if is_local else _addresses(host)
@@ -71,7 +72,8 @@ def _call(hello: bytes, host: str, port: int, addresses: list[str]) -> socket.so
 
 def _callers(server: socket.socket, missing: set[int], token: bytes) -> dict[int, socket.socket]:
     """Return connections to the ranks that connect in time."""
-    found, end = {}, time.monotonic() + REACH
+    found = {}
+    end = time.monotonic() + REACH
     while missing and time.monotonic() < end:
         server.settimeout(max(0.01, end - time.monotonic()))
         with contextlib.suppress(OSError):

@@ -45,7 +45,8 @@ class TorchTransport(Transport):
         if not dist.is_initialized():
             dist.init_process_group("gloo", timeout=timedelta(seconds=timeout))
         self._group, self._leaving = (dist.new_group(backend="gloo", timeout=LIFE) for _ in range(2))
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self.rank = dist.get_rank()
+        self.size = dist.get_world_size()
         self._links: GroupLinks | None = None
 
     @contextmanager
@@ -57,7 +58,8 @@ class TorchTransport(Transport):
         except RuntimeError:
             time.sleep(PATIENCE)
             raise
-        self.calls, self.waiting = self.calls + 1, False
+        self.calls = self.calls + 1
+        self.waiting = False
 
     def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes]) -> Callable[[], None]:
         """Post all receives, then all sends."""
@@ -103,7 +105,10 @@ class TorchTransport(Transport):
         with self._waits():
             self._dist.broadcast(length, src=0, group=self._group)
         mine = self.rank == 0 and buffer is not None
-        data = torch.from_numpy(np.array(buffer)) if mine else torch.empty(int(length), dtype=torch.uint8)
+        if mine:
+            data = torch.from_numpy(np.array(buffer))
+        else:
+            data = torch.empty(int(length), dtype=torch.uint8)
         with self._waits():
             self._dist.broadcast(data, src=0, group=self._group)
         self.moved += 0 if self.rank else data.nbytes * (self.size - 1)
@@ -153,7 +158,9 @@ class GroupLinks:
     """
 
     def __init__(self, transport: TorchTransport, dist: Any, group: Any, device: str) -> None:
-        self._transport, self._dist, self._group = transport, dist, group
+        self._transport = transport
+        self._dist = dist
+        self._group = group
         # Messages between two processes need connections between all of them. The first collective operation creates
         # these.
         transport.meet()

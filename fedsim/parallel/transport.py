@@ -95,7 +95,9 @@ class Transport(Protocol):
 
     def gather_objects(self, mine: object) -> list[Any]:
         """Return every process's object, in rank order."""
-        return [pickle.loads(part.data) for part in self.all_gather(pickled(mine))] if self.size > 1 else [mine]
+        if self.size > 1:
+            return [pickle.loads(part.data) for part in self.all_gather(pickled(mine))]
+        return [mine]
 
     def broadcast_object(self, value: Any) -> Any:
         """Return the object of rank 0 on every process."""

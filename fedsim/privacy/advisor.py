@@ -73,7 +73,8 @@ def advise(
         b = period / 2 * differences * clip_diff**2 * eta**2 * noise
         return min(0.95, max(0.5, math.sqrt(a) / (math.sqrt(a) + math.sqrt(b))))
 
-    share, period = refresh_share or 0.8, 1
+    share = refresh_share or 0.8
+    period = 1
     for _ in range(0 if refresh_share else 20):  # fixed-point iteration, since share and period depend on each other
         period = max(1, min(math.floor(stable(share) / 2), rounds // 10))
         share = balanced(share, period)

@@ -22,14 +22,17 @@ def certified_epsilon(statistic: NDArray[np.float64], upper: NDArray[np.bool_], 
     (Clopper & Pearson, *Biometrika* 26, 1934): `eps >= log((true - delta) / false)`, for both orders of the data sets.
     """
     learn = np.arange(len(statistic)) % 2 == 0
-    one, other = (statistic[learn], upper[learn]), (statistic[~learn], upper[~learn])
+    one = (statistic[learn], upper[learn])
+    other = (statistic[~learn], upper[~learn])
     best = 0.0
     for sign in (1.0, -1.0):
-        s, u = sign * one[0], one[1] == (sign > 0)
+        s = sign * one[0]
+        u = one[1] == (sign > 0)
         grid = np.quantile(s, np.linspace(0.02, 0.999, 200))
         guesses = [_epsilon(*_counts(s, u, t), delta, error / 4) for t in grid]
         threshold = grid[int(np.argmax(guesses))]
-        s, u = sign * other[0], other[1] == (sign > 0)
+        s = sign * other[0]
+        u = other[1] == (sign > 0)
         best = max(best, _epsilon(*_counts(s, u, threshold), delta, error / 4))
     return best
 
@@ -45,7 +48,10 @@ def _epsilon(true: int, positives: int, false: int, negatives: int, delta: float
     if not true or not negatives:
         return 0.0
     low = float(betaincinv(true, positives - true + 1, error))
-    high = 1.0 if false == negatives else float(betaincinv(false + 1, negatives - false, 1 - error))
+    if false == negatives:
+        high = 1.0
+    else:
+        high = float(betaincinv(false + 1, negatives - false, 1 - error))
     return math.log((low - delta) / high) if low > delta else 0.0
 
 
@@ -63,7 +69,8 @@ def simulated_delta(
         draws: number of samples.
         rng: random generator.
     """
-    with_record, without = np.zeros(draws), np.zeros(draws)
+    with_record = np.zeros(draws)
+    without = np.zeros(draws)
     for z, rate in releases:
         noise = rng.standard_normal(draws) * z
         there = rng.random(draws) < rate
@@ -78,7 +85,8 @@ def separation(statistic: NDArray[np.float64], upper: NDArray[np.bool_]) -> floa
 
     It is an estimate of mu, with the standard error 2/sqrt(N).
     """
-    a, b = statistic[upper], statistic[~upper]
+    a = statistic[upper]
+    b = statistic[~upper]
     if min(len(a), len(b)) < 2:
         return math.nan
     pooled = math.sqrt((a.var(ddof=1) * (len(a) - 1) + b.var(ddof=1) * (len(b) - 1)) / (len(a) + len(b) - 2))

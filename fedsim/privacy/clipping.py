@@ -28,7 +28,8 @@ def factors(squared: torch.Tensor, radius: float, per_layer: bool, dtype: torch.
         radius *= FLOAT32_MARGIN
     groups = squared.shape[1]
     if per_layer:
-        norm, radius = squared.double().sqrt(), radius / groups**0.5
+        norm = squared.double().sqrt()
+        radius = radius / groups**0.5
     else:
         norm = squared.double().sum(dim=1, keepdim=True).sqrt().expand(-1, groups)
     tiny = torch.finfo(torch.float64).tiny
@@ -60,7 +61,8 @@ def clipped_sum(
     total = torch.zeros_like(x)
     size = chunk or gradients.chunk
     for begin in range(0, len(records), size):
-        part, weight = records[begin : begin + size], torch.from_numpy(weights[begin : begin + size])[:, None]
+        part = records[begin : begin + size]
+        weight = torch.from_numpy(weights[begin : begin + size])[:, None]
         signals = _signals(gradients, node, part, x, clip, before)
         squared = signals.squared_norms()
         usable = _usable(squared, x.dtype)
@@ -68,7 +70,8 @@ def clipped_sum(
             if not usable.any():
                 continue
             signals = _signals(gradients, node, part[usable.numpy()], x, clip, before)
-            squared, weight = squared[usable], weight[usable]
+            squared = squared[usable]
+            weight = weight[usable]
         total += signals.sum(weight * _bounded(squared, clip, x.dtype))
     return total
 

@@ -49,7 +49,8 @@ def mu_of(epsilon: float, delta: float) -> float:
     """Return the largest mu for which a mu-GDP mechanism is (epsilon, delta)-DP, with a relative error of 1e-12."""
     from scipy.optimize import brentq
 
-    low, high = 1e-12, 1.0
+    low = 1e-12
+    high = 1.0
     while delta_of(epsilon, high) < delta:
         high *= 2
     return cast(float, brentq(lambda mu: delta_of(epsilon, mu) - delta, low, high, xtol=1e-300, rtol=RTOL, maxiter=500))

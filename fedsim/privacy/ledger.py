@@ -76,7 +76,8 @@ class Ledger:
     """
 
     def __init__(self, delta: float, relation: str, exposure: Sequence[float], fresh: bool = False) -> None:
-        self.delta, self.relation = delta, relation
+        self.delta = delta
+        self.relation = relation
         self.exposure = np.asarray(exposure, dtype=np.float64)
         self._full = self.exposure**2
         self._fresh = fresh
@@ -88,7 +89,8 @@ class Ledger:
         # Releases after the last checkpoint of an interrupted process, by position. Their budget is used, but the
         # resumed run has not reached them yet. Meanwhile, the two sums below only include the releases it has reached.
         self._ahead: dict[tuple[int, str, int, int | None], Entry] = {}
-        self._costs_so_far, self._square_so_far = self._costs, self._square
+        self._costs_so_far = self._costs
+        self._square_so_far = self._square
         self._seal = hashlib.sha256()
         self._sink: IO[bytes] | None = None
         self.promised: Events | None = None
@@ -229,7 +231,8 @@ class Ledger:
 
     def _events(self, costs: Counter[tuple[float, float, int | None]], worker: int) -> Events:
         """Return the events of a worker. Those without sampling are combined into one Gaussian release."""
-        square, sampled = 0.0, Counter[tuple[float, float]]()
+        square = 0.0
+        sampled = Counter[tuple[float, float]]()
         for (z, rate, only), count in costs.items():
             own = z / float(self.exposure[worker]) if only is None else z
             if only is None or only == worker:
@@ -315,10 +318,14 @@ class Ledger:
                 f"{FILE}: contains {len(entries)} releases, but the checkpoint has counted {least}. The run can only be"
                 " resumed with the complete file"
             )
-        reached = len(entries) if self._fresh else least if reached is None else reached
+        if self._fresh:
+            reached = len(entries)
+        elif reached is None:
+            reached = least
         for count, entry in enumerate(entries, start=1):
             if count == reached + 1:
-                self._costs_so_far, self._square_so_far = self._costs.copy(), self._square
+                self._costs_so_far = self._costs.copy()
+                self._square_so_far = self._square
             if entry.place in self._ahead:  # The same release exists with different noise, so both count.
                 self._come_to(self._ahead.pop(entry.place))
             self._add(entry, _line(entry))
@@ -336,7 +343,8 @@ class Ledger:
         Raises:
             RunError: the last lines could not be written to disk.
         """
-        sink, self._sink = self._sink, None
+        sink = self._sink
+        self._sink = None
         if sink is not None:
             with sink, _reporting():
                 os.fsync(sink.fileno())
@@ -364,7 +372,8 @@ def _price_tag(release: str, z: float, rate: float, key: str) -> str:
 
 def _at_most(costs: Mapping[tuple[float, float, int | None], int]) -> Events:
     """Return a fast upper bound for the events of any worker. It treats all workers as the most exposed one."""
-    everybody, alone = Counter[tuple[float, float]](), dict[tuple[float, float], int]()
+    everybody = Counter[tuple[float, float]]()
+    alone = dict[tuple[float, float], int]()
     for (z, rate, worker), count in costs.items():
         if worker is None:
             everybody[z, rate] += count

@@ -93,7 +93,8 @@ def _fitting(epsilon: float, delta: float, relation: str, plan: tuple[Planned, .
         # The epsilon is 0 if delta alone covers all releases.
         return math.log(max(epsilon_of_events(events, delta, relation) / epsilon, 1e-9))
 
-    low, high = -0.25, 0.25
+    low = -0.25
+    high = 0.25
     while excess(low) < 0:
         low -= 0.5
     while excess(high) > 0:

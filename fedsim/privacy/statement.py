@@ -26,7 +26,10 @@ def statement(facts: dict[str, Any]) -> list[str]:
                 f"         no guarantee for the whole study, because {p['unprotected_runs']} runs are not private"
             )
         return lines
-    server = "but not from the server" if math.isinf(p["epsilon_server"]) else "including the server"
+    if math.isinf(p["epsilon_server"]):
+        server = "but not from the server"
+    else:
+        server = "including the server"
     return [
         f"privacy  {_pair(p, 'epsilon')}, if one {p['unit']} {MEANING[p['relation']]}",
         f"         protects from everyone who receives the models, {server} (trust: {p['trust']})",

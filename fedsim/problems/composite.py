@@ -192,14 +192,17 @@ class SCAD(Term):
         return 1.0 / (self.a - 1.0)
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
-        w, a, t = self.weight, self.a, x.abs()
+        w = self.weight
+        a = self.a
+        t = x.abs()
         middle = (2 * a * w * t - t * t - w * w) / (2 * (a - 1))
         flat = torch.full_like(t, 0.5 * (a + 1) * w * w)
         return row_sums(torch.where(t <= w, w * t, torch.where(t <= a * w, middle, flat)))
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Apply soft thresholding, a linear function or the identity, depending on |v|. It needs `step < a - 1`."""
-        w, a = self.weight, self.a
+        w = self.weight
+        a = self.a
         _refuse_step(step, a - 1.0, "scad", "a - 1")
         middle = ((a - 1) * v - torch.sign(v) * step * a * w) / (a - 1 - step)
         outer = torch.where(v.abs() <= a * w, middle, v)
@@ -288,7 +291,8 @@ class OnTensors(Term):
         for pattern in patterns:
             if not any(fnmatchcase(name, pattern) for name in names):
                 raise InputError(f"problem.composite.parameters: {pattern!r} matches none of {', '.join(names)}")
-        self.term, self.patterns = term, tuple(patterns)
+        self.term = term
+        self.patterns = tuple(patterns)
         taken = [any(fnmatchcase(name, pattern) for pattern in patterns) for name in names]
         self._places = torch.repeat_interleave(torch.tensor(taken), torch.tensor(list(sizes))).nonzero()[:, 0]
 

@@ -24,7 +24,8 @@ from numpy.typing import NDArray
 
 from fedsim.api.per_record import Gradients, Signals
 
-ROUNDING, SUMMING = 4, 1e-14
+ROUNDING = 4
+SUMMING = 1e-14
 """Bounds for the rounding error of a difference whose two parts cancel each other.
 
 `ROUNDING` is the number of roundings in an entry of the sum (u, w, a product, and the sum), in units of the last bit.
@@ -61,7 +62,8 @@ class DenseSignals(Gradients):
     """Per-record gradients `s a'` of every layer. Each layer is a group."""
 
     def __init__(self, layers: Sequence[Layer], parts: Sequence[LayerSignals]) -> None:
-        self.layers, self.parts = layers, parts
+        self.layers = layers
+        self.parts = parts
 
     def squared_norms(self) -> torch.Tensor:
         pairs = zip(self.layers, self.parts, strict=True)
@@ -143,15 +145,20 @@ class DenseRecords:
     ) -> None:
         self.layers = tuple(layers)
         self._value, self._slope = ACTIVATIONS[activation]
-        self._output_gradient, self._records = output_gradient, records
+        self._output_gradient = output_gradient
+        self._records = records
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> DenseSignals:
         """Return the inputs and output gradients of every layer, from one forward and one backward pass."""
         features, labels = self._records(node, records)
         weights = self._weights(x)
-        inputs, outputs = [features.to(x.dtype)], []
+        inputs = [features.to(x.dtype)]
+        outputs = []
         for place, (weight, bias) in enumerate(weights):
-            z = inputs[-1] @ weight.T if bias is None else torch.addmm(bias, inputs[-1], weight.T)
+            if bias is None:
+                z = inputs[-1] @ weight.T
+            else:
+                z = torch.addmm(bias, inputs[-1], weight.T)
             outputs.append(z)
             if place + 1 < len(weights):
                 inputs.append(self._value(z))

@@ -40,9 +40,13 @@ class GameParameters(Parameters):
 
     def problem(self, n: int, seed: int, base: Path) -> Problem:
         """Return the problem for n nodes."""
-        d, l2, w = self.dim, self.l2, torch.from_numpy(waves(self.phase, n, self.dim, self.dim + 2))
+        d = self.dim
+        l2 = self.l2
+        w = torch.from_numpy(waves(self.phase, n, self.dim, self.dim + 2))
         eye = torch.eye(d, dtype=w.dtype)
-        a, b, c = eye + w[..., :d] / 2, w[..., d], w[..., d + 1]
+        a = eye + w[..., :d] / 2
+        b = w[..., d]
+        c = w[..., d + 1]
         operator = torch.cat([torch.cat([l2 * eye, a.mean(0)], 1), torch.cat([-a.mean(0).T, l2 * eye], 1)])
         solution = torch.linalg.solve(operator, -torch.cat([b.mean(0), c.mean(0)]))
 
@@ -78,7 +82,8 @@ class AllocationParameters(Parameters):
         def value(i: int, y: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
             return a[i] @ x**2 / 2 + y @ (x - demand[i])
 
-        parts, solution = {"y": self.dim, "x": self.dim}, torch.cat([price.expand_as(a), -price / a], 1)
+        parts = {"y": self.dim, "x": self.dim}
+        solution = torch.cat([price.expand_as(a), -price / a], 1)
         allocation = Formula(value, n, parts, maximised=["y"], private=True, solution=solution)
         allocation.kind = "allocation"
         return allocation

@@ -9,7 +9,8 @@ import torch
 
 from fedsim.api.problem import Nodes, Problem
 
-TOLERANCE, MOST = 1e-15, 200_000
+TOLERANCE = 1e-15
+MOST = 200_000
 
 
 def minimiser(problem: Problem, nodes: Nodes) -> torch.Tensor | None:
@@ -20,7 +21,8 @@ def minimiser(problem: Problem, nodes: Nodes) -> torch.Tensor | None:
     """
     if problem.L is None or problem.mu is None or not problem.has_gradient:
         return None
-    L, mu = float(problem.L[nodes].mean()), float(problem.mu[nodes].mean())
+    L = float(problem.L[nodes].mean())
+    mu = float(problem.mu[nodes].mean())
     if mu <= 0:
         return None
     root = math.sqrt(mu / L)
@@ -32,7 +34,8 @@ def minimiser(problem: Problem, nodes: Nodes) -> torch.Tensor | None:
     for _ in range(MOST):
         y = x + momentum * (x - before)
         g = problem.gradient(y.expand(len(nodes), -1).contiguous(), nodes).mean(dim=0, keepdim=True)
-        before, x = x, problem.prox(y - g / L, 1.0 / L)
+        before = x
+        x = problem.prox(y - g / L, 1.0 / L)
         moved = float((x - y).abs().max())
         if not math.isfinite(moved):
             return None

@@ -28,18 +28,31 @@ class Pooled(Problem):
 
     def __init__(self, problem: Problem) -> None:
         self._problem = problem
-        self.kind, self.n, self.dim = problem.kind, 1, problem.dim
+        self.kind = problem.kind
+        self.n = 1
+        self.dim = problem.dim
         self.records = np.array([problem.records.sum()])
-        self.box, self.notes = problem.box, problem.notes
-        self.block_bytes, self.rows_alone, self.trains = problem.block_bytes, problem.rows_alone, problem.trains
-        self.buffers, self.initial_buffers = problem.buffers, problem.initial_buffers
-        self.skipped_tensors, self.skips_vary = problem.skipped_tensors, problem.skips_vary
+        self.box = problem.box
+        self.notes = problem.notes
+        self.block_bytes = problem.block_bytes
+        self.rows_alone = problem.rows_alone
+        self.trains = problem.trains
+        self.buffers = problem.buffers
+        self.initial_buffers = problem.initial_buffers
+        self.skipped_tensors = problem.skipped_tensors
+        self.skips_vary = problem.skips_vary
         self._shares = problem.shares / problem.shares.sum()
         self._ends = np.cumsum(problem.records)
         # Networks may use statistics of the whole batch, and are much faster on a batch than on single records.
-        self._network = problem.on_one_node() if isinstance(problem, ModuleProblem) else None
+        if isinstance(problem, ModuleProblem):
+            self._network = problem.on_one_node()
+        else:
+            self._network = None
         # Weight of each record relative to the mean weight. It is 1 if all records have the same weight.
-        amounts = problem.amounts if isinstance(problem, ModuleProblem) else problem.records.astype(np.float64)
+        if isinstance(problem, ModuleProblem):
+            amounts = problem.amounts
+        else:
+            amounts = problem.records.astype(np.float64)
         each = self._shares * amounts.sum() / np.where(amounts > 0, amounts, 1.0)
         self._weights = np.repeat(each, problem.records)
 
@@ -97,7 +110,9 @@ class Pooled(Problem):
     def _mean_gradient(self, x: torch.Tensor, batch: Minibatch | None, row: int) -> torch.Tensor:
         """Return the gradient at one point, added up over the nodes in ascending order."""
         if batch is None:
-            nodes, shares, theirs = np.arange(self._problem.n), self._shares, None
+            nodes = np.arange(self._problem.n)
+            shares = self._shares
+            theirs = None
         else:
             nodes, shares, theirs = self._of_nodes(batch.indices[row], batch.weights[row])
         scales = self._problem.scale[nodes]
@@ -119,14 +134,19 @@ class Pooled(Problem):
         used = np.flatnonzero(weights)
         indices, weights = indices[used], weights[used] * self._weights[indices[used]]
         order = np.argsort(indices, kind="stable")
-        indices, weights = indices[order], weights[order]
+        indices = indices[order]
+        weights = weights[order]
         nodes, first, counts = np.unique(
             np.searchsorted(self._ends, indices, side="right"), return_index=True, return_counts=True
         )
-        totals = np.add.reduceat(weights, first) if len(first) else np.zeros(0)
+        if len(first):
+            totals = np.add.reduceat(weights, first)
+        else:
+            totals = np.zeros(0)
         shape = len(nodes), int(counts.max(initial=1))
         places = np.arange(shape[1]) < counts[:, None]
-        own, parts = np.zeros(shape, np.int64), np.zeros(shape)
+        own = np.zeros(shape, np.int64)
+        parts = np.zeros(shape)
         own[places] = indices - np.repeat(self._ends[nodes] - self._problem.records[nodes], counts)
         parts[places] = weights / np.repeat(totals, counts)
         return nodes, totals, Minibatch(own, parts)

@@ -36,9 +36,11 @@ class TuningParameters(Records):
             raise InputError("problem.partition: a node has only one record. Give every node at least two")
         if data.task != "regression":
             raise InputError(f"problem.data: {data.name!r} has classes as labels. Use data with numbers as labels")
-        a, b = torch.tensor(data.features, dtype=torch.float64), torch.tensor(data.labels, dtype=torch.float64)
+        a = torch.tensor(data.features, dtype=torch.float64)
+        b = torch.tensor(data.labels, dtype=torch.float64)
         train, check = zip(*(np.array_split(np.array(part), 2) for part in parts), strict=True)
-        n, sizes = len(train), {"x": a.shape[1], "y": a.shape[1]}
+        n = len(train)
+        sizes = {"x": a.shape[1], "y": a.shape[1]}
         gram = torch.stack([a[part].T @ a[part] / len(part) for part in train]).mean(0)
         moment = torch.stack([a[part].T @ b[part] / len(part) for part in train]).mean(0)
 
@@ -58,5 +60,6 @@ class TuningParameters(Records):
         }
         functions = {"inner": Formula(inner, n, sizes, records=[len(part) for part in train])}
         tuning = Formula(outer, n, sizes, records=[len(part) for part in check], functions=functions, metrics=metrics)
-        tuning.kind, tuning.notes = "ridge_tuning", data.notes
+        tuning.kind = "ridge_tuning"
+        tuning.notes = data.notes
         return tuning

@@ -26,13 +26,17 @@ def scale_of(weights: Weights, records: NDArray[np.int64]) -> NDArray[np.float64
         )
     if isinstance(weights, str):
         by_records = weights == "samples" and np.ptp(records) > 0
-        return records.astype(np.float64) * (n / int(records.sum())) if by_records else np.ones(n)
+        if not by_records:
+            return np.ones(n)
+        return records.astype(np.float64) * (n / int(records.sum()))
     if len(weights) != n or not 0 < sum(weights) < np.inf or min(weights) < 0:
         raise InputError(
             f"problem.weights: got {len(weights)} numbers for {n} nodes. Give one for each node, none "
             "below 0 and not all 0"
         )
-    return np.array(weights, dtype=np.float64) * (n / sum(weights)) if np.ptp(weights) else np.ones(n)
+    if not np.ptp(weights):
+        return np.ones(n)
+    return np.array(weights, dtype=np.float64) * (n / sum(weights))
 
 
 def intercept_under(l2: float, is_penalised: bool, what: str = "the intercept", term: str = "l2") -> str:

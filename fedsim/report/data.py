@@ -54,9 +54,13 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
         swept: the study whose cells are drawn against their parameters, if any.
         select: the selection of these cells, as in `study.json`.
     """
-    runs, pool = observed(said.result.runs), _Pool()
+    runs = observed(said.result.runs)
+    pool = _Pool()
     recorded = dict.fromkeys(name for run in runs for name in run.columns)
-    metrics = [*dict.fromkeys([said.metric, *_metrics(runs, [*recorded])])][:METRICS] if runs else []
+    if runs:
+        metrics = [*dict.fromkeys([said.metric, *_metrics(runs, [*recorded])])][:METRICS]
+    else:
+        metrics = []
     moving = [c for c in (*CLOCKS, *COSTS) if any(r.has(c) and r.column(c)[-1] > r.column(c)[0] for r in runs)]
     costs = [*dict.fromkeys([said.cost, *moving])] if runs else []
     columns = {name: _column([run for run in runs if run.has(name)], name) for name in (*metrics, *costs)}
@@ -64,18 +68,28 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
     # Few methods keep the colours that they have in figures, which follow the order of the scenario.
     places = {id(run): k for k, run in enumerate(said.result.runs)}
     first = {name: places[id(own[0])] for view in reversed(said.views) for name, own in view.lines.items()}
-    order = sorted(first, key=first.__getitem__) if len(first) <= COLOURED else [*dict.fromkeys(names)]
+    if len(first) <= COLOURED:
+        order = sorted(first, key=first.__getitem__)
+    else:
+        order = [*dict.fromkeys(names)]
     looks = {name.removesuffix(EDGE): k for k, name in enumerate(order)}
     points = max(20, min(POINTS, ALL_POINTS // max(len(names), 1)))
-    views, graphs = [], GRAPHS
+    views = []
+    graphs = GRAPHS
     for view in said.views:
         variants = []
         for k, (name, own) in enumerate(view.lines.items()):
-            shown = (metrics, costs) if k < DETAILED else (metrics[:1], costs[:1])
+            if k < DETAILED:
+                shown = (metrics, costs)
+            else:
+                shown = (metrics[:1], costs[:1])
             variant = {"name": name, "look": looks[name.removesuffix(EDGE)], **_numbers(said, view, own, *shown)}
             variant["curves"] = {m: dict(_curves(own, m, shown[1], columns[m]["log"], points, pool)) for m in shown[0]}
             variant["clients"] = _clients(own, pool) if k < COLOURED else None
-            variant["graph"] = _graph(own, said.cost) if graphs and k < max(3, GRAPHS // len(said.views) // 2) else None
+            if graphs and k < max(3, GRAPHS // len(said.views) // 2):
+                variant["graph"] = _graph(own, said.cost)
+            else:
+                variant["graph"] = None
             graphs -= bool(variant["graph"])
             variants.append(variant)
         views.append({"title": view.title, "level": view.level, "variants": variants})
@@ -106,7 +120,10 @@ def _numbers(said: Answer, view: View, runs: Sequence[Result], metrics: list[str
     def cell(spread: Spread) -> list[Any]:
         return [None if isinstance(spread, str) or not math.isfinite(spread[1]) else spread[1], *texts(spread)]
 
-    to_level = {c: cell(paid(runs, c, said.metric, view.level)) for c in costs} if view.level is not None else {}
+    if view.level is not None:
+        to_level = {c: cell(paid(runs, c, said.metric, view.level)) for c in costs}
+    else:
+        to_level = {}
     return {"final": {name: cell(final_value(runs, name)) for name in (*metrics, *costs)}, "toLevel": to_level}
 
 
@@ -117,7 +134,10 @@ def _curves(
 
     def stored(*arrays: NDArray[np.float64]) -> list[int]:
         count = len(arrays[0])
-        kept = slice(None) if count <= points else np.linspace(0, count - 1, points).round().astype(int)
+        if count <= points:
+            kept = slice(None)
+        else:
+            kept = np.linspace(0, count - 1, points).round().astype(int)
         return [pool.add(array[kept]) for array in arrays]
 
     for cost in costs:
@@ -136,7 +156,11 @@ def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
     packed = {name: base64.b64encode(array.astype("<f4").tobytes()).decode() for name, array in arrays.items()}
     rows = np.minimum(frames.rows, run.observations - 1)
     # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
-    is_timed, cost = cost == "cluster_seconds", cost if cost in COSTS and "seconds" not in cost else "communications"
+    is_timed = cost == "cluster_seconds"
+    if cost in COSTS and "seconds" not in cost:
+        cost = cost
+    else:
+        cost = "communications"
     return packed | {
         "clock": (run.column("cluster_seconds")[rows] if is_timed else frames.clock).tolist(),
         "unit": "second" if is_timed else "round" if run.has("round") else "time",
@@ -166,18 +190,21 @@ def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
 
 def _tuning(swept: StudyResult, select: dict[str, Any], metric: str, looks: dict[str, int]) -> dict[str, Any] | None:
     """Return every cell that has a result, with its median over the seeds."""
-    question, label = question_of(select, metric), label_of(select, metric)
+    question = question_of(select, metric)
+    label = label_of(select, metric)
     groups: dict[tuple[str, str], list[Result]] = {}
     for run in swept.runs:
         if run.facts.get("cell"):
             groups.setdefault((run.facts.get("of") or "", repr(run.facts["cell"])), []).append(run)
     chosen = [(choice["variant"], choice["cell"]) for choice in select.get("choices", ())]
     methods = [*dict.fromkeys(variant for variant, _ in groups)]
-    cells, counts = [], dict.fromkeys(methods, 0)
+    cells = []
+    counts = dict.fromkeys(methods, 0)
     for (variant, _), runs in groups.items():
         counts[variant] += 1
         if all(run.status in ("finished", "failed", "pruned") for run in runs):
-            cell, name = runs[0].facts["cell"], variant or runs[0].facts["name"]
+            cell = runs[0].facts["cell"]
+            name = variant or runs[0].facts["name"]
             cells.append({
                 "variant": name,
                 "look": looks.get(runs[0].facts.get("reported_as", {}).get("method", name), methods.index(variant)),

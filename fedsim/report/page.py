@@ -97,15 +97,21 @@ def no_data(folder: Path) -> dict[str, Any]:
 def live_data(said: Answer, details: str) -> dict[str, Any]:
     """Return the parts of the page that change while a study runs: its numbers, and fragments of HTML."""
     fragments: Any = _templates().get_template("answer.html").module
-    result, tuning = said.result, said.result.tuning
-    everything, name = [*(tuning.runs if tuning else []), *result.runs], result.facts.get("name") or result.folder.name
+    result = said.result
+    tuning = said.result.tuning
+    everything = [*(tuning.runs if tuning else []), *result.runs]
+    name = result.facts.get("name") or result.folder.name
     has_ended = bool(result.runs) and all(run.status in ENDED for run in everything)
-    standing, fine = _standing(result), runs.standing(result.runs)[1]
+    standing = _standing(result)
+    fine = runs.standing(result.runs)[1]
     # Until the first reported run has started, the tuning runs are shown.
     shown = answer(tuning) if tuning and not said.views else said
     swept = _swept(result)
     data = page_data(shown, swept, result.facts.get("select") or {})
-    status = f"{len(everything)} runs: {outcomes(everything)}" if len(everything) != 1 else everything[0].outcome
+    if len(everything) != 1:
+        status = f"{len(everything)} runs: {outcomes(everything)}"
+    else:
+        status = everything[0].outcome
     headlines = _headlines(said, has_ended, standing)
     broken = runs.not_finished([run for run in result.runs if run.status not in ("waiting", "running")])
     parts = {
@@ -122,15 +128,15 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
     """Return the title, the headline and a second sentence of each view. If final values are equal, costs decide."""
     lines = []
     for view in said.views:
-        verdict, (name, own) = view.verdict, next(iter(view.lines.items()))
+        verdict = view.verdict
+        (name, own) = next(iter(view.lines.items()))
         if verdict:
-            first, second = (
-                verdict.final + verdict.left_out,
-                verdict.costs.replace(" <= ", " ≤ ").replace(" >= ", " ≥ "),
-            )
-            first, second = (
-                (second, first) if second and (verdict.is_tie or "seconds" in said.cost) else (first, second)
-            )
+            first = verdict.final + verdict.left_out
+            second = verdict.costs.replace(" <= ", " ≤ ").replace(" >= ", " ≥ ")
+            if second and (verdict.is_tie or "seconds" in said.cost):
+                first, second = (second, first)
+            else:
+                first, second = (first, second)
             lines.append((view.title, f"{first}.", second and f"{second}."))
         elif has_ended and isinstance(final := final_value(own, said.metric), tuple):
             spent = f"{texts(final_value(own, said.cost))[0]} {column_of(said.cost).label}"
@@ -147,10 +153,15 @@ def details_of(said: Answer, with_figures: bool = True) -> str:
 
 def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
     """Return the variables of these sections."""
-    result, tuning, swept = said.result, said.result.tuning, _swept(said.result)
+    result = said.result
+    tuning = said.result.tuning
+    swept = _swept(said.result)
     everything = [*result.runs, *(tuning.runs if tuning else [])]
     first = runs.first_of_each(result)
-    compared, why_not = comparison.comparisons(result) if result.runs else ([], [])
+    if result.runs:
+        compared, why_not = comparison.comparisons(result)
+    else:
+        compared, why_not = ([], [])
     graphs, no_graphs = pictures.topologies(first) if with_figures else ([], [])
     return {
         "sentence": _standing(result),
@@ -187,6 +198,6 @@ def _claim(result: Result | StudyResult) -> str:
 def _swept(result: Result | StudyResult) -> StudyResult | None:
     """Return the study that has the cells of a sweep: the tuning, or the result itself. None if nothing was swept."""
     swept = result.tuning or result
-    return (
-        swept if isinstance(swept, StudyResult) and any(swept.facts.get("sweep", {}).get("axes", {}).values()) else None
-    )
+    if isinstance(swept, StudyResult) and any(swept.facts.get("sweep", {}).get("axes", {}).values()):
+        return swept
+    return None

@@ -54,7 +54,10 @@ class Table:
         turned = replace(self, columns=list(heads), rows=[list(row) for row in body])
         if sum(turned._widths) <= PAGE:
             return [turned]
-        whole = turned if len(self.columns) > len(self.rows) + 1 else self
+        if len(self.columns) > len(self.rows) + 1:
+            whole = turned
+        else:
+            whole = self
         parts = [whole._part(columns) for columns in split_columns(whole._widths, PAGE)]
         return [replace(parts[0], caption=self.caption), *parts[1:]]
 
@@ -122,4 +125,6 @@ def number(value: float) -> str:
 def spread(values: list[float]) -> str:
     """Return the median as text, with the quartiles if they differ."""
     low, middle, high = quartiles(values)
-    return number(middle) if low == high else f"{number(middle)} [{number(low)}, {number(high)}]"
+    if low == high:
+        return number(middle)
+    return f"{number(middle)} [{number(low)}, {number(high)}]"

@@ -41,7 +41,8 @@ def families(result: Result | StudyResult, metric: str) -> list[Picture]:
     from fedsim.results.figures import experts
     from fedsim.results.plots import best_of
 
-    shown, pictures = best_of(Subset(result.folder, tuple(runs), result), metric), []
+    shown = best_of(Subset(result.folder, tuple(runs), result), metric)
+    pictures = []
     for name in [name for name in names if experts.draws(shown, name)]:
         alt = f"{name} of every expert over the rounds, one panel per variant."
         pictures.append(embedded(lambda file, n=name: shown.plot(metric=n, out=file), alt, f"{name} over rounds", True))
@@ -56,12 +57,17 @@ def partitions(runs: dict[str, Result]) -> list[dict[str, Any]]:
 
 def _partition(facts: dict[str, Any]) -> dict[str, Any]:
     # The page draws these bars itself, since importing matplotlib takes as long as reading a thousand runs.
-    table, classes = np.array(facts["counts"], dtype=np.int64), facts["header"][2:]
+    table = np.array(facts["counts"], dtype=np.int64)
+    classes = facts["header"][2:]
     low, middle, high = (number(float(v)) for v in np.quantile(table[:, 1], [0, 0.5, 1]))
     caption = f"{len(table)} nodes hold {table[:, 1].sum():,} records: from {low} to {high} each"
     caption += f", with a median of {middle}" + f"; {len(classes)} classes" * bool(classes)
-    names, counts = facts.get("names") or range(len(table)), table[:, 2:] if classes else table[:, 1:]
-    bars = [*zip(names, table[:, 1].tolist(), counts.tolist(), strict=True)] if len(table) <= MANY else []
+    names = facts.get("names") or range(len(table))
+    counts = table[:, 2:] if classes else table[:, 1:]
+    if len(table) <= MANY:
+        bars = [*zip(names, table[:, 1].tolist(), counts.tolist(), strict=True)]
+    else:
+        bars = []
     return {"caption": caption, "bars": bars, "most": table[:, 1].max(), "classes": classes, "colours": CLASS_COLOURS}
 
 
@@ -71,7 +77,8 @@ def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
     Runs with frames need none, since the page draws their graph with its traffic.
     """
     figures: list[Picture] = []
-    notes, seen = [], set[str]()
+    notes = []
+    seen = set[str]()
     for name, run in runs.items():
         rates = run.settings.get("rates") or ({"kind": "uniform"} if run.has("time") else None)
         if (run.folder / FRAMES).exists():
@@ -95,8 +102,12 @@ def _topology(run: Result, rates: dict[str, Any] | None) -> Picture | str:
         return f"All {graph.n} nodes communicate only with a server, so there is no graph to draw."
     degrees = np.bincount(graph.edges.ravel(), minlength=graph.n)
     low, high = degrees.min(), degrees.max()
-    each = f"every node has {low} neighbours" if low == high else f"nodes have {low} to {high} neighbours"
-    caption, shown = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {each}", {graph.name: np.ones(graph.m)}
+    if low == high:
+        each = f"every node has {low} neighbours"
+    else:
+        each = f"nodes have {low} to {high} neighbours"
+    caption = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {each}"
+    shown = {graph.name: np.ones(graph.m)}
     if graph.n > NODES:
         return f"{caption}: too many nodes to draw."
     if rates is not None:

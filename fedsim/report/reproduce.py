@@ -36,7 +36,8 @@ class Again:
 
 def again(result: Result | StudyResult) -> Again:
     """Return commands, notes and scenarios for a folder of a run or a study."""
-    runs, commands = result.runs, [] if isinstance(result, Result) else _whole(result)
+    runs = result.runs
+    commands = [] if isinstance(result, Result) else _whole(result)
     # Reading all scenarios of a large study takes seconds, and few of them contain this word.
     suspects = [run for run in runs if (run.folder / SCENARIO).exists() and "live" in run.scenario]
     live = [run for run in suspects if run.settings.get("schedule", {}).get("kind") == "live"]
@@ -72,15 +73,20 @@ def _whole(study: StudyResult) -> list[tuple[str, list[str]]]:
 
 
 def _value(value: Any) -> str:
-    return (
-        value if isinstance(value, str) else yaml.safe_dump(value, default_flow_style=True, width=10**6).split("\n")[0]
-    )
+    if isinstance(value, str):
+        return value
+    return yaml.safe_dump(value, default_flow_style=True, width=10**6).split("\n")[0]
 
 
 def _source(result: Result | StudyResult) -> list[tuple[str, str]]:
-    source = {} if isinstance(result, Result) else result.facts.get("source") or {}
+    if isinstance(result, Result):
+        source = {}
+    else:
+        source = result.facts.get("source") or {}
     content = source.get("source")
-    return [("study.yaml", yaml.safe_dump(content, sort_keys=False, allow_unicode=True))] if content else []
+    if not content:
+        return []
+    return [("study.yaml", yaml.safe_dump(content, sort_keys=False, allow_unicode=True))]
 
 
 def _lines(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:

@@ -44,7 +44,9 @@ def not_finished(runs: list[Result], caption: str = "Runs that did not finish") 
 
 
 def _observed(run: Result) -> str:
-    return f"{run.observations} observations so far" if run.observations else "no observations yet"
+    if not run.observations:
+        return "no observations yet"
+    return f"{run.observations} observations so far"
 
 
 def listed(runs: list[Result]) -> Table:
@@ -102,7 +104,8 @@ def first_of_each(result: Result | StudyResult) -> dict[str, Result]:
 
 def constants(result: Result | StudyResult) -> list[Table]:
     """Return the constants with their formulas. Variants with equal constants share a column."""
-    first, groups = first_of_each(result), dict[str, list[str]]()
+    first = first_of_each(result)
+    groups = dict[str, list[str]]()
     for name, run in first.items():
         if run.constants:
             groups.setdefault(repr(run.constants), []).append(name)
@@ -150,4 +153,6 @@ def machine(runs: list[Result]) -> Table | None:
         facts = [run.facts[section] for run in runs if section in run.facts]
         for key in dict.fromkeys(key for own in facts for key in own):
             rows.append([key, " / ".join(dict.fromkeys(text_of(own.get(key)) for own in facts))])
-    return Table("Versions and machine", ["what", "value"], rows, prose=True) if rows else None
+    if not rows:
+        return None
+    return Table("Versions and machine", ["what", "value"], rows, prose=True)

@@ -61,7 +61,9 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
 
 
 def _when(at: Any) -> str:
-    return "at the end" if at == "end" else " and ".join(f"at {text_of(amount)} {cost}" for cost, amount in at.items())
+    if at == "end":
+        return "at the end"
+    return " and ".join(f"at {text_of(amount)} {cost}" for cost, amount in at.items())
 
 
 def label_of(select: dict[str, Any], metric: str) -> str:

@@ -36,12 +36,14 @@ class Watch:
     """
 
     def __init__(self, folder: Folder) -> None:
-        self.folder, self.url = Path(folder), ""
+        self.folder = Path(folder)
+        self.url = ""
         self._runs: dict[Path, tuple[Any, Result]] = {}  # runs that were read, with the state of their files
         self._state: Any = None  # of all files
         self._statuses: list[str] | None = None  # of all runs, when the details were written
         self._data: dict[str, Any] = {}
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._server: ThreadingHTTPServer | None = None
 
     def __repr__(self) -> str:
@@ -63,17 +65,26 @@ class Watch:
         """Compute the data again if files have changed. Runs whose files are unchanged are not read again."""
         if not any((self.folder / name).exists() for name in (RUN, STUDY)):
             if self._state != ():
-                self._data, self._state, self._statuses = no_data(self.folder), (), None
+                self._data = no_data(self.folder)
+                self._state = ()
+                self._statuses = None
             return
         result = with_runs(load(self.folder), self._kept)
         runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
-        state, statuses = (result.facts, [self._runs[run.folder][0] for run in runs]), [run.status for run in runs]
+        state = (result.facts, [self._runs[run.folder][0] for run in runs])
+        statuses = [run.status for run in runs]
         if state != self._state:
             said = answer(result)
             # The details take longer than the rest. They are written again when a run starts or ends.
-            is_known, has_ended = statuses == self._statuses, all(status in ENDED for status in statuses)
-            details = self._data["html"]["rest"] if is_known and not has_ended else details_of(said, has_ended)
-            self._data, self._state, self._statuses = live_data(said, details), state, statuses
+            is_known = statuses == self._statuses
+            has_ended = all(status in ENDED for status in statuses)
+            if is_known and not has_ended:
+                details = self._data["html"]["rest"]
+            else:
+                details = details_of(said, has_ended)
+            self._data = live_data(said, details)
+            self._state = state
+            self._statuses = statuses
 
     def _kept(self, run: Result) -> Result:
         state: list[Any] = []
@@ -105,7 +116,8 @@ class Watch:
         Raises:
             InputError: the port cannot be used.
         """
-        token, watch = secrets.token_urlsafe(16), self
+        token = secrets.token_urlsafe(16)
+        watch = self
         self.data()
 
         class Handler(BaseHTTPRequestHandler):
@@ -145,7 +157,8 @@ class Watch:
         """Show the page in the notebook. A thread passes new data to it through a second, invisible output."""
         from IPython.display import Javascript, display
 
-        name, data = f"fedsim-{secrets.token_hex(8)}", self.data()
+        name = f"fedsim-{secrets.token_hex(8)}"
+        data = self.data()
         frame = f'<iframe id="{name}" sandbox="allow-scripts" style="width: 100%; height: 1150px; border: 0"'
         display({"text/html": f'{frame} srcdoc="{escape(page_of(data, "notebook"))}"></iframe>'}, raw=True)
         handle = display(Javascript(""), display_id=True)
@@ -153,7 +166,8 @@ class Watch:
         def follow(shown: dict[str, Any]) -> None:
             while handle and not shown["hasEnded"] and not self._closed.wait(PAUSE):
                 if (now := self.data()) is not shown:
-                    shown, target = now, f'document.getElementById("{name}")'
+                    shown = now
+                    target = f'document.getElementById("{name}")'
                     # A saved notebook runs this script before the page has loaded, so it also waits for that.
                     send = f'() => {target}?.contentWindow.postMessage({json.dumps(now)}, "*")'
                     handle.update(
@@ -176,7 +190,8 @@ def watch(folder: Folder, port: int | None = None) -> Watch:
     Raises:
         InputError: the folder is damaged, or the port cannot be used.
     """
-    page, ipython = Watch(folder), sys.modules.get("IPython")
+    page = Watch(folder)
+    ipython = sys.modules.get("IPython")
     if port is None and ipython and "ipykernel" in sys.modules and ipython.get_ipython():
         page.display()
     else:

@@ -64,10 +64,12 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         if name == alone or not common:
             continue
         pairs = np.stack([own[seed] - values[alone][seed] for seed in common])
-        difference, error = pairs.mean(axis=0), np.full(len(first), np.nan)
+        difference = pairs.mean(axis=0)
+        error = np.full(len(first), np.nan)
         if len(common) > 1:
             error = pairs.std(axis=0, ddof=1) / math.sqrt(len(common))
-        columns[f"{name}_vs"], columns[f"{name}_vs_error"] = difference, error
+        columns[f"{name}_vs"] = difference
+        columns[f"{name}_vs_error"] = error
         if kinds[name] not in (ALONE, CENTRAL):
             benefits[name] = {**_count(chosen, difference, error, first["tests"].to_numpy()), "seeds": len(common)}
     frame = pd.DataFrame(columns, index=first.index)
@@ -92,8 +94,12 @@ def _count(metric: str, difference: Values, error: Values, tests: NDArray[np.int
         # If d more of m test records are correct, chance alone explains a difference of about the square root of d.
         variance += np.abs(difference) / np.maximum(tests, 1)
     is_certain = np.abs(difference) > np.maximum(CERTAIN * np.sqrt(variance), 1e-12)
-    is_better = difference > 0 if column_of(metric).higher_is_better else difference < 0
-    gain, lose = int((is_certain & is_better).sum()), int((is_certain & ~is_better).sum())
+    if column_of(metric).higher_is_better:
+        is_better = difference > 0
+    else:
+        is_better = difference < 0
+    gain = int((is_certain & is_better).sum())
+    lose = int((is_certain & ~is_better).sum())
     return {"gain": gain, "lose": lose, "open": len(difference) - gain - lose}
 
 
@@ -109,7 +115,10 @@ def _refuse_other_clients(first: pd.DataFrame, by_seed: Mapping[str, Mapping[int
 
 
 def _conclusion(name: str, count: Mapping[str, int], clients: int, alone: str) -> str:
-    seeds = f"{count['seeds']} seeds" if count["seeds"] > 1 else "a single seed"
+    if count["seeds"] > 1:
+        seeds = f"{count['seeds']} seeds"
+    else:
+        seeds = "a single seed"
     return (
         f"{name}: {count['gain']} of {clients} clients benefit, compared with {alone}; {count['lose']} do worse; for"
         f" {count['open']}, the difference may be due to chance ({seeds})"

@@ -147,7 +147,8 @@ class RunFolder:
         """
         import numpy as np
 
-        damaged, metrics = [], read_metrics(self.path)
+        damaged = []
+        metrics = read_metrics(self.path)
         for facts in self.checkpoints():
             place = self.path / CHECKPOINT / facts["file"]
             others = [name for name, value in inputs.items() if facts.get(name) != value]
@@ -206,7 +207,9 @@ def continuation(root: Path) -> str:
         return f"{command} continues from its last checkpoint"
     if (root / REPLIES).exists():
         return f"{command} continues it with the replies that the clients have already sent"
-    return f"{command} starts it again, since no checkpoint was saved" if (root / RUN).exists() else ""
+    if not (root / RUN).exists():
+        return ""
+    return f"{command} starts it again, since no checkpoint was saved"
 
 
 def to_json(facts: Any, indent: str = "") -> str:
@@ -237,13 +240,17 @@ def _in_words(value: Any) -> Any:
         return {key: _in_words(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
         return [_in_words(inner) for inner in value]
-    return str(float(value)) if isinstance(value, float) and not math.isfinite(value) else value
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(float(value))
+    return value
 
 
 def _as_number(key: str, value: Any) -> Any:
     if isinstance(value, list):
         return [_as_number(key, inner) for inner in value]
-    return float(value) if isinstance(value, str) and value in WORDS and key not in NAMES else value
+    if isinstance(value, str) and value in WORDS and key not in NAMES:
+        return float(value)
+    return value
 
 
 def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
@@ -268,8 +275,13 @@ def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
         missing = [name for name in needed if name not in plain]
         if not missing and given in (None, _hash(plain)):
             # Few files contain such texts, and a search for them is faster than a check of each value.
-            return from_json(json.dumps(plain)) if any(f'"{word}"' in text for word in WORDS) else plain
-        why = f"it has no {missing[0]}" if missing else "it is not what was written"
+            if not any(f'"{word}"' in text for word in WORDS):
+                return plain
+            return from_json(json.dumps(plain))
+        if missing:
+            why = f"it has no {missing[0]}"
+        else:
+            why = "it is not what was written"
     except (ValueError, AttributeError, TypeError) as error:
         why = str(error)
     raise InputError(f"{file} is damaged ({why}). Restore it, or run the scenario again")

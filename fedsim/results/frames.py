@@ -63,7 +63,9 @@ class Frames:
 
     def layout(self) -> NDArray[np.float64]:
         """Return coordinates `[n, 2]` for a drawing."""
-        return self.places.astype(float) if len(self.places) else layout_of(self.log_error.shape[1], self.edges)
+        if len(self.places):
+            return self.places.astype(float)
+        return layout_of(self.log_error.shape[1], self.edges)
 
     def span(self) -> tuple[float, float]:
         """Return the lowest and the highest logarithm for a colour scale.
@@ -99,9 +101,13 @@ def layout_of(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
     from scipy.sparse.csgraph import shortest_path
 
     # Pivot MDS (Brandes & Pich, 2006). Each pivot is the node that is farthest from the earlier ones.
-    matrix, distances = csr_array((np.ones(len(edges)), tuple(edges.T.astype(np.int32))), (n, n)), []
+    matrix = csr_array((np.ones(len(edges)), tuple(edges.T.astype(np.int32))), (n, n))
+    distances = []
     for _ in range(PIVOTS):
-        pivot = int(np.min(distances, axis=0).argmax()) if distances else 0
+        if distances:
+            pivot = int(np.min(distances, axis=0).argmax())
+        else:
+            pivot = 0
         distances.append(shortest_path(matrix, directed=False, unweighted=True, indices=pivot))
     hops = np.array(distances).T
     squares = np.minimum(hops, hops[np.isfinite(hops)].max() + 1) ** 2

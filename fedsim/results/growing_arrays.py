@@ -36,7 +36,8 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
 
     facts: Facts = {}
     for name, array in arrays.items():
-        content, old = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data, before.get(name)
+        content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+        old = before.get(name)
         size = _size(old) if old else 0
         sha256 = hashlib.sha256(content[:size])
         grows = old is not None and len(content) >= size and sha256.hexdigest() == old["sha256"]

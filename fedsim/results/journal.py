@@ -43,7 +43,9 @@ class Journal:
 
     def __init__(self, root: Path, scenario: Scenario, again: bool, inputs: Mapping[str, str]) -> None:
         self._inputs = {"scenario": scenario.digest(), **inputs}
-        self._files, self._ended, self._writing = _made(root), False, threading.Lock()
+        self._files = _made(root)
+        self._ended = False
+        self._writing = threading.Lock()
         self._recorder: Recorder | None = None
         self._parameters: dict[str, Any] = {}
         # Default checkpoints are removed at the end, since a sweep may have thousands of runs.
@@ -70,7 +72,10 @@ class Journal:
     def largest(self, column: str) -> float:
         """Return the largest value of a column that the run has recorded; 0 if there is none."""
         metrics = read_metrics(self._files.path)
-        values = metrics[column].to_pylist() if column in metrics.column_names else []
+        if column in metrics.column_names:
+            values = metrics[column].to_pylist()
+        else:
+            values = []
         return max((value for value in values if value is not None), default=0.0)
 
     def begin(self, facts: dict[str, Any], rows: int) -> None:
@@ -108,7 +113,8 @@ class Journal:
     def divergence_note(self) -> list[str]:
         """Return a note if the final distance or loss of a finished run is much larger than at the start."""
         assert self._recorder is not None
-        first, last = self._recorder.first, self._recorder.last
+        first = self._recorder.first
+        last = self._recorder.last
         for name in ("distance", "loss"):
             begin, end = first.get(name), last.get(name)
             if begin is not None and end is not None and end > FAR * abs(begin) > 0 and math.isfinite(end):
@@ -171,7 +177,8 @@ def _held(root: Path) -> int:
     Raises:
         InUse: another process simulates this run, and both would write to the same files.
     """
-    held, until = opened(root), time.monotonic() + PATIENCE
+    held = opened(root)
+    until = time.monotonic() + PATIENCE
     # Commands that check whether a run is active also lock its folder for a moment.
     while not locked(held, wait=False):
         if time.monotonic() > until:

@@ -44,8 +44,11 @@ def guarded(folder: str | Path, allowed: Iterable[Code] = (), is_trusted: bool |
         allowed: code that the user has named.
         is_trusted: the result of `is_own`, if the caller knows it.
     """
-    is_trusted = is_own(load(folder)) if is_trusted is None else is_trusted
-    return nullcontext() if is_trusted else distrusting(folder, allowed)
+    if is_trusted is None:
+        is_trusted = is_own(load(folder))
+    if is_trusted:
+        return nullcontext()
+    return distrusting(folder, allowed)
 
 
 def named_by_user(sections: Any, base: Path) -> list[Code]:
@@ -78,10 +81,15 @@ def traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ())
     if is_own(found):
         return ""
     links = list(_links(found.folder))
-    named = sorted(set(_code(found)) - {name for name, _ in allowed}) if plays else []
+    if plays:
+        named = sorted(set(_code(found)) - {name for name, _ in allowed})
+    else:
+        named = []
     if links:
         return reason(folder, f"its link {links[0]} points outside of it")
-    return reason(folder, f"its scenario would run this code: {', '.join(named)}") if named else ""
+    if not named:
+        return ""
+    return reason(folder, f"its scenario would run this code: {', '.join(named)}")
 
 
 def saved_scenario(run: Result) -> Scenario:
@@ -129,7 +137,10 @@ def needed_again(
     known = dict.fromkeys(name for names in needed.values() for name in names)
     unneeded = {*given, *(key for sections in variants.values() for key in sections)} - known.keys()
     if missing or unneeded or variants.keys() - set(map(str, needed)):
-        what = f"{_objects([*known])}, which the folder does not contain" if known else "no section was an object"
+        if known:
+            what = f"{_objects([*known])}, which the folder does not contain"
+        else:
+            what = "no section was an object"
         if unneeded and not missing:
             what = f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
         raise InputError(f"{found.folder}: {what}. To resume, call {resuming(repr(str(found.folder)), needed)}")
@@ -147,9 +158,9 @@ def resuming(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
 
 def _objects(names: Sequence[str]) -> str:
     """Return the beginning of a sentence about sections that were Python objects."""
-    return (
-        f"{names[0]} was an object from Python" if len(names) == 1 else f"{', '.join(names)} were objects from Python"
-    )
+    if len(names) == 1:
+        return f"{names[0]} was an object from Python"
+    return f"{', '.join(names)} were objects from Python"
 
 
 def adopt(folder: str | Path) -> None:

@@ -55,7 +55,9 @@ class _Folder:
     def tuning(self) -> StudyResult | None:
         """The tuning runs of a study, or None if it was not tuned."""
         folder = self.folder / TUNING
-        return StudyResult(folder) if (folder / STUDY).exists() else None
+        if not (folder / STUDY).exists():
+            return None
+        return StudyResult(folder)
 
     def compare(self, **question: Any) -> pd.DataFrame:
         """Compare the variants by the cost to reach a value, or by the value at a cost; see `fedsim.compare`."""
@@ -95,7 +97,9 @@ class Result(_Folder):
     @property
     def _columns(self) -> Any:
         """The data frame if it exists, since its user may have changed it. Otherwise, arrays are much faster."""
-        return self.metrics if "metrics" in vars(self) else self._arrays
+        if "metrics" in vars(self):
+            return self.metrics
+        return self._arrays
 
     @property
     def observations(self) -> int:
@@ -133,12 +137,16 @@ class Result(_Folder):
         """
         status = self.facts["status"]
         is_here = status == "running" and self.facts.get("machine", {}).get("host") == platform.node()
-        return "interrupted" if is_here and abandoned(self.folder) else status
+        if is_here and abandoned(self.folder):
+            return "interrupted"
+        return status
 
     @property
     def outcome(self) -> str:
         """The status, or the reason why the run failed: `"diverged"`, or `"refused"` for invalid input."""
-        return "diverged" if self.facts.get("diverged") else "refused" if self.facts.get("refused") else self.status
+        if self.facts.get("diverged"):
+            return "diverged"
+        return "refused" if self.facts.get("refused") else self.status
 
     @property
     def digest(self) -> str | None:
@@ -256,7 +264,10 @@ class StudyResult(_Folder):
         """The metrics of all runs in one data frame. Its first columns are `variant`, `seed` and the swept keys."""
         import pandas as pd
 
-        frames = [pd.DataFrame({"variant": [], "seed": []})] if not self.runs else []
+        if not self.runs:
+            frames = [pd.DataFrame({"variant": [], "seed": []})]
+        else:
+            frames = []
         for run in self.runs:
             frame = run.metrics.copy()
             frame.insert(0, "variant", run.variant)
@@ -339,7 +350,10 @@ def several(given: Folder | Iterable[Folder]) -> list[Result | StudyResult]:
     Raises:
         InputError: as `load`.
     """
-    folders = given if isinstance(given, Iterable) and not isinstance(given, str | os.PathLike) else [given]
+    if isinstance(given, Iterable) and not isinstance(given, str | os.PathLike):
+        folders = given
+    else:
+        folders = [given]
     results = [folder if isinstance(folder, Result | StudyResult) else load(folder) for folder in folders]
     return list({result.folder.resolve(): result for result in results}.values())
 
@@ -370,7 +384,10 @@ def load_run(folder: Folder) -> Result:
     """
     found = load(folder)
     if len(found.runs) != 1:
-        such = f", such as {found.runs[0].folder}" if found.runs else ""
+        if found.runs:
+            such = f", such as {found.runs[0].folder}"
+        else:
+            such = ""
         raise InputError(
             f"{found.folder}: this is a study of {len(found.runs)} runs. Give the folder of one of them{such}"
         )

@@ -57,4 +57,6 @@ def _next_multiple(every: float, now: float) -> float:
     if every == math.inf:
         return math.inf
     count = math.floor(now / every) + 1
-    return count * every if count * every > now else (count + 1) * every
+    if count * every > now:
+        return count * every
+    return (count + 1) * every

@@ -28,7 +28,8 @@ def parameters_of(algorithm: Algorithm) -> dict[str, Any]:
     Other objects in the algorithm, such as its problem, are left out.
     """
     plain = _plain(algorithm) if is_dataclass(algorithm) else {}
-    changing, rounds = algorithm._changing, algorithm._rounds_planned
+    changing = algorithm._changing
+    rounds = algorithm._rounds_planned
     if changing and rounds <= ROUNDS:
         plain["_changing"] = {name: [_plain(value(k)) for k in range(rounds)] for name, value in changing.items()}
     return plain
@@ -61,7 +62,8 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
     algorithm = prepared.algorithm
     if saved and is_dataclass(algorithm):
         algorithm = _with_schedule(_restored(algorithm, saved), saved.get("_changing", {}))
-    setting, multipliers = prepared.setting, kept["multipliers"]
+    setting = prepared.setting
+    multipliers = kept["multipliers"]
     if setting.privacy is not None and multipliers:
         setting = replace(setting, privacy=replace(setting.privacy, multipliers=multipliers))
     return replace(prepared, algorithm=algorithm, setting=setting), Started(kept["version"], tuple(kept["notes"]))
@@ -76,7 +78,8 @@ def _started(folder: Path) -> dict[str, Any]:
     if "versions" not in facts:
         return {}
     checkpoint = next(iter(files.checkpoints()), {})
-    corrections, version = corrections_of(folder, facts), version_of(facts)
+    corrections = corrections_of(folder, facts)
+    version = version_of(facts)
     return {
         "version": version,
         "notes": [
@@ -111,7 +114,12 @@ _OBJECT = object()
 
 
 def _has_object(plain: Any) -> bool:
-    inner = plain.values() if isinstance(plain, Mapping) else plain if isinstance(plain, list) else ()
+    if isinstance(plain, Mapping):
+        inner = plain.values()
+    elif isinstance(plain, list):
+        inner = plain
+    else:
+        inner = ()
     return plain is _OBJECT or any(map(_has_object, inner))
 
 
@@ -125,15 +133,24 @@ def _restored(now: Any, saved: Any) -> Any:
         fresh = _of_class(None, saved[CLASS])
         return now if fresh is None else _restored(fresh, saved)
     if isinstance(saved, list):
-        before: Sequence[Any] = now if isinstance(now, list | tuple) and len(now) == len(saved) else [None] * len(saved)
+        before: Sequence[Any]
+        if isinstance(now, list | tuple) and len(now) == len(saved):
+            before = now
+        else:
+            before = [None] * len(saved)
         values = [_restored(*pair) for pair in zip(before, saved, strict=True)]
         if isinstance(now, tuple):
-            return type(now)(*values) if hasattr(now, "_fields") else tuple(values)
+            if not hasattr(now, "_fields"):
+                return tuple(values)
+            return type(now)(*values)
         return values
     if not isinstance(saved, Mapping):
         return saved
     # JSON turns every key into text, so take the keys of the current dictionary.
-    current = {str(key): (key, value) for key, value in now.items()} if isinstance(now, Mapping) else {}
+    if isinstance(now, Mapping):
+        current = {str(key): (key, value) for key, value in now.items()}
+    else:
+        current = {}
     entries = [(*current.get(name, (name, None)), value) for name, value in saved.items()]
     return {key: _restored(before, value) for key, before, value in entries}
 
@@ -150,7 +167,9 @@ def _of_class(now: Any, name: str | None) -> Any:
         cls = getattr(import_module(module), qualified)
     except (ImportError, AttributeError):
         return now
-    return object.__new__(cls) if isinstance(cls, type) and is_dataclass(cls) else now
+    if isinstance(cls, type) and is_dataclass(cls):
+        return object.__new__(cls)
+    return now
 
 
 def _with_schedule(algorithm: Any, saved: Mapping[str, Any]) -> Any:

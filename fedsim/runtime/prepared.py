@@ -82,4 +82,6 @@ class Prepared:
         """Return the metrics that take the place of those of the problem, or None if there are none."""
         if not self.kind.has_models:
             return {}
-        return self.algorithm.metrics(self.setting) if isinstance(self.algorithm, SyncAlgorithm) else None
+        if not isinstance(self.algorithm, SyncAlgorithm):
+            return None
+        return self.algorithm.metrics(self.setting)

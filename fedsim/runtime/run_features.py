@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from fedsim.engine.features.order import sections
 from fedsim.engine.features.traffic import Traffic
 from fedsim.parallel.layout import Layout
-from fedsim.runtime.framing import most_frames
+from fedsim.runtime.observing.framing import most_frames
 
 if TYPE_CHECKING:
     from fedsim.cluster.clock import ClusterClock
@@ -62,7 +62,10 @@ def guard_of(p: Prepared) -> Guard | None:
     from fedsim.privacy.noise_multipliers import multipliers, promised
 
     privacy = p.setting.privacy
-    z = {} if privacy is None else multipliers(privacy, p.algorithm.plan(p.setting))
+    if privacy is None:
+        z = {}
+    else:
+        z = multipliers(privacy, p.algorithm.plan(p.setting))
     bounds = [privacy.epsilon if privacy else None, (p.scenario.stop or {}).get("epsilon")]
     budget = min((float(b) for b in bounds if b is not None), default=None)
     # Every scenario has another seed, because noise that is common to two releases could be subtracted.

@@ -37,9 +37,13 @@ def _app(p: Prepared, x0: torch.Tensor) -> Runner:
     from fedsim.flower.clock import AppClock
     from fedsim.flower.runner import AppRunner
 
-    problem, seed = p.problem, p.scenario.seed
+    problem = p.problem
+    seed = p.scenario.seed
     assert isinstance(problem, FlowerProblem)
-    clock = None if p.platform is None else AppClock(p.platform, p.topology, seed)
+    if p.platform is None:
+        clock = None
+    else:
+        clock = AppClock(p.platform, p.topology, seed)
     return AppRunner(problem.app, p.layout, seed, problem.seed, problem.processes, problem.client_timeout, clock)
 
 
@@ -52,8 +56,12 @@ def _pooled(p: Prepared, x0: torch.Tensor) -> Runner:
 
     assert isinstance(p.algorithm, SyncAlgorithm)
     problem = Pooled(p.problem)
-    first = x0[:1].clone() if p.setting.common_start else (total(x0, p.layout) / p.layout.n)[None].to(x0)
-    first = moved(first, p.device.name) if p.device.name != "cpu" else first
+    if p.setting.common_start:
+        first = x0[:1].clone()
+    else:
+        first = (total(x0, p.layout) / p.layout.n)[None].to(x0)
+    if p.device.name != "cpu":
+        first = moved(first, p.device.name)
     features: list[Feature] = []
     if p.platform is not None:
         features.append(clock_of(p, p.platform.fastest(problem.records), Layout(Topology.server(1))))
@@ -68,7 +76,11 @@ def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
     from fedsim.parallel.links import ThroughHost
     from fedsim.topology.spectral import laplacian
 
-    matrices: dict[str, Any] = {} if p.setting.mixing is None else {"W": p.setting.mixing}
+    matrices: dict[str, Any]
+    if p.setting.mixing is None:
+        matrices = {}
+    else:
+        matrices = {"W": p.setting.mixing}
     if matrices and not (p.topology.one_way or p.setting.mixing_changes):
         matrices["laplacian"] = laplacian(p.topology)
     block = p.scenario.engine.get("block", "auto")
@@ -93,7 +105,8 @@ def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
     assert isinstance(p.algorithm, ServerAlgorithm)
     assert p.platform is not None
     sampling.check(p.algorithm.declared_batch, p.problem)
-    s, common = p.scenario, p.setting.common_start
+    s = p.scenario
+    common = p.setting.common_start
     unit = s.schedule.get("unit")
     adversary = p.setting.adversary and Adversary(p.setting.adversary, s.base)
     parts = p.algorithm, p.problem, p.layout, separate(x0), common, s.seed, p.platform
@@ -133,7 +146,9 @@ def node_rates_of(p: Prepared) -> NDArray[np.float64] | None:
     from fedsim.cluster.platform import per_node
 
     rates = p.scenario.schedule.get("node_rates")
-    return None if rates is None else per_node("schedule.node_rates", rates, p.topology, p.scenario.data_seed)
+    if rates is None:
+        return None
+    return per_node("schedule.node_rates", rates, p.topology, p.scenario.data_seed)
 
 
 KINDS = (

@@ -36,9 +36,12 @@ class GracefulShutdown:
     """
 
     def __init__(self) -> None:
-        self.asked, self.seconds_left = False, math.inf
+        self.asked = False
+        self.seconds_left = math.inf
         self.is_due: Callable[[], bool] = lambda: False
-        self._piece, self._since, self._clock = 0.0, 0.0, time.perf_counter()
+        self._piece = 0.0
+        self._since = 0.0
+        self._clock = time.perf_counter()
 
     def ask(self, number: int, frame: object) -> None:
         """Remember the signal."""
@@ -56,12 +59,15 @@ class GracefulShutdown:
             whole: whether pieces must be whole rounds.
         """
         # As in `wall_seconds`, compilation does not count.
-        begun, live = time.perf_counter() - COMPILATION.seconds, runner.seconds_per_unit is not None
+        begun = time.perf_counter() - COMPILATION.seconds
+        live = runner.seconds_per_unit is not None
         self._piece = self._piece or (1.0 if whole else (until - runner.now) / 64)
         while runner.now < until:
             if runner.seconds_per_unit is not None:
-                self._piece, self._since = LIVE / runner.seconds_per_unit, 0.0
-            before, room = runner.now, self._piece - self._since
+                self._piece = LIVE / runner.seconds_per_unit
+                self._since = 0.0
+            before = runner.now
+            room = self._piece - self._since
             runner.advance(min(until, before + (max(1.0, math.floor(room)) if whole else room)))
             self._since += runner.now - before
             # Observations may take much longer than the rounds between them. Ranks cannot decide by their own clocks.
@@ -71,7 +77,9 @@ class GracefulShutdown:
                     layout, whole, time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
                 )
                 if asked or over or due:
-                    return SIGNAL if asked else CHECKPOINT if due and not over else None
+                    if asked:
+                        return SIGNAL
+                    return CHECKPOINT if due and not over else None
             if runner.now <= before:  # A budget is used up, so the run cannot continue.
                 break
         return None
@@ -86,7 +94,8 @@ class GracefulShutdown:
         now = time.perf_counter()
         fitting = self._since * PIECE / max(now - self._clock, 1e-6)
         wanted = min(max(fitting, self._piece / 4), 16 * self._piece)
-        self._clock, self._since = now, 0.0
+        self._clock = now
+        self._since = 0.0
         piece = max(1, math.floor(wanted)) if whole else wanted
         # Other ranks read these bytes as float64, whatever the types of the four values are.
         mine = np.array([self.asked, piece, over, self.is_due()], dtype=np.float64)

@@ -23,7 +23,8 @@ def start_rows(scenario: Scenario, problem: Problem, layout: Layout) -> torch.Te
 
     See `fedsim.scenario.sections.Start` for the kinds.
     """
-    kind, dtype = scenario.start.get("kind", "zeros"), problem.dtype
+    kind = scenario.start.get("kind", "zeros")
+    dtype = problem.dtype
     if kind == "zeros":
         return repeated(torch.zeros((1, problem.dim), dtype=dtype), layout.rows)
     scale = float(scenario.start.get("scale", 1.0))
@@ -59,7 +60,10 @@ def starts_together(scenario: Scenario, problem: Problem) -> bool:
 def _given(scenario: Scenario) -> NDArray[np.float64]:
     value = scenario.start["value"]
     try:
-        given = np.load(scenario.base / value, allow_pickle=False) if isinstance(value, str) else value
+        if isinstance(value, str):
+            given = np.load(scenario.base / value, allow_pickle=False)
+        else:
+            given = value
         array = np.asarray(given).astype(np.float64, casting="same_kind")
     except (OSError, EOFError, ValueError, TypeError) as error:
         raise InputError(f"start.value: {value!r} cannot be read as a .npy file of numbers: {error}") from None

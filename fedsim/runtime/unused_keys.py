@@ -27,12 +27,16 @@ def unused_keys(p: Prepared) -> list[str]:
 def unused_noise(p: Prepared, totals: Mapping[str, int]) -> list[str]:
     """Return a note if the values of a black box have noise, but the run has only computed its gradients."""
     is_unused = p.problem.noise and totals["gradients"] and not totals["queries"]
-    return ["problem.noise has no effect, because it is only added to function values"] if is_unused else []
+    if not is_unused:
+        return []
+    return ["problem.noise has no effect, because it is only added to function values"]
 
 
 def _with_reasons(p: Prepared) -> Iterator[tuple[str, str]]:
-    algorithm, name = p.algorithm, p.algorithm.called
-    cluster, keys = p.scenario.components.get("cluster"), p.scenario.components.get("problem")
+    algorithm = p.algorithm
+    name = p.algorithm.called
+    cluster = p.scenario.components.get("cluster")
+    keys = p.scenario.components.get("problem")
     without_neighbours = isinstance(algorithm, SyncAlgorithm) and instead_of_mixing(type(algorithm))
     if cluster and cluster.loss and without_neighbours:
         yield "cluster.loss", f"{name} {without_neighbours}"

@@ -72,7 +72,9 @@ class Watchers:
     """
 
     def __init__(self, scenario: Scenario, folder: Path, progress: Progress | None = None) -> None:
-        self._scenario, self._folder, self._progress = scenario, folder, progress
+        self._scenario = scenario
+        self._folder = folder
+        self._progress = progress
         self._named: dict[str, Any] = {}
         self.notes: list[str] = []
         self._failed: set[str] = set()

@@ -20,7 +20,9 @@ def code_of_app(problem: Mapping[str, Any] | None, base: Path) -> str:
     if problem is None or problem.get("kind") != PROBLEM:
         return ""
     folder = base / problem["app"]
-    return sha256_of_code(folder) if (folder / PROJECT).is_file() else ""
+    if not (folder / PROJECT).is_file():
+        return ""
+    return sha256_of_code(folder)
 
 
 def with_app(merged: Mapping[str, Any], errors: ValidationErrors) -> dict[str, Any]:

@@ -32,10 +32,12 @@ NOT_FOR_APPS = ("adversary", "keep", "mixing", "privacy")
 
 def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjects, errors: ValidationErrors) -> None:
     """Set the schedule's kind from the algorithm, and report combinations that make no sense."""
-    schedule, cls = sections.get("schedule"), _algorithm_class(sections, base, provided)
+    schedule = sections.get("schedule")
+    cls = _algorithm_class(sections, base, provided)
     if schedule is None or cls is None:
         return
-    sync, meets_server = issubclass(cls, SyncAlgorithm | FlowerMethod), issubclass(cls, ServerAlgorithm)
+    sync = issubclass(cls, SyncAlgorithm | FlowerMethod)
+    meets_server = issubclass(cls, ServerAlgorithm)
     name = getattr(cls, "kind", cls.__name__)
     if meets_server and not sections.get("cluster"):
         errors.add(("cluster",), f"this section is missing. {name} needs the speeds of its clients")
@@ -44,10 +46,18 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
     if needed and not sections.get("cluster"):
         errors.add(("cluster",), "this section is missing. It describes the speeds of nodes and links")
         return
-    possible = ("rounds",) if sync else ("cluster",) if sections.get("cluster") else ("poisson", "live")
+    if sync:
+        possible = ("rounds",)
+    elif sections.get("cluster"):
+        possible = ("cluster",)
+    else:
+        possible = ("poisson", "live")
     kind = schedule.setdefault("kind", possible[0])
     if kind not in possible:
-        what = "synchronous" if sync else "asynchronous" + (" on a cluster" if sections.get("cluster") else "")
+        if sync:
+            what = "synchronous"
+        else:
+            what = "asynchronous" + (" on a cluster" if sections.get("cluster") else "")
         errors.add(("schedule", "kind"), f"got {kind!r}, but {name} is {what}. Use {possible[0]}")
     if schedule.get("node_rates") is not None and kind != "poisson":
         errors.add(
@@ -64,8 +74,14 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
         if sections["engine"].get(key) is not None:
             why = "this key needs real time, but poisson time is simulated"
             errors.add(("engine", key), f"{why}. Remove it, or use schedule.kind: live")
-    unused = {"rates": "has no gossip rates"} if sync or meets_server else {}
-    why = "is asynchronous and has no mixing matrix" if not sync else instead_of_mixing(cls)
+    if sync or meets_server:
+        unused = {"rates": "has no gossip rates"}
+    else:
+        unused = {}
+    if not sync:
+        why = "is asynchronous and has no mixing matrix"
+    else:
+        why = instead_of_mixing(cls)
     unused |= {"mixing": why} if why else {}
     for section, why in unused.items():
         if section in sections:
@@ -79,15 +95,23 @@ def instead_of_mixing(cls: type[Algorithm]) -> str | None:
     ours = cls.__module__.startswith("fedsim.")  # Custom methods may lack traits.
     selects_clients = issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort
     at_server = selects_clients or (ours and cls.traits is None)
-    return "communicates with a server or with all nodes, not with neighbours" if at_server else None
+    if not at_server:
+        return None
+    return "communicates with a server or with all nodes, not with neighbours"
 
 
 def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObjects) -> type[Algorithm] | None:
     """Return the algorithm's class, or None if there is none, which has already been reported."""
-    cls: Any = None if provided.algorithm is None else type(provided.algorithm)
+    cls: Any
+    if provided.algorithm is None:
+        cls = None
+    else:
+        cls = type(provided.algorithm)
     with suppress(InputError):
         cls = cls or registry.find("algorithm", str(sections.get("algorithm", {}).get("kind")), base)
-    return cls if isinstance(cls, type) and issubclass(cls, Algorithm) else None
+    if isinstance(cls, type) and issubclass(cls, Algorithm):
+        return cls
+    return None
 
 
 def _refuse_parts_of_rounds(sections: dict[str, Any], errors: ValidationErrors) -> None:
@@ -99,7 +123,8 @@ def _refuse_parts_of_rounds(sections: dict[str, Any], errors: ValidationErrors) 
 
 def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem, algorithm: Algorithm) -> None:
     """Raise an `InputError` if the parts of a run do not fit each other. The message names a way out."""
-    at, sections = scenario.origin.with_source_location, scenario.components
+    at = scenario.origin.with_source_location
+    sections = scenario.components
     if isinstance(algorithm, FlowerMethod):
         with at("algorithm"):
             _refuse_parts_of_methods(scenario, topology, problem)
@@ -124,7 +149,10 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
         _refuse_no_prox(problem, algorithm, scenario.base)
         selects_clients = isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts
         if problem.unseen_clients and (not selects_clients or algorithm.pools_records or "privacy" in sections):
-            who = "a private run" if "privacy" in sections else algorithm.called
+            if "privacy" in sections:
+                who = "a private run"
+            else:
+                who = algorithm.called
             raise InputError(f"problem.partition.unseen: {who} trains on all nodes. Remove it, or use fedavg")
         virtual = scenario.schedule.get("kind") not in ("live", "cluster")
         _refuse_what_stays(problem, algorithm, sections.get("privacy"), virtual)
@@ -162,7 +190,8 @@ def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, h
     """
     if not cluster.may_fail:
         return
-    sync, kind = isinstance(algorithm, SyncAlgorithm | FlowerMethod), algorithm.called
+    sync = isinstance(algorithm, SyncAlgorithm | FlowerMethod)
+    kind = algorithm.called
     if topology.is_server and cluster.loss:
         raise InputError(
             "cluster.loss: a server's clients have no exchanges with neighbours. Use cluster.offline or cluster.churn"
@@ -199,7 +228,8 @@ def refuse_revealing_absences(scenario: Scenario, algorithm: Algorithm, setting:
     An absent client adds 0 to a release, which keeps its sensitivity and its noise. This is safe if absences do not
     depend on anything secret, and if the noise does not need the absent clients.
     """
-    cluster, privacy = scenario.components.get("cluster"), setting.privacy
+    cluster = scenario.components.get("cluster")
+    privacy = setting.privacy
     if cluster is None or privacy is None or not isinstance(algorithm, PrivateAlgorithm):
         return
     if (cluster.offline or cluster.churn) and privacy.trust == "secagg":
@@ -236,7 +266,10 @@ def _refuse_what_stays(problem: Problem, algorithm: Algorithm, privacy: Privacy 
     name = algorithm.called
     sync = isinstance(algorithm, SyncAlgorithm)
     if not sync and problem.buffers > (problem.local_buffers if virtual else 0):
-        way = "Keep them on their nodes (local: [BatchNorm2d]), or use" if virtual else "Use"
+        if virtual:
+            way = "Keep them on their nodes (local: [BatchNorm2d]), or use"
+        else:
+            way = "Use"
         raise InputError(
             "problem.model: it has running statistics (batch norm), which only synchronous methods "
             f"send, and {name} is asynchronous. {way} group or layer norm, or a synchronous method"
@@ -246,7 +279,10 @@ def _refuse_what_stays(problem: Problem, algorithm: Algorithm, privacy: Privacy 
             "problem.model: it would send running statistics of the records (batch norm), which no "
             "noise protects. Use group or layer norm"
         )
-    usable = (algorithm.keeps_layers or not algorithm.plays_in_cohorts) if sync else virtual
+    if sync:
+        usable = algorithm.keeps_layers or not algorithm.plays_in_cohorts
+    else:
+        usable = virtual
     if problem.local_dim and (not usable or privacy is not None):
         raise InputError(
             f"problem.local: {name} always sends whole models. Local layers work with federated "

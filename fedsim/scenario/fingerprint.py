@@ -45,12 +45,16 @@ class _Content(pickle.Pickler):
         # A pickle shows whether two equal texts are one object, and the order of a set differs between processes.
         if type(obj) is str:
             return obj.encode(errors="backslashreplace")
-        return sorted(map(fingerprint, obj)) if type(obj) in (set, frozenset) else None
+        if type(obj) not in (set, frozenset):
+            return None
+        return sorted(map(fingerprint, obj))
 
     def reducer_override(self, obj: Any) -> Any:
         content = _content(obj)
         # As the state of an object, the content may refer to this object again.
-        return NotImplemented if content is None else (list, (), content)
+        if content is None:
+            return NotImplemented
+        return (list, (), content)
 
 
 def _content(obj: Any) -> Any:
@@ -105,7 +109,12 @@ def _is_installed(module: str | None) -> bool:
 
 def _own_file(module: str) -> Path | None:
     """Return the file of a module, unless it belongs to fedsim, to Python or to an installed package."""
-    file = vars(sys.modules[module]).get("__file__") if module in sys.modules else None
+    if module in sys.modules:
+        file = vars(sys.modules[module]).get("__file__")
+    else:
+        file = None
     installed = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
     is_own = file and module.partition(".")[0] != "fedsim" and not file.startswith(installed)
-    return Path(file) if file and is_own and Path(file).is_file() else None
+    if file and is_own and Path(file).is_file():
+        return Path(file)
+    return None

@@ -34,9 +34,15 @@ def scenario_of(
     changes: dict[str, Any] = {}
     for text in config:
         is_file = text.endswith(".toml") and "=" not in text
-        changes |= flat(read_toml(Path(text), "problem.config")) if is_file else parsed([text])
+        if is_file:
+            changes |= flat(read_toml(Path(text), "problem.config"))
+        else:
+            changes |= parsed([text])
     options = {"processes": processes} if processes > 1 else {}
-    options |= {} if client_timeout is None else {"client_timeout": client_timeout}
+    if client_timeout is None:
+        options |= {}
+    else:
+        options |= {"client_timeout": client_timeout}
     app_folder = read(app, changes)
     return {
         "name": app_folder.name,

@@ -80,7 +80,8 @@ def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
         InputError: the algorithm cannot be built, or an object does not accept the keys of a cell.
     """
     given = {name: _changed(name, sections[name], base) for name in _READY if isinstance(sections.get(name), Provided)}
-    algorithm, problem = sections.get("algorithm"), sections.get("problem")
+    algorithm = sections.get("algorithm")
+    problem = sections.get("problem")
     if isinstance(algorithm, Mapping) and any(isinstance(value, Provided) for value in algorithm.values()):
         given["algorithm"] = build("algorithm", _values(algorithm), base)
     if isinstance(problem, Mapping) and isinstance(problem.get("data"), Provided):
@@ -91,7 +92,10 @@ def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
 def score_functions(sections: dict[str, Any]) -> dict[str, Any]:
     """Return the Python functions in `record.scores`, and replace them in `sections` by texts with their hashes."""
     scores = sections.get("record", {}).get("scores")
-    functions = {k: v for k, v in scores.items() if isinstance(v, Provided)} if isinstance(scores, Mapping) else {}
+    if isinstance(scores, Mapping):
+        functions = {k: v for k, v in scores.items() if isinstance(v, Provided)}
+    else:
+        functions = {}
     if functions:
         texts = {name: f"{OF_SCRIPT} {function.fingerprint[:16]}" for name, function in functions.items()}
         sections["record"] = {**sections["record"], "scores": {**scores, **texts}}
@@ -113,7 +117,9 @@ def content_of(value: Any) -> Any:
     """Return sections as plain data, in which hashes stand for Python objects."""
     if isinstance(value, Provided):
         return [value.original.fingerprint, content_of(value.changes)]
-    return {key: content_of(inner) for key, inner in value.items()} if isinstance(value, Mapping) else value
+    if not isinstance(value, Mapping):
+        return value
+    return {key: content_of(inner) for key, inner in value.items()}
 
 
 def _values(section: Mapping[str, Any]) -> dict[str, Any]:
@@ -130,7 +136,9 @@ def provided(name: str, given: Any) -> Provided | None:
         return given
     if name.rpartition(".")[2] == "data" and isinstance(given, tuple | list):
         return Provided(given)  # arrays stay arrays
-    return None if name not in _READY or isinstance(given, PLAIN) else Provided(_READY[name](given))
+    if name not in _READY or isinstance(given, PLAIN):
+        return None
+    return Provided(_READY[name](given))
 
 
 def _on_arrays(section: Mapping[str, Any]) -> ProblemSpec:
@@ -146,7 +154,9 @@ def _on_arrays(section: Mapping[str, Any]) -> ProblemSpec:
 def _topology(given: Any) -> Topology:
     from fedsim.topology.topology import Topology
 
-    return given if isinstance(given, Topology) else Topology.from_networkx(given)
+    if isinstance(given, Topology):
+        return given
+    return Topology.from_networkx(given)
 
 
 def _problem(given: Any) -> Problem | ProblemSpec:
@@ -154,7 +164,10 @@ def _problem(given: Any) -> Problem | ProblemSpec:
 
     if isinstance(given, Problem | ProblemSpec):
         return given
-    hint = ". For a module, use fedsim.Network(module, train)" if hasattr(given, "forward") else ""
+    if hasattr(given, "forward"):
+        hint = ". For a module, use fedsim.Network(module, train)"
+    else:
+        hint = ""
     raise InputError(f"problem: got {_named(given)}. Give a section (a dictionary) or a Problem object{hint}")
 
 
@@ -168,7 +181,9 @@ def _algorithm(given: Any) -> Algorithm:
 
 
 def _named(given: Any) -> str:
-    return f"the class {given.__name__}" if isinstance(given, type) else type(given).__name__
+    if not isinstance(given, type):
+        return type(given).__name__
+    return f"the class {given.__name__}"
 
 
 _READY = {"topology": _topology, "problem": _problem, "algorithm": _algorithm}

@@ -46,7 +46,9 @@ class Part:
 def reported_keys(parts: Sequence[Part]) -> str:
     """Return the keys of the reported axis, with commas between them; empty if there is none."""
     section = parts[0].merged.get("report")
-    return ",".join(map(str, section)) if isinstance(section, Mapping) else ""
+    if not isinstance(section, Mapping):
+        return ""
+    return ",".join(map(str, section))
 
 
 def for_each_value(parts: Sequence[Part], errors: ValidationErrors) -> list[Part]:
@@ -91,12 +93,18 @@ def _fits(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors) 
         if path[0] in NOT_REPORTED:
             errors.add(("report", key), "cannot be reported. Choose a key of a section, such as topology.n")
             continue
-        whole = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
+        if len(path) > 1 and path[-1] == "kind":
+            whole = path[:-1]
+        else:
+            whole = path
         for part in parts:
             for other, (where, source) in part.origin.changed.items():
                 if other[: len(whole)] == whole:
                     text = f"{key} is in report, which gives its values. "
-                    way = f"Use report.{key}=..." if where == ("override",) else "Remove it here, or from report"
+                    if where == ("override",):
+                        way = f"Use report.{key}=..."
+                    else:
+                        way = "Remove it here, or from report"
                     errors.add(source, text + way)
             swept = part.merged.get("sweep")
             for axis in swept if isinstance(swept, Mapping) else ():

@@ -126,11 +126,21 @@ class Scenario:
 
     def identity(self) -> dict[str, Any]:
         """Return the entries of `run.json` that distinguish this run from the others of its study."""
-        cell: dict[str, Any] = {"of": self.of, "cell": dict(self.cell)} if self.cell else {}
+        cell: dict[str, Any]
+        if self.cell:
+            cell = {"of": self.of, "cell": dict(self.cell)}
+        else:
+            cell = {}
         own = {"name": self.name, "variant": self.variant, "seed": self.seed, "base": str(self.base)}
-        objects = {"objects": list(self.objects), "weights": self.weights} if self.objects else {}
+        if self.objects:
+            objects = {"objects": list(self.objects), "weights": self.weights}
+        else:
+            objects = {}
         dropped = {"dropped": dict(self.dropped)} if self.dropped else {}
-        reported = {"reported_as": dict(self.reported_as)} if self.reported_as else {}
+        if self.reported_as:
+            reported = {"reported_as": dict(self.reported_as)}
+        else:
+            reported = {}
         cell |= {"is_tuning": True} if self.is_tuning else {}
         own |= {"tuned_on": self.tuned_on} if self.tuned_on else {}
         return {**own, **cell, **objects, **dropped, **reported}
@@ -213,10 +223,18 @@ def named_files(value: Any, base: Path) -> Iterator[str]:
         files = (file for file in sorted(folder.rglob("*")) if file.is_file() and not file.name.startswith("cache-"))
         yield from ((Path(value["file"]) / file.relative_to(folder)).as_posix() for file in files)
     if isinstance(value, Mapping | list):
-        inner = value.values() if isinstance(value, Mapping) else value if len(value) < 100 else ()
+        if isinstance(value, Mapping):
+            inner = value.values()
+        elif len(value) < 100:
+            inner = value
+        else:
+            inner = ()
         for part in inner:
             yield from named_files(part, base)
         return
-    name = str(value).rpartition(":")[0] if ".py:" in str(value) else value
+    if ".py:" in str(value):
+        name = str(value).rpartition(":")[0]
+    else:
+        name = value
     if isinstance(name, str) and 0 < len(name) < 1000 and (base / name).is_file():
         yield name

@@ -163,7 +163,10 @@ def _component(section: str, definitions: dict[str, Any]) -> dict[str, Any]:
         named["required"] = [name for name in whole["required"] if name not in alias.keys]
         choices.append({**whole, **named, "properties": {**properties, "kind": {"const": kind}}})
     pattern = {"type": "object", "properties": {"kind": {"type": "string", "pattern": ":"}}, "required": ["kind"]}
-    lists = [{"type": "array", "items": {"type": "array"}}] if section in registry.LISTS else []
+    if section in registry.LISTS:
+        lists = [{"type": "array", "items": {"type": "array"}}]
+    else:
+        lists = []
     return {"anyOf": [*choices, pattern, *lists]}
 
 
@@ -173,7 +176,10 @@ def _models() -> tuple[dict[str, Any], list[dict[str, Any]]]:
     for kind in registry.kinds("model"):
         model = registry.find("model", kind, Path())
         names.append({"const": kind, "title": kind, "description": _summary(model)})
-        own = {} if kind in NO_ARGUMENTS else _of(keys_of(model, 2, typed=True), {})
+        if kind in NO_ARGUMENTS:
+            own = {}
+        else:
+            own = _of(keys_of(model, 2, typed=True), {})
         given = {"properties": {"model": {"const": kind}}, "required": ["model"]}
         arguments.append({"if": given, "then": {"properties": {"arguments": own or {"maxProperties": 0}}}})
     return {"anyOf": [*names, {"type": "string", "pattern": ":"}]}, arguments
@@ -201,7 +207,9 @@ def _linked(schema: Any) -> Any:
         return {"$ref": f"#/$defs/{schema['registered']}"}
     if isinstance(schema, dict):
         return {key: _linked(value) for key, value in schema.items()}
-    return [_linked(value) for value in schema] if isinstance(schema, list) else schema
+    if not isinstance(schema, list):
+        return schema
+    return [_linked(value) for value in schema]
 
 
 def text() -> str:

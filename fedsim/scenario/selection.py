@@ -121,19 +121,32 @@ class Select:
         if name in COSTS_OF_SELECTION:
             raise refusal([(("to",), f"{name} is a cost. Name a metric here, and the cost under cost")])
         if self.cost not in COSTS_OF_SELECTION:
-            what = "missing" if self.cost is None else f"got {self.cost!r}{did_you_mean(self.cost, COSTS_OF_SELECTION)}"
+            if self.cost is None:
+                what = "missing"
+            else:
+                what = f"got {self.cost!r}{did_you_mean(self.cost, COSTS_OF_SELECTION)}"
             raise refusal([(("cost",), f"{what}. Choose one of {KNOWN_COSTS}")])
 
     @property
     def goal(self) -> tuple[str, float] | None:
         """The metric and the value of `to`; None if it is missing, or is not one metric with a finite number."""
-        name, _, value = self.to.partition("=") if isinstance(self.to, str) else ("", "", "")
-        pairs = [*self.to.items()] if isinstance(self.to, dict) else [(name.strip(), value)]
+        if isinstance(self.to, str):
+            name, _, value = self.to.partition("=")
+        else:
+            name = ""
+            _ = ""
+            value = ""
+        if isinstance(self.to, dict):
+            pairs = [*self.to.items()]
+        else:
+            pairs = [(name.strip(), value)]
         try:
             goal = pairs[0][0], float(pairs[0][1])
         except (IndexError, ValueError):
             return None
-        return goal if len(pairs) == 1 and goal[0] and math.isfinite(goal[1]) else None
+        if len(pairs) == 1 and goal[0] and math.isfinite(goal[1]):
+            return goal
+        return None
 
     @property
     def judged(self) -> str:
@@ -143,7 +156,9 @@ class Select:
     @property
     def highest(self) -> bool:
         """Whether higher values are better."""
-        return self.best == "highest" if self.best else column_of(self.judged).higher_is_better
+        if self.best:
+            return self.best == "highest"
+        return column_of(self.judged).higher_is_better
 
 
 def overlap_note(metric: str, problem: Mapping[str, Any], data_seeds: int = 1) -> str | None:
@@ -156,7 +171,10 @@ def overlap_note(metric: str, problem: Mapping[str, Any], data_seeds: int = 1) -
         return None
     if score["records"] == "test":
         cure = metric.replace("test_perplexity", "test_loss").replace("test_", "validation_", 1)
-        key = "" if problem.get("validation") else "problem.partition.validation: 0.2 and "
+        if problem.get("validation"):
+            key = ""
+        else:
+            key = "problem.partition.validation: 0.2 and "
         return (
             f"select tunes on {metric}, which uses the test records that the study reports, so its results are too "
             f"optimistic. Set {key}select.metric: {cure}"

@@ -42,7 +42,10 @@ def located(scenario: str | PathLike[str]) -> Path:
         return file
     known = shipped()
     # `scenarios/quickstart.yaml` is the path in a checkout, and works outside it, too.
-    name = file.with_suffix("") if file.suffix in SUFFIXES else file
+    if file.suffix in SUFFIXES:
+        name = file.with_suffix("")
+    else:
+        name = file
     for candidate in (name.as_posix(), name.as_posix().removeprefix("scenarios/")):
         if candidate in known:
             return known[candidate]

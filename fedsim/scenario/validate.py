@@ -72,8 +72,16 @@ class Origin:
         except InputError as error:
             if not error.placed:
                 head = re.match(r"(\w+(?:\.[\w-]+)*): ", str(error))
-                named = error.mistakes[0][0] if error.mistakes else tuple(head[1].split(".")) if head else ()
-                path = ("problem", *named) if named[:1] in (("data",), ("partition",)) else named
+                if error.mistakes:
+                    named = error.mistakes[0][0]
+                elif head:
+                    named = tuple(head[1].split("."))
+                else:
+                    named = ()
+                if named[:1] in (("data",), ("partition",)):
+                    path = ("problem", *named)
+                else:
+                    path = named
                 error.args = (f"{self.of(path if path[:1] == section[:1] else section)[0]}: {error}",)
                 error.placed = True
             raise
@@ -143,9 +151,15 @@ class ValidationErrors:
 
     def raise_if_any(self) -> None:
         if self.found:
-            count = "1 error" if len(self.found) == 1 else f"{len(self.found)} errors"
+            if len(self.found) == 1:
+                count = "1 error"
+            else:
+                count = f"{len(self.found)} errors"
             shown = [f"  {text}{addition}" for text, addition in list(self.found.items())[:MOST]]
-            more = [f"  ... and {len(self.found) - MOST:,} more"] if len(self.found) > MOST else []
+            if len(self.found) > MOST:
+                more = [f"  ... and {len(self.found) - MOST:,} more"]
+            else:
+                more = []
             error = InputError(f"{count}, nothing was run:\n" + "\n".join([*shown, *more]))
             error.placed = True
             raise error
@@ -175,7 +189,9 @@ def complete_cluster(
 
 def _without_none(value: Any) -> Any:
     """Return a nested section without the keys whose value is None."""
-    return {k: _without_none(v) for k, v in value.items() if v is not None} if isinstance(value, dict) else value
+    if not isinstance(value, dict):
+        return value
+    return {k: _without_none(v) for k, v in value.items() if v is not None}
 
 
 def check_named(section: str, values: Mapping[str, Any], base: Path, errors: ValidationErrors) -> Any | None:
@@ -187,7 +203,9 @@ def check_named(section: str, values: Mapping[str, Any], base: Path, errors: Val
             from fedsim.problems.build import checked
 
             return checked(values, base)
-        return check_topology(values) if section == "topology" else make(GRAPH_SECTIONS[section], values, at=(section,))
+        if section == "topology":
+            return check_topology(values)
+        return make(GRAPH_SECTIONS[section], values, at=(section,))
     return None
 
 

@@ -17,12 +17,15 @@ def default_weights(variants: Iterable[Mapping[str, Any]], base: Path) -> str:
 
     Otherwise, all nodes have the same weight (`uniform`), so that all variants minimise the same objective.
     """
-    return "samples" if all(weighs_samples(variant, base) for variant in variants) else "uniform"
+    if all(weighs_samples(variant, base) for variant in variants):
+        return "samples"
+    return "uniform"
 
 
 def with_weights(section: Mapping[str, Any], weights: str | None, base: Path) -> dict[str, Any]:
     """Return a problem's section with the weights of its nodes, if its method has a default (`weights`)."""
-    problem, kind = dict(section), str(section.get("kind"))
+    problem = dict(section)
+    kind = str(section.get("kind"))
     if ":" in kind or "weights" in problem or weights is None:
         return problem
     cls = _found("problem", kind, base)
@@ -35,7 +38,10 @@ def weighs_samples(sections: Mapping[str, Any], base: Path) -> bool:
     section = sections.get("algorithm")
     if isinstance(section, Provided):
         return section.value.weighs_samples
-    kind = section.get("kind") if isinstance(section, Mapping) else section
+    if isinstance(section, Mapping):
+        kind = section.get("kind")
+    else:
+        kind = section
     if isinstance(section, Mapping) and section.get("robust"):  # Robust aggregation gives all clients the same weight.
         return False
     return getattr(_found("algorithm", str(kind), base), "weighs_samples", False)

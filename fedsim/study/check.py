@@ -52,7 +52,10 @@ def check(
     if not 0 < precision < 1:
         raise InputError(f"check: got the precision {precision:g}. Use a number between 0 and 1")
     prepare_machine()
-    study = scenario if isinstance(scenario, Study) else load_study(scenario, overrides=overrides, short=short)
+    if isinstance(scenario, Study):
+        study = scenario
+    else:
+        study = load_study(scenario, overrides=overrides, short=short)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     return map_variants(study, lambda p: describe(p, precision, ranks), {})
 
@@ -120,7 +123,10 @@ def _expected(p: Prepared, rate: float, prefactor: float, precision: float) -> d
 
 def _costs(p: Prepared, time: float) -> dict[str, float]:
     """Return the expected costs of an asynchronous algorithm in this time, from the rates of nodes and edges."""
-    table = p.algorithm.dynamics(p.setting) if isinstance(p.algorithm, DynamicsAlgorithm) else None
+    if isinstance(p.algorithm, DynamicsAlgorithm):
+        table = p.algorithm.dynamics(p.setting)
+    else:
+        table = None
     exchanges = time * float(p.setting.rates.sum())
     if table is not None and table.dual:
         return {"dual_gradients": 2 * exchanges, "communications": exchanges}
@@ -167,7 +173,10 @@ def _agreement(gap: float, rounds: int | None) -> str:
 def as_text(facts: dict[str, Any]) -> str:
     """Return the facts of one variant as lines for a terminal."""
     t, q = facts["topology"], facts["problem"]
-    head = f"variant {facts['variant']}" if facts["variant"] else "scenario"
+    if facts["variant"]:
+        head = f"variant {facts['variant']}"
+    else:
+        head = "scenario"
     # Most methods follow their paper, so only mention other sources.
     sources = [text for text in dict.fromkeys((facts["paper"], facts["provenance"])) if text != "paper"]
     lines = [
@@ -179,7 +188,10 @@ def as_text(facts: dict[str, Any]) -> str:
         lines.append(f"  data       {_table_line(facts['data'])}")
     if "rates" in facts:
         r = facts["rates"]
-        gap = "" if r["gap"] is None else f", certified gap {r['gap']:.1e}"
+        if r["gap"] is None:
+            gap = ""
+        else:
+            gap = f", certified gap {r['gap']:.1e}"
         exact = "" if r["exact"] else " (upper bounds)"
         lines.append(
             f"  rates      {r['kind']}: {r['communications']:.6g} communications per unit of time,"
@@ -189,7 +201,10 @@ def as_text(facts: dict[str, Any]) -> str:
         lines.append(f"  schedule   {facts['schedule']['horizon']:g} units of time: {_spent(spent)} expected")
     if "mixing" in facts:
         gap, changes, rounds = facts["mixing"].values()
-        text = f"time-varying; {_agreement(gap, rounds)}" if changes else f"spectral gap {gap:.6g}"
+        if changes:
+            text = f"time-varying; {_agreement(gap, rounds)}"
+        else:
+            text = f"spectral gap {gap:.6g}"
         lines.append(f"  mixing     {text}")
     width = max((len(c["name"]) for c in facts["constants"]), default=0)
     lines += [f"  {c['name']:<{width}} = {c['value']:<14.8g} {c['formula']}" for c in facts["constants"]]
@@ -205,8 +220,12 @@ def as_text(facts: dict[str, Any]) -> str:
 
 
 def _table_line(table: dict[str, Any]) -> str:
-    numbers, text = table["numbers"], [f"{name} ({count} values)" for name, count in table["one_hot"].items()]
-    numeric = f"{len(numbers)} numeric: {few(numbers)}" if numbers else "no numeric columns"
+    numbers = table["numbers"]
+    text = [f"{name} ({count} values)" for name, count in table["one_hot"].items()]
+    if numbers:
+        numeric = f"{len(numbers)} numeric: {few(numbers)}"
+    else:
+        numeric = "no numeric columns"
     label = f"label {table['label']} ({table['task']})"
     return "; ".join(
         [f"{table['name']}: {table['records']} records", label, numeric, f"one-hot: {few(text) or 'none'}"]
@@ -243,5 +262,8 @@ def _model(q: dict[str, Any]) -> str:
     """Describe the model and the constants of a problem."""
     if q["dim"] == 0:
         return "with a model that only the app knows"
-    condition = f", L/mu = {q['L'] / q['mu']:.4g}" if q["L"] and q["mu"] else ""
+    if q["L"] and q["mu"]:
+        condition = f", L/mu = {q['L'] / q['mu']:.4g}"
+    else:
+        condition = ""
     return f"dim {q['dim']}, L = {_number(q['L'])}, mu = {_number(q['mu'])}{condition}"

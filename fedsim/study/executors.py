@@ -93,7 +93,8 @@ class Workers:
             Stopped: this process has received SIGTERM. The tasks have been cancelled.
             RunError: the executor accepts no task, or two attempts in a row neither ended a run nor saved a checkpoint.
         """
-        waiting, fruitless = list(runs), 0
+        waiting = list(runs)
+        fruitless = 0
         # An error of an earlier call may have been corrected.
         for folder in waiting:
             _change_status(folder, ("failed",), status="waiting")
@@ -123,9 +124,13 @@ class Workers:
         submitit = sys.modules.get("submitit")
         executor: Any = self.executor
         has_arrays = submitit is not None and isinstance(executor, submitit.Executor)
-        folders, jobs = list(runs), self.jobs or (JOBS if has_arrays else len(runs))
+        folders = list(runs)
+        jobs = self.jobs or (JOBS if has_arrays else len(runs))
         starts = [k * len(folders) // jobs for k in range(jobs)]
-        shares = [[f] for f in folders] if jobs >= len(folders) else [folders[k:] + folders[:k] for k in starts]
+        if jobs >= len(folders):
+            shares = [[f] for f in folders]
+        else:
+            shares = [folders[k:] + folders[:k] for k in starts]
         tasks = [_task({folder: runs[folder] for folder in share}, until) for share in shares]
         try:
             with executor.batch() if has_arrays else nullcontext():
@@ -154,7 +159,10 @@ def _pickled(objects: Mapping[str, Mapping[str, Any]]) -> bytes:
 
         return cloudpickle.dumps(objects)
     except (ImportError, pickle.PicklingError, TypeError) as error:
-        way = "Install cloudpickle" if isinstance(error, ImportError) else "Remove this part"
+        if isinstance(error, ImportError):
+            way = "Install cloudpickle"
+        else:
+            way = "Remove this part"
         raise InputError(f"executor: the Python objects cannot be sent ({error}). {way}, or use no executor") from error
 
 
@@ -169,7 +177,8 @@ def _wait_for(futures: Sequence[Any], collect: Callable[[], None]) -> list[str]:
             except BaseException as error:  # Every executor has its own errors for lost workers.
                 errors.append(f"{type(error).__name__}: {str(error).strip()}")
 
-    waiter, seconds = threading.Thread(target=wait, daemon=True), 0.0
+    waiter = threading.Thread(target=wait, daemon=True)
+    seconds = 0.0
     waiter.start()
     try:
         while waiter.is_alive():
@@ -211,7 +220,10 @@ def _saved_work(folders: Sequence[Path]) -> dict[Path, float]:
 
 
 def _given_up(folders: Sequence[Path], errors: Sequence[str]) -> RunError:
-    reason = errors[0] if errors else "its time ended before the first checkpoint"
+    if errors:
+        reason = errors[0]
+    else:
+        reason = "its time ended before the first checkpoint"
     for folder in folders:
         _change_status(folder, ("running", "interrupted"), status="killed", error=f"its task was lost ({reason})")
     return RunError(

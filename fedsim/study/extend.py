@@ -48,7 +48,8 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
     study = load_study(run.folder / SCENARIO, overrides={**objects, **overrides}, base=run.base)
     kept = {"variant": short.variant, "dropped": short.dropped, "reported_as": short.reported_as}
     long = replace(study.runs[0], **kept, weights=short.weights, tuned_on=short.tuned_on)
-    before, now = short.schedule["horizon"], long.schedule["horizon"]
+    before = short.schedule["horizon"]
+    now = long.schedule["horizon"]
     if now == before:
         return None
     if now < before:
@@ -80,8 +81,10 @@ def _obstacle(run: Result, scenario: Scenario) -> str:
 def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> None:
     """Check that the algorithm has the same derived parameters and step sizes with both horizons."""
     shared: dict[str, Any] = {}
-    before, now = prepare(short, shared), prepare(long, shared)
-    old, new = before.algorithm, now.algorithm
+    before = prepare(short, shared)
+    now = prepare(long, shared)
+    old = before.algorithm
+    new = now.algorithm
     # In an asynchronous run, some nodes have computed more gradients than the horizon says.
     steps = range(math.ceil((short if before.kind.in_rounds else long).schedule["horizon"]))
     for name, value in old._changing.items():
@@ -123,7 +126,10 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
     count = run.settings["schedule"]["horizon"] / scenario.record["every"]
     has_same_row = abs(count - round(count)) < 1e-9 and not scenario.record.get("intervals")
     has_other_best = scenario.keep is not None and not has_same_row
-    usable = [] if has_other_best else [saved for saved in files.checkpoints() if saved["rows"] < run.observations]
+    if has_other_best:
+        usable = []
+    else:
+        usable = [saved for saved in files.checkpoints() if saved["rows"] < run.observations]
     if usable:
         # Without saved parameters, the step sizes of the new rounds follow from the scenario.
         files.write_manifest([{**saved, "scenario": scenario.digest(), "parameters": {}} for saved in usable])
@@ -135,7 +141,8 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
 
 
 def _swap(folder: Path, copy: Path) -> None:
-    short, files = Result(folder), RunFolder(copy)
+    short = Result(folder)
+    files = RunFolder(copy)
     origin = {"horizon": short.settings["schedule"]["horizon"], "digest": short.digest}
     files.write_run({**files.read_run(), "extended_from": origin})
     folder.rename(folder.with_name(folder.name + SHORTER))
@@ -146,7 +153,8 @@ def finish_swaps(folder: Path) -> None:
     """Put the longer runs of a run or a study into place, also if a process was killed while it did that."""
     folder = folder.resolve()
     for shorter in (folder.with_name(folder.name + SHORTER), *folder.glob(f"*{SHORTER}")):
-        place, longer = shorter.with_suffix(""), shorter.with_suffix(LONGER)
+        place = shorter.with_suffix("")
+        longer = shorter.with_suffix(LONGER)
         finished = place if place.exists() else longer
         if (shorter / RUN).exists() and (finished / RUN).exists() and "extended_from" in Result(finished).facts:
             finished.rename(place)

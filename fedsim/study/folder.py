@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.components import processes
 from fedsim.errors import Diverged, InputError
 from fedsim.files import UNWRITABLE, unwritable
 from fedsim.parallel.collectives import connected
@@ -20,6 +19,7 @@ from fedsim.results.ownership import objects_of, resuming
 from fedsim.results.result import ENDED, STUDY, StudyResult, load
 from fedsim.runtime.digest import combined
 from fedsim.study.rank_agreement import on_root
+from fedsim.system import processes
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
@@ -37,7 +37,10 @@ def usable_folder(folder: str | Path | None, name: str, scenario: str | None = N
         InputError: the folder already contains results or files with the same names, or is not writable.
     """
     try:
-        root = Path(folder) if folder else _new_folder(name, Path("runs"))
+        if folder:
+            root = Path(folder)
+        else:
+            root = _new_folder(name, Path("runs"))
         refuse_results(root, scenario)
         refuse_unwritable(root)
     except OSError as error:
@@ -69,11 +72,10 @@ def _way_on(root: Path) -> str:
         found = load(root)
         if any(run.status not in ENDED for run in found.runs):
             is_command = processes.is_command_line and not any(objects_of(found).values())
-            call = (
-                f"`fedsim resume {shlex.quote(str(root))}`"
-                if is_command
-                else resuming(repr(str(root)), objects_of(found))
-            )
+            if is_command:
+                call = f"`fedsim resume {shlex.quote(str(root))}`"
+            else:
+                call = resuming(repr(str(root)), objects_of(found))
             return f", or resume this run with {call}"
         if processes.is_command_line:
             return ", or leave out --folder for a numbered one"
@@ -97,7 +99,8 @@ def refuse_unwritable(root: Path) -> None:
 def _new_folder(name: str, root: Path) -> Path:
     """Create and return a new folder: `root/name`, or `root/name-2`, and so on, if it exists."""
     root.mkdir(parents=True, exist_ok=True)
-    path, count = root / name, 1
+    path = root / name
+    count = 1
     while True:
         try:
             path.mkdir()

@@ -19,7 +19,7 @@ from typing import IO, ClassVar, Self
 
 import torch
 
-from fedsim.components import processes
+from fedsim.system import processes
 
 
 def may_fork() -> bool:
@@ -35,8 +35,10 @@ class Fork:
     _pipes: ClassVar[list[IO[bytes]]] = []  # of all copies; one that stayed open in another copy would never end
 
     def __init__(self, main: Callable[[], None]) -> None:
-        (questions, to_copy), (from_copy, answers) = os.pipe(), os.pipe()
-        self.stdin, self.stdout = os.fdopen(to_copy, "wb"), os.fdopen(from_copy, "rb")
+        (questions, to_copy) = os.pipe()
+        (from_copy, answers) = os.pipe()
+        self.stdin = os.fdopen(to_copy, "wb")
+        self.stdout = os.fdopen(from_copy, "rb")
         self.returncode: int | None = None
         self._waiting = threading.Lock()
         Fork._pipes = [pipe for pipe in (*Fork._pipes, self.stdin, self.stdout) if not pipe.closed]
@@ -62,7 +64,9 @@ class Fork:
             for descriptor, standard in ((questions, 0), (answers, 1)):
                 os.dup2(descriptor, standard)
                 os.close(descriptor)
-            sys.stdin, sys.stdout, sys.stderr = os.fdopen(0), os.fdopen(1, "w", 1), os.fdopen(2, "w", 1)
+            sys.stdin = os.fdopen(0)
+            sys.stdout = os.fdopen(1, "w", 1)
+            sys.stderr = os.fdopen(2, "w", 1)
             main()
             code = 0
         except BaseException:

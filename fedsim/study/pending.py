@@ -77,7 +77,10 @@ class Waiting(Generic[T]):
             time.sleep(PAUSE)
             self._held_in_a_row = 0
         # After a locked run, the order must be kept, so that all others are tried before the pause.
-        wanted = () if self._held_in_a_row else chain(preferred, (run for run in self._runs if run not in avoided))
+        if self._held_in_a_row:
+            wanted = ()
+        else:
+            wanted = chain(preferred, (run for run in self._runs if run not in avoided))
         run = next(run for run in chain(wanted, self._runs) if run in self._runs)
         del self._runs[run]
         return run
@@ -133,7 +136,10 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     for name, now in from_json(to_json(as_written.marks())).items():
         if facts.get(name, now) != now:
             old = facts[name]
-            parts = [part for part in {**old, **now} if old.get(part) != now.get(part)] if name == "files" else []
+            if name == "files":
+                parts = [part for part in {**old, **now} if old.get(part) != now.get(part)]
+            else:
+                parts = []
             what = ", ".join(parts) or f"{SCENARIO} (its {'record section' if name == 'record' else 'content'})"
             raise InputError(
                 f"{folder}: {what} changed since the run started, so the result would differ from an uninterrupted run."
@@ -232,7 +238,10 @@ def simulate_folder(
     """
     from fedsim.study.single_run import run_one
 
-    results = Exception if connected().size == 1 else (Diverged, InputError)
+    if connected().size == 1:
+        results = Exception
+    else:
+        results = (Diverged, InputError)
     with claim(folder, until) as state:
         if state is not State.FREE:
             return state

@@ -49,7 +49,10 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     for rank, other in enumerate(parts):
         place = f"rank {rank}" + (f" ({other['host']})" if other["host"] != first["host"] else "")
         for name, here, there in _differences(first["files"], other["files"]):
-            how = "has another content" if here and there else "is missing"
+            if here and there:
+                how = "has another content"
+            else:
+                how = "is missing"
             where = "rank 0" if there and not here else place
             raise RunError(f"ranks disagree: {name} {how} on {where}. Every host needs the same file")
         for where, here, there in _differences(first["same"], other["same"]):

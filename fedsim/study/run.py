@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Problem, ProblemSpec
-from fedsim.components.threads import using_threads
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
@@ -35,6 +34,7 @@ from fedsim.study.rank_agreement import on_root, refuse_disagreement
 from fedsim.study.retime import retimed
 from fedsim.study.single_run import run_one
 from fedsim.study.sweep import continue_sweep, run_sweep
+from fedsim.system.threads import using_threads
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -80,7 +80,8 @@ def run(
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
     sections |= {name: value for name, value in given.items() if value is not None}
     if isinstance(scenario, Mapping):
-        scenario, sections = None, {**scenario, **sections}
+        sections = {**scenario, **sections}
+        scenario = None
     if isinstance(scenario, str | PathLike):
         scenario = located(scenario)
     if isinstance(scenario, Path) and scenario.is_dir():
@@ -122,13 +123,19 @@ def _run(
     _refuse_missing_ranks(study, transport.size)
     if study.is_sweep:
         return run_sweep(study, folder, progress)
-    text = study.runs[0].to_yaml() if len(study.runs) == 1 else None
+    if len(study.runs) == 1:
+        text = study.runs[0].to_yaml()
+    else:
+        text = None
     root = Path(on_root(lambda: str(usable_folder(folder, study.name, text))))
     with attach_folder_to_errors(root, own=not folder), using_threads(_idle_cores()):
         if len(study.runs) > 1:
             return run_study(study, root, progress, earlier=earlier)
         single = next(iter(study.runs))
-        result = retimed(single, earlier[single.folder], root) if single.folder in earlier else None
+        if single.folder in earlier:
+            result = retimed(single, earlier[single.folder], root)
+        else:
+            result = None
         return result or run_one(single, root, progress=progress)
 
 
@@ -176,7 +183,9 @@ def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Stud
             "setting such as cluster.file=phones; to continue, use `fedsim resume`"
         )
     refuse_traps(folder, plays=True)
-    found, runs, earlier = load(folder), [], {}
+    found = load(folder)
+    runs = []
+    earlier = {}
     if not found.runs:
         command = f"fedsim resume {shlex.quote(str(folder))}"
         raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `{command}`")
@@ -228,7 +237,8 @@ def resume(
     prepare_machine()
     on_root(lambda: _refuse_unusable(folder, trust))
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
-    given, own = plain({name: value for name, value in given.items() if value is not None}), plain(variants or {})
+    given = plain({name: value for name, value in given.items() if value is not None})
+    own = plain(variants or {})
     changes = parsed(overrides)
     with _guarded(folder, changes):
         return _resume(Path(folder), changes, given, own, progress)
@@ -241,7 +251,8 @@ def _resume(
     transport = connected()
     waiting: list[tuple[Scenario, Path]] = []
     with attach_folder_to_errors(root, own=False), readable_everywhere(root, transport) as place:
-        found, objects = load(place), {}
+        found = load(place)
+        objects = {}
         _refuse_sweep(found, changes)
         if given or own or changes or any(run.status != "finished" for run in found.runs):
             objects = needed_again(found, given, own)
@@ -249,9 +260,14 @@ def _resume(
             longer = [(longer_scenario(run, objects[run.facts.get("variant")], changes), run) for run in found.runs]
             for scenario, run in longer:
                 if scenario:
-                    name = scenario.folder if isinstance(found, Result) else run.folder.name
+                    if isinstance(found, Result):
+                        name = scenario.folder
+                    else:
+                        name = run.folder.name
                     extend(replace(scenario, folder=name), root / run.folder.relative_to(place), progress)
-            return Result(root) if isinstance(found, Result) else end_study(root, ())
+            if isinstance(found, Result):
+                return Result(root)
+            return end_study(root, ())
         if isinstance(found, Result) and found.status == "finished":
             return Result(root)
         swept = None
@@ -260,7 +276,10 @@ def _resume(
         for result in () if swept else found.runs:
             if isinstance(found, Result) or not has_ended(result.folder):
                 scenario = read_pending_run(result.folder, objects[result.facts.get("variant")])
-                name = scenario.folder if isinstance(found, Result) else result.folder.name
+                if isinstance(found, Result):
+                    name = scenario.folder
+                else:
+                    name = result.folder.name
                 waiting.append((replace(scenario, folder=name), root / result.folder.relative_to(place)))
     if swept:
         return continue_sweep(swept, root, progress)

@@ -31,7 +31,8 @@ def families(cells: Iterable[tuple[Scenario, Path]], workers: int) -> dict[Path,
             continue
         sections = {**run.sections, "algorithm": _without_reals(run.algorithm)}
         similar[json.dumps([run.seed, run.data_seed, sections], sort_keys=True, default=str)].append(folder)
-    most, family_of = min(MOST, math.ceil(sum(map(len, similar.values())) / workers)), {}
+    most = min(MOST, math.ceil(sum(map(len, similar.values())) / workers))
+    family_of = {}
     for folders in similar.values():
         size = math.ceil(len(folders) / math.ceil(len(folders) / most))
         for begin in range(0, len(folders), size):
@@ -50,7 +51,9 @@ class Family:
     """The cells in these folders, for the worker that simulates them. They are read when one of them needs a stack."""
 
     def __init__(self, folders: Sequence[str], shared: dict[str, Any]) -> None:
-        self.folders, self._shared, self._scenarios = folders, shared, dict[str, "Scenario"]()
+        self.folders = folders
+        self._shared = shared
+        self._scenarios = dict[str, "Scenario"]()
         self._siblings = Siblings(self._algorithms)
 
     def _algorithms(self) -> list[Any]:

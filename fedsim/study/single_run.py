@@ -44,7 +44,8 @@ def run_one(
     Raises:
         RunError: the run needs more memory than this machine has, or fails otherwise.
     """
-    prepared, started = replace(prepare(scenario, shared), siblings=siblings), Started()
+    prepared = replace(prepare(scenario, shared), siblings=siblings)
+    started = Started()
     if again:
         prepared, started = as_started(prepared, folder)
     try:

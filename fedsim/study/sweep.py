@@ -105,7 +105,10 @@ def _guarded(study: Study, root: Path) -> AbstractContextManager[None]:
         # The caller may already guard the folder, from which the study then comes.
         if is_distrusting():
             return True
-        folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
+        if (root / STUDY).exists():
+            folders = [root]
+        else:
+            folders = [file.parent for file in root.rglob(RUN)]
         copies = [folder for folder in folders if not is_own(load(folder))]
         for folder in copies:
             refuse_traps(folder, plays=True, allowed=allowed)

@@ -54,7 +54,10 @@ def timeline(
     scenario = saved_scenario(run)
     if scenario.cluster is None:
         raise InputError(f"{folder}: the scenario has no cluster section, so there are no times to draw")
-    spans, last = _of_rounds(run, scenario, end) if scenario.schedule["kind"] == "rounds" else _of_events(scenario, end)
+    if scenario.schedule["kind"] == "rounds":
+        spans, last = _of_rounds(run, scenario, end)
+    else:
+        spans, last = _of_events(scenario, end)
     if not begin < last:
         raise InputError(
             f"timeline: got the period from {begin:g} s to {last:g} s. The end must be later than the start"
@@ -70,7 +73,8 @@ def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
         )
-    (spans, watch), latest = _watched(), 0.0
+    (spans, watch) = _watched()
+    latest = 0.0
     for rounds, clocks in enumerate(replayed_rounds(run, scenario, watch)):
         latest = clocks.latest
         # Rounds in which all nodes are offline take no time.
@@ -82,7 +86,8 @@ def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list
 def _of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
     """Return a single activity, because the fastest node computes without a pause."""
     assert prepared.platform is not None
-    node, seconds = prepared.platform.fastest_node(prepared.problem.records), run.last("cluster_seconds")
+    node = prepared.platform.fastest_node(prepared.problem.records)
+    seconds = run.last("cluster_seconds")
     return [("computing", node, 0.0, seconds)], seconds if end is None else end
 
 

@@ -36,7 +36,8 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
     Raises:
         InputError: some variants are invalid. The message lists the errors of all variants.
     """
-    errors, found = ValidationErrors(), []
+    errors = ValidationErrors()
+    found = []
     for scenario in reversed({run.variant: run for run in reversed(study.runs)}.values()):
         with errors.collecting():
             prepared = prepare(scenario, shared)
@@ -135,19 +136,21 @@ def _dropped_keys(p: Prepared) -> list[str]:
 
     Settings with the value `auto` do not count, because every method computes them differently.
     """
-    own = {f.name: f.default for f in fields(p.algorithm)} if is_dataclass(p.algorithm) else {}
+    if is_dataclass(p.algorithm):
+        own = {f.name: f.default for f in fields(p.algorithm)}
+    else:
+        own = {}
     lost = [key for key, value in p.scenario.dropped.items() if key in own and own[key] not in ("auto", value)]
     kind = (p.scenario.algorithm or {}).get("kind")
-    return (
-        [f"{kind}: a new algorithm.kind removes the other keys: {', '.join(lost)}. Repeat them in the variant"]
-        if lost
-        else []
-    )
+    if not lost:
+        return []
+    return [f"{kind}: a new algorithm.kind removes the other keys: {', '.join(lost)}. Repeat them in the variant"]
 
 
 def _numbers_of_named_nodes(p: Prepared) -> list[str]:
     """Return the numbers of named nodes, if the scenario has settings for nodes by number."""
-    s, names = p.scenario, p.topology.labels
+    s = p.scenario
+    names = p.topology.labels
     sections = (s.problem, s.start, s.mixing, s.schedule, s.cluster, s.adversary)
     if names is None or not ((s.mixing or {}).get("file") or any(_is_by_node(part, len(names)) for part in sections)):
         return []
@@ -163,7 +166,11 @@ def _is_by_node(value: Any, n: int) -> bool:
 
 def _same_phase(p: Prepared) -> list[str]:
     """Return a warning if every observation is in the same phase of the algorithm's restarts."""
-    period, every = p.algorithm.restart_period if isinstance(p.algorithm, DIFF2GD) else 1, p.scenario.record["every"]
+    if isinstance(p.algorithm, DIFF2GD):
+        period = p.algorithm.restart_period
+    else:
+        period = 1
+    every = p.scenario.record["every"]
     if not isinstance(period, int) or period < 2 or every % period:
         return []
     return [

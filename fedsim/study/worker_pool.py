@@ -15,7 +15,6 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from fedsim.components.processes import GROUP, answers_alone
 from fedsim.errors import RunError, Stopped
 from fedsim.parallel.machine import free_cores, prepare
 from fedsim.parallel.signals import stopped_on_sigterm
@@ -23,6 +22,7 @@ from fedsim.results.folder import RunFolder
 from fedsim.study.forks import Fork, may_fork
 from fedsim.study.pending import State, Until, Waiting, claim
 from fedsim.study.siblings import Family
+from fedsim.system.processes import GROUP, answers_alone
 
 LONG = 20.0
 """Seconds of remaining work from which new processes are worth their start, which takes a few seconds each."""
@@ -67,8 +67,12 @@ def _play_in_parallel(
     folders: Sequence[Path], cores: int, ended: Ended | None, until: Until | None, families: Families, final: bool
 ) -> list[Path]:
     """Return the folders whose workers were killed. `ended` is only called for them in the `final` attempt."""
-    waiting, free, busy, lost = Waiting(folders), list[Worker](), dict[Worker, Path](), list[Path]()
-    answers, reserved = SimpleQueue[Answer](), dict[Worker, Sequence[Path]]()
+    waiting = Waiting(folders)
+    free = list[Worker]()
+    busy = dict[Worker, Path]()
+    lost = list[Path]()
+    answers = SimpleQueue[Answer]()
+    reserved = dict[Worker, Sequence[Path]]()
     message = "stopped by a signal, after a checkpoint of every active run"
     with stopped_on_sigterm(message), ExitStack() as stack, _terminate_workers_on_error(busy):
         for _ in range(min(cores, len(folders))):
@@ -115,7 +119,8 @@ def _terminate_workers_on_error(busy: Mapping[Worker, Path]) -> Iterator[None]:
 
 def main() -> None:
     """Run a worker: read folders line by line from standard input, simulate their runs, and print each `State`."""
-    answers, shared = answers_alone(), dict[str, Any]()
+    answers = answers_alone()
+    shared = dict[str, Any]()
     family = Family([], shared)
     prepare()
     for line in _lines_of_parent():
@@ -152,8 +157,14 @@ def _note_death(folder: Path, worker: Worker) -> None:
     """Write how the process of a run ended, unless another command has locked the run in the meantime."""
     code = worker.wait()
     name = signal.Signals(-code).name if code < 0 else ""
-    how = f"was killed ({name})" if name else f"ended with code {code}"
-    memory = ", possibly because memory ran out" if name == "SIGKILL" else ""
+    if name:
+        how = f"was killed ({name})"
+    else:
+        how = f"ended with code {code}"
+    if name == "SIGKILL":
+        memory = ", possibly because memory ran out"
+    else:
+        memory = ""
     files = RunFolder(folder)
     with claim(folder) as state:
         if state is State.FREE:

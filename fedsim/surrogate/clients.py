@@ -38,7 +38,10 @@ class Clients:
         make: Callable[[torch.Tensor, torch.Tensor, int], History],
     ) -> None:
         self._f = f
-        taking_part = np.ones(f.n, dtype=bool) if f.cohort is None else np.isin(np.arange(f.n), f.cohort)
+        if f.cohort is None:
+            taking_part = np.ones(f.n, dtype=bool)
+        else:
+            taking_part = np.isin(np.arange(f.n), f.cohort)
         kept = np.minimum(counts, np.inf if memory is None else max(0, memory - asks)).astype(np.int64)
         kept = np.where(taking_part, kept, counts)
         self.counts: NDArray[np.int64] = kept + asks * taking_part
@@ -46,8 +49,10 @@ class Clients:
         self.points = points.new_zeros((len(f.nodes), room, points.shape[2]))
         self.values = values.new_zeros((len(f.nodes), room))
         for row, node in enumerate(f.nodes):
-            size, newest = kept[node], slice(counts[node] - kept[node], counts[node])
-            self.points[row, :size], self.values[row, :size] = points[row, newest], values[row, newest]
+            size = kept[node]
+            newest = slice(counts[node] - kept[node], counts[node])
+            self.points[row, :size] = points[row, newest]
+            self.values[row, :size] = values[row, newest]
         self.histories = [make(self.points[row], self.values[row], int(kept[node])) for row, node in enumerate(f.nodes)]
 
     def ask(self, points: torch.Tensor) -> None:

@@ -12,7 +12,9 @@ from fedsim.surrogate.history import History
 def best_length(drift: torch.Tensor, correction: torch.Tensor) -> float:
     """Return `<a, c> / ||c||^2`, limited to [0, 1] (Proposition 1, whose appendix omits the square)."""
     size = float(correction @ correction)
-    return 0.0 if size == 0.0 else min(1.0, max(0.0, float(drift @ correction) / size))
+    if size == 0.0:
+        return 0.0
+    return min(1.0, max(0.0, float(drift @ correction) / size))
 
 
 def theory_length(history: History, x: torch.Tensor, heterogeneity: float, clients: int, features: int) -> float:
@@ -25,7 +27,8 @@ def theory_length(history: History, x: torch.Tensor, heterogeneity: float, clien
 
     Call this function after `history.gradient(x)`, because it uses the noise and spread of that window.
     """
-    dim, iota = len(x), history.mean_square_distance(x)
+    dim = len(x)
+    iota = history.mean_square_distance(x)
     omega = dim + 2.0 * (math.sqrt(dim) + 1.0) * math.log(10.0)
     slope = -0.5 * float(history.kernel.slope(torch.tensor(iota, dtype=torch.float64)))
     known = 4.0 * iota * slope**2 / (dim + history.noise * dim / max(1, history.count))

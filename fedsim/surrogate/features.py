@@ -47,10 +47,12 @@ class Features:
         The function reads the directions from memory only once for all rows, part by part. The result of a row is
         identical bit for bit for any other rows.
         """
-        found, near = torch.zeros_like(x), x / scales[:, None]
+        found = torch.zeros_like(x)
+        near = x / scales[:, None]
         for begin in range(0, len(self.phases), self._part):
             part = slice(begin, begin + self._part)
-            v, phases = self.directions[part], self.phases[part]
+            v = self.directions[part]
+            phases = self.phases[part]
             for total, at, w in zip(found, near, weights, strict=True):
                 total.addmv_(v.T, torch.addmv(phases, v, at).sin_().mul_(w[part]))
         return found.mul_(-self.amplitude / scales[:, None])
@@ -65,7 +67,8 @@ class Features:
         are the weights.
         """
         cosines = self._cosines(points, scale)
-        gram, raised = lower_gram(cosines, self.amplitude**2), 0
+        gram = lower_gram(cosines, self.amplitude**2)
+        raised = 0
         if not bool(gram.diagonal().isfinite().all()):
             return torch.full_like(self.phases, math.nan), raised
         while True:
@@ -79,7 +82,8 @@ class Features:
                 alpha = torch.linalg.lstsq(whole, values[:, None], driver="gelsd").solution[:, 0]
                 break
             gram.diagonal().sub_(noise)
-            noise, raised = 10.0 * noise, raised + 1
+            noise = 10.0 * noise
+            raised = raised + 1
         return (alpha @ cosines).mul_(self.amplitude), raised
 
 

@@ -37,13 +37,18 @@ class History:
         noise: float,
         noise_level: float = 0.0,
     ) -> None:
-        self.points, self.values, self.count = points, values, count
+        self.points = points
+        self.values = values
+        self.count = count
         self.kernel = Kernel("se", 1.0)
         self.raised = 0
-        self._window, self._noise, self._level = window, noise, noise_level
+        self._window = window
+        self._noise = noise
+        self._level = noise_level
         self._gaps = bool((values[:count] == GAP).any())
         self._posterior: Posterior | None = None
-        self._chosen, self.spread = torch.empty(0, dtype=torch.int64), 0.0
+        self._chosen = torch.empty(0, dtype=torch.int64)
+        self.spread = 0.0
 
     @property
     def noise(self) -> float:
@@ -55,7 +60,8 @@ class History:
 
     def add(self, points: torch.Tensor, values: torch.Tensor) -> None:
         """Append queries `[k, dim]` and their function values `[k]`, which are nan if missing."""
-        end, missing = self.count + len(values), values.isnan()
+        end = self.count + len(values)
+        missing = values.isnan()
         self.points[self.count : end] = points
         self.values[self.count : end] = torch.where(missing, GAP, values)
         self._gaps = self._gaps or bool(missing.any())
@@ -66,7 +72,10 @@ class History:
 
         Among queries with the same distance, older ones are preferred.
         """
-        known = (self.values[: self.count] < GAP).nonzero()[:, 0] if self._gaps else torch.arange(self.count)
+        if self._gaps:
+            known = (self.values[: self.count] < GAP).nonzero()[:, 0]
+        else:
+            known = torch.arange(self.count)
         if count is None or len(known) <= count:
             return known
         difference = (self.points[known] if self._gaps else self.points[: self.count]) - x
@@ -100,7 +109,9 @@ class History:
         If all values are equal, the likelihoods are 0.
         """
         points, values, spread, noise = self.normalised(x, self._window)
-        return likelihoods(name, points, values, noise) if spread else torch.zeros(STEPS, dtype=torch.float64)
+        if not spread:
+            return torch.zeros(STEPS, dtype=torch.float64)
+        return likelihoods(name, points, values, noise)
 
     def fit(self, name: Name, x: torch.Tensor) -> None:
         """Fit this client's length scale to the window around x."""
@@ -115,20 +126,32 @@ class History:
         """Return the indices of the `count` queries nearest to x, their values scaled to [0, 1], and their spread."""
         chosen = self.nearest(x, count)
         values = self.values[chosen]
-        low, high = map(float, values.aminmax()) if len(values) else (0.0, 0.0)
+        if len(values):
+            low, high = map(float, values.aminmax())
+        else:
+            low, high = (0.0, 0.0)
         return chosen, (values - low) / (high - low or 1.0), high - low
 
     def _conditioned(self, chosen: torch.Tensor, x: torch.Tensor, spread: float) -> Posterior:
         """Return the surrogate of a window. If the window only grew, the last factorisation is extended."""
-        old, level, known = self._chosen, self._level, 0
+        old = self._chosen
+        level = self._level
+        known = 0
         if self._posterior is not None and self._posterior.kernel == self.kernel:
             grew = len(chosen) >= len(old) and torch.equal(chosen[: len(old)], old)
-            known = len(old) if grew and (level == 0.0 or spread == self.spread) else 0
+            if grew and (level == 0.0 or spread == self.spread):
+                known = len(old)
+            else:
+                known = 0
         if self._posterior is None or not known:
             self._posterior = Posterior(self.kernel, self._noise_of(spread))
         before = self._posterior.raised
-        points = self.points[: self.count] if len(chosen) == self.count else self.points[chosen]
+        if len(chosen) == self.count:
+            points = self.points[: self.count]
+        else:
+            points = self.points[chosen]
         self._posterior.condition(points, x, known)
         self.raised += self._posterior.raised - before
-        self._chosen, self.spread = chosen, spread
+        self._chosen = chosen
+        self.spread = spread
         return self._posterior

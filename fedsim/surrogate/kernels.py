@@ -50,7 +50,9 @@ class Kernel:
     def frequencies(self, count: int, dim: int, rng: np.random.Generator) -> NDArray[np.float64]:
         """Return samples `[count, dim]` from the kernel's spectral density at length scale 1."""
         z = rng.standard_normal((count, dim))
-        return z if self.name == "se" else z * np.sqrt(5.0 / rng.chisquare(5.0, size=(count, 1)))
+        if self.name == "se":
+            return z
+        return z * np.sqrt(5.0 / rng.chisquare(5.0, size=(count, 1)))
 
 
 def squared_distances(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:

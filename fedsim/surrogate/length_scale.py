@@ -35,7 +35,8 @@ def best(likelihood: torch.Tensor, dim: int) -> float:
 
     To obtain the joint fit of several clients, add up their likelihoods on the grid first.
     """
-    scales, top = grid(dim), int(likelihood.argmax())
+    scales = grid(dim)
+    top = int(likelihood.argmax())
     if float(likelihood.min()) == float(likelihood.max()):
         return float(scales[STEPS // 2])  # equal likelihoods give no information
     if top in (0, STEPS - 1):

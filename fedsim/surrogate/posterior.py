@@ -27,7 +27,9 @@ class Posterior:
     """
 
     def __init__(self, kernel: Kernel, noise: float) -> None:
-        self.kernel, self.noise, self.raised = kernel, noise, 0
+        self.kernel = kernel
+        self.noise = noise
+        self.raised = 0
         self.factor: torch.Tensor | None = None
         self._z = torch.empty(0)
 
@@ -56,7 +58,8 @@ class Posterior:
     def _extended(self, known: int) -> bool:
         """Append rows to the factor in O(n^2). Return False if this fails and a new factorisation is necessary."""
         assert self.factor is not None
-        old, new = self._z[:known], self._z[known:]
+        old = self._z[:known]
+        new = self._z[known:]
         if not len(new):
             return True
         cross = self.kernel.value(squared_distances(old, new))
@@ -67,7 +70,9 @@ class Posterior:
             return False
         n = len(self._z)
         whole = torch.zeros((n, n), dtype=self._z.dtype)
-        whole[:known, :known], whole[known:, :known], whole[known:, known:] = self.factor, below.T, corner
+        whole[:known, :known] = self.factor
+        whole[known:, :known] = below.T
+        whole[known:, known:] = corner
         self.factor = whole
         return True
 

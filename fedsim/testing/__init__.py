@@ -54,7 +54,10 @@ def check(
         InputError: the candidate is neither an algorithm nor a problem, or does not support this problem.
     """
     prepare()
-    made = candidate() if isinstance(candidate, type) else candidate
+    if isinstance(candidate, type):
+        made = candidate()
+    else:
+        made = candidate
     if isinstance(made, Problem):
         return check_problem(made, seed)
     if not isinstance(made, SyncAlgorithm | DynamicsAlgorithm | EventAlgorithm | ServerAlgorithm):

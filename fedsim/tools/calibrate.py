@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 Reals = NDArray[np.float64]
-LARGE, SMALL = 1 << 21, 64  # bytes of messages that measure bandwidth and latency
+LARGE = 1 << 21  # bytes of a message that measures the bandwidth
+SMALL = 64  # bytes of a message that measures the latency
 
 
 def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
@@ -47,9 +48,11 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
         )
     mine = np.array([gradient_seconds(p.scenario, p.problem, p.algorithm, p.layout)])
     by_row = np.concatenate([part.view(np.float64) for part in transport.all_gather(as_bytes(mine))])
-    seconds, rates = by_row[p.topology.position], _pairs(transport)
+    seconds = by_row[p.topology.position]
+    rates = _pairs(transport)
     place = p.topology.position
-    upload, download = rates.max(axis=1)[place], rates.max(axis=0)[place]
+    upload = rates.max(axis=1)[place]
+    download = rates.max(axis=0)[place]
     together = _together(transport, p.layout, upload, download, max(LARGE, p.problem.dim * p.problem.dtype.itemsize))
     return {
         "compute": {"gradient_seconds": float(seconds.min()), "speed": (seconds.min() / seconds).round(4).tolist()},
@@ -63,12 +66,14 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
 
 def _together(transport: Transport, layout: Layout, upload: Reals, download: Reals, size: int) -> float:
     """Return the fraction of the speeds `[n]` that remains if all neighbours send `size` bytes at the same time."""
-    nodes, edges = layout.topology.order, layout.topology.edges
+    nodes = layout.topology.order
+    edges = layout.topology.edges
     # The clients of a server have no edges, so the processes form a ring.
     if not len(edges):
         edges = np.unique(np.sort(np.stack([nodes, np.roll(nodes, -1)], axis=1)), axis=0)
     source, target = np.concatenate([edges, edges[:, ::-1]]).T.copy()
-    mine, place = nodes[transport.rank], layout.topology.position
+    mine = nodes[transport.rank]
+    place = layout.topology.position
     sent = np.zeros(size, np.uint8)
     sends = {int(place[peer]): sent for peer in target[source == mine]}
     receives = {peer: np.zeros(size, np.uint8) for peer in sends}
@@ -97,8 +102,10 @@ def _message(transport: Transport, source: int, target: int) -> Callable[[], Non
 
 def _ring(transport: Transport, size: int) -> Callable[[], None]:
     """Return a function with which every process sends to the next one, and receives from the previous one."""
-    following, before = (transport.rank + 1) % transport.size, (transport.rank - 1) % transport.size
-    sent, received = np.zeros(size, np.uint8), np.zeros(size, np.uint8)
+    following = (transport.rank + 1) % transport.size
+    before = (transport.rank - 1) % transport.size
+    sent = np.zeros(size, np.uint8)
+    received = np.zeros(size, np.uint8)
     return lambda: transport.exchange({following: sent}, {before: received})
 
 

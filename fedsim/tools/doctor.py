@@ -68,7 +68,9 @@ def _try(kind: str) -> str | None:
         said = _said([*command(kind, 2), "-m", "fedsim.tools.doctor"])
     except InputError as error:
         return str(error)
-    return None if said and "0 and 1 are connected" in said else "two processes cannot exchange bytes"
+    if said and "0 and 1 are connected" in said:
+        return None
+    return "two processes cannot exchange bytes"
 
 
 def _said(line: list[str]) -> str | None:

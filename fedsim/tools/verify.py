@@ -30,7 +30,9 @@ class Entry:
     size: int
 
     def __str__(self) -> str:
-        return self.kind if self.kind == "local" else f"{self.kind}:{self.size}"
+        if self.kind == "local":
+            return self.kind
+        return f"{self.kind}:{self.size}"
 
 
 @dataclass(frozen=True)
@@ -164,7 +166,8 @@ def _first_row(a: pd.DataFrame, b: pd.DataFrame) -> str | None:
         return f"{len(a)} rows of {', '.join(a)} against {len(b)} rows of {', '.join(b)}"
     columns = [c for c in a if c not in NOT_COMPARED]
     clock = next(c for c in ("time", "round") if c in a)
-    mine, theirs = {c: a[c].tolist() for c in columns}, {c: b[c].tolist() for c in columns}
+    mine = {c: a[c].tolist() for c in columns}
+    theirs = {c: b[c].tolist() for c in columns}
     for row in range(len(a)):
         different = [c for c in columns if repr(mine[c][row]) != repr(theirs[c][row])]  # NaN equals NaN here
         if different:

@@ -67,7 +67,8 @@ def one_peer(topology: Topology) -> WeightSequence:
     i exchanges with the neighbour that differs in bit k. If n is a power of two, both give the exact average after
     log2(n) rounds. The edges of other graphs are divided into matchings, which are used in turn.
     """
-    n, nodes = topology.n, np.arange(topology.n)
+    n = topology.n
+    nodes = np.arange(topology.n)
     turns = math.ceil(math.log2(n))
     ways = [[(nodes + 2**j) % n for j in range(turns)]]
     if n == 2**turns:
@@ -92,7 +93,8 @@ def _half_of(peers: Ints) -> Weights:
     """Return the weights with which every node i averages its value with that of node `peers[i]`."""
     from scipy.sparse import coo_array
 
-    n, nodes = len(peers), np.arange(len(peers))
+    n = len(peers)
+    nodes = np.arange(len(peers))
     where = np.concatenate([nodes, nodes]), np.concatenate([nodes, peers])
     matrix = coo_array((np.full(2 * n, 0.5), where), shape=(n, n)).tocsr()
     return Weights(matrix, matrix)
@@ -102,7 +104,9 @@ def _paired(topology: Topology, used: NDArray[np.bool_], weight: float = 0.5) ->
     """Return the weights `I - weight Lap`, where Lap is the Laplacian of the used edges."""
     from scipy.sparse import coo_array
 
-    n, nodes, (u, v) = topology.n, np.arange(topology.n), topology.edges[used].T
+    n = topology.n
+    nodes = np.arange(topology.n)
+    (u, v) = topology.edges[used].T
     given = np.full(2 * len(u), weight)
     where = np.concatenate([nodes, u, v, u, v]), np.concatenate([nodes, v, u, u, v])
     matrix = coo_array((np.concatenate([np.ones(n), given, -given]), where), shape=(n, n)).tocsr()
@@ -122,11 +126,13 @@ def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.b
 
     On a complete graph, all maximal matchings have the same probability.
     """
-    place, used = rng.permutation(topology.m), np.zeros(topology.m, bool)
+    place = rng.permutation(topology.m)
+    used = np.zeros(topology.m, bool)
     left = np.arange(topology.m)
     # Each pass takes all edges that precede their neighbouring edges. The greedy algorithm would take these, too.
     while len(left):
-        ends, first = topology.edges[left], np.full(topology.n, topology.m)
+        ends = topology.edges[left]
+        first = np.full(topology.n, topology.m)
         np.minimum.at(first, ends, place[left][:, None])
         now = (first[ends] == place[left][:, None]).all(axis=1)
         used[left[now]] = True
@@ -162,7 +168,8 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
     """
     parts = decomposed(topology)
     solved = agree(lambda: _chances(topology, parts, budget))
-    chances, weight = np.array(solved["chances"]), float(solved["weight"])
+    chances = np.array(solved["chances"])
+    weight = float(solved["weight"])
 
     def at(k: int) -> Weights:
         on = draws(k).random(len(parts)) < chances

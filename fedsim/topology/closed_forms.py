@@ -45,7 +45,10 @@ def chi(topology: Topology) -> tuple[float, float] | None:
     if kind in ("ring", "complete", "hypercube"):  # edge-transitive: m R = n - 1
         return 1 / extremes[0], (topology.n - 1) / (2 * topology.m)
     sides = _sides(p)
-    classes = _torus_resistances(sides) if kind == "torus" else _grid_resistances(sides)
+    if kind == "torus":
+        classes = _torus_resistances(sides)
+    else:
+        classes = _grid_resistances(sides)
     if classes is None:
         return None
     return 1 / extremes[0], float(0.5 * max(r.max() for r in classes if r.size))
@@ -63,7 +66,9 @@ def resistances(topology: Topology) -> Vector | None:
 
 def _recipe(topology: Topology) -> tuple[str, dict[str, Any]]:
     """Return the generator and parameters of a connected graph, from its `recipe` or its degrees."""
-    n, m, most = topology.n, topology.m, int(topology.degrees.max(initial=0))
+    n = topology.n
+    m = topology.m
+    most = int(topology.degrees.max(initial=0))
     if topology.recipe:
         return topology.recipe
     if m == n * (n - 1) // 2:
@@ -76,7 +81,9 @@ def _recipe(topology: Topology) -> tuple[str, dict[str, Any]]:
 
 
 def _sides(p: dict[str, Any]) -> tuple[int, ...]:
-    return p["sides"] if "sides" in p else (p["rows"], p["columns"])
+    if "sides" in p:
+        return p["sides"]
+    return (p["rows"], p["columns"])
 
 
 def _factors(kind: str, p: dict[str, Any]) -> list[tuple[str, int]] | None:
@@ -86,7 +93,9 @@ def _factors(kind: str, p: dict[str, Any]) -> list[tuple[str, int]] | None:
     if kind in ("grid", "torus"):
         shape = "path" if kind == "grid" else "ring"
         return [(shape, side) for side in _sides(p)]
-    return [("path", 2)] * p["dim"] if kind == "hypercube" else None
+    if kind == "hypercube":
+        return [("path", 2)] * p["dim"]
+    return None
 
 
 def _eigenvalues(shape: str, size: int) -> Vector:
@@ -126,6 +135,7 @@ def _grid_resistances(sides: Sequence[int]) -> list[Vector] | None:
 
 def _cosines(size: int) -> NDArray[np.float64]:
     """Return the orthonormal eigenvectors of a path as columns, `[size, size]`."""
-    j, k = np.arange(size)[:, None], np.arange(size)[None, :]
+    j = np.arange(size)[:, None]
+    k = np.arange(size)[None, :]
     norm = np.where(k == 0, 1 / size, 2 / size)
     return np.sqrt(norm) * np.cos(np.pi * k * (2 * j + 1) / (2 * size))

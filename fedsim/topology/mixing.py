@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.compressed import decompressed
 from fedsim.components.factory import make
-from fedsim.components.text import Row, decoded, rows
 from fedsim.errors import InputError, did_you_mean
+from fedsim.formats.compressed import decompressed
+from fedsim.formats.text import Row, decoded, rows
 from fedsim.topology import changing
 from fedsim.topology.rates import cache
 from fedsim.topology.rates.schemes import metropolis
@@ -62,9 +62,13 @@ def build_mixing(
     Raises:
         InputError: a key or kind is unknown, or a matrix does not fit the graph.
     """
-    chosen = spec if isinstance(spec, Mixing) else make(Mixing, spec, at=("mixing",))
+    if isinstance(spec, Mixing):
+        chosen = spec
+    else:
+        chosen = make(Mixing, spec, at=("mixing",))
     folder = base or Path.cwd()
-    kind, lazy = chosen.kind or "metropolis", chosen.lazy
+    kind = chosen.kind or "metropolis"
+    lazy = chosen.lazy
     if chosen.file is not None:
         return _given(_read(chosen.file, topology, folder), repr(chosen.file), topology, lazy)
     if chosen.matrix is not None:
@@ -97,13 +101,16 @@ def _of_degrees(topology: Topology, kind: str) -> Weights:
         heard = told = np.full(topology.n, max(heard.max(), told.max()))
 
     def matrix(shares: Vector, owners: NDArray[np.int64]) -> Any:
-        own, nodes = 1 - np.bincount(owners, shares, topology.n), np.arange(topology.n)
+        own = 1 - np.bincount(owners, shares, topology.n)
+        nodes = np.arange(topology.n)
         where = np.concatenate([receivers, nodes]), np.concatenate([senders, nodes])
         return coo_array((np.concatenate([shares, own]), where), shape=(topology.n, topology.n)).tocsr()
 
     average = Weights.of(matrix(1 / (1 + heard[receivers]), receivers))
     split = matrix(1 / (1 + told[senders]), senders)
-    return average if average.W is not None else Weights(average.row, split)
+    if average.W is not None:
+        return average
+    return Weights(average.row, split)
 
 
 def mixing_matrix(topology: Topology, kind: str = "metropolis", lazy: bool = False) -> csr_array:
@@ -178,7 +185,8 @@ def _of_text(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.
     found = matrices.find(file, [cells for _, cells in table], always=True)
     if found is None:
         raise InputError("a row and a column of numbers are needed for each node")
-    values, names = np.nan_to_num(found.values, posinf=0.0), found.names
+    values = np.nan_to_num(found.values, posinf=0.0)
+    names = found.names
     if names is None or names in (tuple(str(place + first) for place in range(len(names))) for first in (0, 1)):
         return values
     number = {name: node for node, name in enumerate(topology.names)}

@@ -58,7 +58,10 @@ class Weights:
         if not (row or column):
             worst = int(off[0].argmax())
             total = float(np.asarray(clean.sum(axis=1)).ravel()[worst])
-            way = "" if abs(clean - clean.T).max() <= TOLERANCE else "not symmetric, and "
+            if abs(clean - clean.T).max() <= TOLERANCE:
+                way = ""
+            else:
+                way = "not symmetric, and "
             raise InputError(f"the matrix is {way}not doubly stochastic: row {worst} sums to {total:.9g}")
         return cls(clean if row else None, clean if column else None)
 
@@ -92,7 +95,9 @@ class Weights:
         from scipy.sparse import csr_array, eye_array
 
         def half(matrix: Any) -> Any:
-            return None if matrix is None else csr_array((matrix + eye_array(matrix.shape[0])) * 0.5)
+            if matrix is None:
+                return None
+            return csr_array((matrix + eye_array(matrix.shape[0])) * 0.5)
 
         row = half(self.row)
         return Weights(row, row if self.W is not None else half(self.column))
@@ -131,7 +136,8 @@ def checked(matrix: Any, topology: Topology) -> Weights:
 
 
 def _refuse_stray_entries(where: str, matrix: Any, topology: Topology) -> None:
-    entries, n = matrix.tocoo(), topology.n
+    entries = matrix.tocoo()
+    n = topology.n
     filled = (entries.row != entries.col) & (entries.data != 0)
     found = entries.col[filled].astype(np.int64) * n + entries.row[filled]  # from and to
     senders, receivers = topology.directions.T
@@ -182,9 +188,18 @@ class WeightSequence:
         estimated if the weights do not repeat or there are more than 500 nodes.
         """
         n = _matrix(self.at(0)).shape[0]
-        exact, period = self.period is not None and n <= EXACT, self.period or 1
-        begin, counted = (0, period) if exact else (50, period * max(1, 50 // period))
-        x, log = np.eye(n) if exact else np.random.default_rng(0).standard_normal((n, 4)), 0.0
+        exact = self.period is not None and n <= EXACT
+        period = self.period or 1
+        if exact:
+            begin, counted = (0, period)
+        else:
+            begin = 50
+            counted = period * max(1, 50 // period)
+        if exact:
+            x = np.eye(n)
+        else:
+            x = np.random.default_rng(0).standard_normal((n, 4))
+        log = 0.0
         x = x - x.mean(axis=0)
         for k in range(begin + counted):
             x = _matrix(self.at(k)) @ x
@@ -192,8 +207,12 @@ class WeightSequence:
             size = float(np.linalg.norm(x))
             if size < 1e-12:
                 return 0.0
-            x, log = x / size, log + (np.log(size) if k >= begin else 0.0)
-        radius = float(np.abs(np.linalg.eigvals(x)).max()) if exact else 1.0
+            x = x / size
+            log = log + (np.log(size) if k >= begin else 0.0)
+        if exact:
+            radius = float(np.abs(np.linalg.eigvals(x)).max())
+        else:
+            radius = 1.0
         return float(np.exp(log / counted)) * radius ** (1 / counted)
 
     @cached_property

@@ -9,7 +9,7 @@ import torch
 from launching import launch, needs_mpi
 
 import fedsim
-from fedsim.components.generators import states
+from fedsim.system.generators import states
 
 OWN = """
 import random

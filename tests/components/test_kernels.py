@@ -10,11 +10,11 @@ from pathlib import Path
 
 from numba.core.caching import Cache, IndexDataCacheFile
 
-from fedsim.components import kernels
+from fedsim.system import kernels
 
 CALLED = "from numba import njit\n\n@njit\ndef called(x):\n    return x + {}\n"
 LIMIT = "LIMIT = {}\n"
-CALLER = """from fedsim.components.kernels import njit
+CALLER = """from fedsim.system.kernels import njit
 from fedsim.of_this_test_called import called
 from fedsim.of_this_test_limit import LIMIT
 

@@ -12,11 +12,11 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.components import compressed
 from fedsim.data.readers.formats import table_columns
 from fedsim.errors import InputError
-from fedsim.files import group_limits
+from fedsim.formats import compressed
 from fedsim.results import clients
+from fedsim.system.memory import group_limits
 from fedsim.topology.rates.files import read_rates, write_rates
 from fedsim.topology.topology import Topology
 

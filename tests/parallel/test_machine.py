@@ -12,9 +12,9 @@ import numba
 import pytest
 import torch
 
-from fedsim.components.kernels import one_at_a_time
 from fedsim.errors import InputError
 from fedsim.parallel.machine import COMPILATION, _forbid_short_products, prepare
+from fedsim.system.kernels import one_at_a_time
 
 PROGRAM = """
 import json

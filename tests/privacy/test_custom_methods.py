@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import fedsim
-from fedsim.tools.audit import audit_run
+from fedsim.tools.audit.audit import audit_run
 
 RECIPES = (Path(__file__).parents[2] / "docs" / "guide" / "recipes.md").read_text()
 MORE = """

@@ -8,8 +8,8 @@ import pytest
 import fedsim
 from fedsim.errors import Diverged
 from fedsim.results.frames import read_frames
-from fedsim.runtime import backlog
-from fedsim.runtime.metrics import Observer
+from fedsim.runtime.observing import backlog
+from fedsim.runtime.observing.metrics import Observer
 
 DATA = {"kind": "breast_cancer", "normalise": "columns", "held_out": 0.25}
 BASE = {

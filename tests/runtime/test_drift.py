@@ -6,7 +6,7 @@ from threads import in_ranks
 
 from fedsim.parallel.layout import Layout
 from fedsim.runtime.build import prepare
-from fedsim.runtime.drift import drift_note
+from fedsim.runtime.observing.drift import drift_note
 from fedsim.runtime.play import observer_of
 from fedsim.scenario.load import load_study
 

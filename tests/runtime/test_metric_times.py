@@ -8,7 +8,7 @@ import pytest
 import fedsim
 from fedsim.cluster.server import ServerEvents
 from fedsim.problems.analytic.compiled import CompiledProblem
-from fedsim.runtime import metric_times
+from fedsim.runtime.observing import metric_times
 
 SECTIONS = {
     "topology": {"kind": "ring", "n": 4},

@@ -22,7 +22,7 @@ from fedsim.privacy.clipping import clipped_sum
 from fedsim.privacy.ledger import FILE
 from fedsim.problems.analytic.shared_curvature import Same, ShiftedRecords
 from fedsim.results.folder import write_facts
-from fedsim.tools.audit import audit
+from fedsim.tools.audit.audit import audit
 
 ALGORITHM = {"kind": "diff2_gd", "eta": 1.0, "restart_period": 5, "clip_grad": 1.0, "clip_diff": 1.0}
 DATA = {"kind": "shared_curvature", "records": 3302, "dim": 5}  # n_p = 1651: nine chunks of 200, the last of 51

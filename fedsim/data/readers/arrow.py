@@ -43,7 +43,10 @@ def named_columns(names: Sequence[str], columns: list[Any]) -> dict[str, NDArray
     for name, left in zip(names, index, strict=True):
         column = columns.pop()
         if not left:
-            arrays[name] = column if isinstance(column, np.ndarray) else _array(column)
+            if isinstance(column, np.ndarray):
+                arrays[name] = column
+            else:
+                arrays[name] = _array(column)
     return arrays
 
 
@@ -67,9 +70,15 @@ def levels_of_text(column: pyarrow.ChunkedArray) -> tuple[list[str], NDArray[np.
     import pyarrow
     from pyarrow import types
 
-    encoded = column if types.is_dictionary(column.type) else column.dictionary_encode()
+    if types.is_dictionary(column.type):
+        encoded = column
+    else:
+        encoded = column.dictionary_encode()
     whole = encoded.unify_dictionaries().combine_chunks()
-    chunks = whole.chunks if isinstance(whole, pyarrow.ChunkedArray) else [whole]
+    if isinstance(whole, pyarrow.ChunkedArray):
+        chunks = whole.chunks
+    else:
+        chunks = [whole]
     if not chunks:
         return [], np.zeros(0, np.int64)
     codes = [(chunk.indices.fill_null(-1) if chunk.null_count else chunk.indices).to_numpy() for chunk in chunks]
@@ -92,7 +101,8 @@ def _array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
     if types.is_null(kind):
         return np.full(len(column), np.nan)
     if types.is_boolean(kind):
-        column, kind = column.cast(pyarrow.int8()), pyarrow.int8()
+        column = column.cast(pyarrow.int8())
+        kind = pyarrow.int8()
     if types.is_integer(kind) and not column.null_count:
         return column.to_numpy().astype(np.uint64 if types.is_uint64(kind) else np.int64, copy=False)
     if types.is_integer(kind) and (pc.max(column).as_py() or 0) > 2**53:  # type: ignore[attr-defined]

@@ -57,7 +57,8 @@ def categories(key: str, values: NDArray[Any], name: str, remedy: str) -> Levels
 
 def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[str]:
     """Return a note if a text column has many categories for its number of records, such as names or dates."""
-    count, records = len(levels), int((codes >= 0).sum())
+    count = len(levels)
+    records = int((codes >= 0).sum())
     if (count >= 4 and 3 * count >= 2 * records) or (count >= 50 and 5 * count >= records):
         return [
             f"data: text column {key!r} has {count} different values in {records} records, and each value becomes an"
@@ -69,18 +70,32 @@ def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[s
 def total_row(columns: Mapping[str, NDArray[Any]]) -> list[str]:
     """Return a note if the last record looks like a row of totals from a spreadsheet."""
     for values in columns.values():
-        last = values[-1] if len(values) > 2 and values.dtype.kind == "O" else None
+        if len(values) > 2 and values.dtype.kind == "O":
+            last = values[-1]
+        else:
+            last = None
         if isinstance(last, str) and TOTAL.fullmatch(last) and np.count_nonzero(values == last) == 1:
             return [f"data: the last record begins with {last!r} and may be a total. If so, delete it from the file"]
     return []
 
 
 def _refuse_other_than_text(key: str, values: NDArray[Any], name: str, remedy: str) -> None:
-    kinds = {} if values.dtype.kind != "O" else dict.fromkeys(map(type, values.tolist()))
+    if values.dtype.kind != "O":
+        kinds = {}
+    else:
+        kinds = dict.fromkeys(map(type, values.tolist()))
     odd = [kind.__name__ for kind in kinds if not issubclass(kind, str | None)]
     if values.dtype.kind != "O" or odd:
-        content = "dates" if values.dtype.kind == "M" else odd[0] if odd else values.dtype
-        way = "Save the file as text in UTF-8 (in Excel: CSV UTF-8)" if content == "bytes" else remedy
+        if values.dtype.kind == "M":
+            content = "dates"
+        elif odd:
+            content = odd[0]
+        else:
+            content = values.dtype
+        if content == "bytes":
+            way = "Save the file as text in UTF-8 (in Excel: CSV UTF-8)"
+        else:
+            way = remedy
         raise InputError(f"data {name!r}: column {key!r} contains {content}, but inputs are numbers or text. {way}")
 
 
@@ -97,7 +112,10 @@ def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], n
     written = max(numbers, key=lambda level: len(re.sub(r"[\d.]", "", level)), default="")
     others = np.flatnonzero((codes >= 0) & ~is_number[codes])
     if not written.isdecimal() or 0 < 10 * len(others) <= len(codes):
-        record = int(others[0]) if len(others) else int(np.argmax(codes == levels.index(written)))
+        if len(others):
+            record = int(others[0])
+        else:
+            record = int(np.argmax(codes == levels.index(written)))
         raise InputError(f"data {name!r}: column {key!r} holds numbers, but {levels[codes[record]]!r} in record"
                          f" {record} is not a number. Correct it, or drop the column")  # fmt: skip
 

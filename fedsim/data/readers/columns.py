@@ -65,14 +65,16 @@ def in_one_pass(
 
     columns: list[Any] = [[] for _ in names]
     joint: dict[int, int] | None = None
-    matrix, stop = np.empty((0, 0)), 0
+    matrix = np.empty((0, 0))
+    stop = 0
     for batch in batches:
         if joint is None:
             numeric = [place for place, field in enumerate(batch.schema) if _is_number(field.type)]
             together = [place for place in numeric if names[place] and names[place] not in apart]
             joint = {place: number for number, place in enumerate(together)}
             matrix = np.empty((records + records // 8 + 1000, len(joint)))
-        begin, stop = stop, stop + len(batch)
+        begin = stop
+        stop = stop + len(batch)
         if stop > len(matrix):
             matrix = np.concatenate([matrix, np.empty((stop, matrix.shape[1]))])
         for place, column in enumerate(batch.columns):
@@ -84,10 +86,14 @@ def in_one_pass(
                     raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
                 columns[place].append(column)
             matrix[begin:stop, joint[place]] = column.to_numpy(zero_copy_only=False)
-    matrix, joint = matrix[:stop], joint or {}
+    matrix = matrix[:stop]
+    joint = joint or {}
     for place, pieces in enumerate(columns):
         complete = place in joint and not (pieces and not any(piece.null_count for piece in pieces))
-        columns[place] = matrix[:, joint[place]] if complete else pyarrow.chunked_array(pieces)
+        if complete:
+            columns[place] = matrix[:, joint[place]]
+        else:
+            columns[place] = pyarrow.chunked_array(pieces)
     return columns, Matrix(tuple(names[place].strip() for place in joint), matrix)
 
 

@@ -9,8 +9,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
 
-from fedsim.components.text import ERRORS, SEPARATOR_LINE, decimal_point, split_row
 from fedsim.errors import InputError, few
+from fedsim.formats.text import ERRORS, SEPARATOR_LINE, decimal_point, split_row
 
 MISSING = ("", "NaN", "nan", "NA", "N/A", "n/a", "null", "NULL", "?", *ERRORS)
 """Cells with these texts count as missing."""
@@ -93,31 +93,42 @@ def layout(
 def _quote(lines: Sequence[str]) -> str:
     """Return the character around quoted cells: a double quote, unless most lines have cells in single quotes."""
     single = sum(bool(re.search(r"(^|[;\t|,])\s*'[^']*'\s*($|[;\t|,])", line)) for line in lines)
-    return "'" if 2 * single >= len(lines) and not any('"' in line for line in lines) else '"'
+    if 2 * single >= len(lines) and not any('"' in line for line in lines):
+        return "'"
+    return '"'
 
 
 def _separator(lines: Sequence[str], quote: str) -> str:
     """Return the separator: a character that occurs equally often in most lines, or a blank."""
     outside = [re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines]
-    shares, fitting = dict[str, float](), dict[str, int]()
+    shares = dict[str, float]()
+    fitting = dict[str, int]()
     for mark in MARKS:
         counts = Counter(line.count(mark) for line in outside)
         present = sum(count for number, count in counts.items() if number)
         often, times = max(((count, number) for number, count in counts.items() if number), default=(0, 0))
         # The first line decides between equally good candidates, because column names rarely contain separators.
-        shares[mark] = (often + (outside[0].count(mark) == times)) / len(lines) if 2 * present >= len(lines) else 0.0
+        if 2 * present >= len(lines):
+            shares[mark] = (often + (outside[0].count(mark) == times)) / len(lines)
+        else:
+            shares[mark] = 0.0
         fitting[mark] = sum(line.count(mark) == times for line in outside[:2])
     best = max(shares.values())
     # A mark within the text of every record, as in `A|B`, is missing in the line of names.
     chosen = max((mark for mark in MARKS if best and shares[mark] >= 0.9 * best), key=fitting.__getitem__, default="")
-    cells = [cell for line in outside for cell in line.split(chosen)] if chosen == "\t" else []
+    if chosen == "\t":
+        cells = [cell for line in outside for cell in line.split(chosen)]
+    else:
+        cells = []
     several = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
     if chosen and 2 * several < len(lines):
         return chosen
     words = Counter(len(line.split()) for line in outside)
     width = max(words, key=words.__getitem__)
     several = width > 1 and len(outside[0].split()) > 1
-    return " " if several and 10 * words[width] >= 9 * (len(lines) - 1) else ","
+    if several and 10 * words[width] >= 9 * (len(lines) - 1):
+        return " "
+    return ","
 
 
 def _rows(lines: Sequence[str], separator: str, quote: str, whole: bool) -> tuple[list[int], list[list[str]]]:
@@ -126,14 +137,17 @@ def _rows(lines: Sequence[str], separator: str, quote: str, whole: bool) -> tupl
         rows = [split_row("", line, None) if line.strip() else [] for line in lines[:ROWS]]
         return list(range(len(rows) + 1)), rows
     reader = csv.reader(lines, delimiter=separator, quotechar=quote, skipinitialspace=True)
-    ends, rows = [0], list[list[str]]()
+    ends = [0]
+    rows = list[list[str]]()
     for row in reader:
         ends.append(reader.line_num)
         rows.append([cell.strip() for cell in row])
         if len(rows) == ROWS:
             return ends, rows
     # If the text is only the beginning of the file, its last row may end inside a quoted cell.
-    return (ends, rows) if whole or len(rows) < 3 else (ends[:-1], rows[:-1])
+    if whole or len(rows) < 3:
+        return (ends, rows)
+    return (ends[:-1], rows[:-1])
 
 
 def _names(
@@ -141,7 +155,8 @@ def _names(
 ) -> tuple[tuple[str, ...], int]:
     """Return the names of the columns, and the index of the first record."""
     below = [row for row in rows[top + 1 :] if len(row) == len(rows[top]) and any(row)]
-    first, width = rows[top], len(rows[top])
+    first = rows[top]
+    width = len(rows[top])
     numbers = tuple(map(str, range(width)))
     shorter = next((row for row in reversed(rows[:top]) if any(row)), [])
     is_record = _is_record(first, below)
@@ -159,7 +174,10 @@ def _names(
         # Names can look like a record, such as wavelengths, or letters that are also categories.
         is_record = False
     if header is None and is_record is None:
-        is_record = None if label.isdecimal() == (label in first) else label not in first
+        if label.isdecimal() == (label in first):
+            is_record = None
+        else:
+            is_record = label not in first
         if is_record is None:
             raise InputError(
                 f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"

@@ -19,13 +19,13 @@ import pyarrow.compute as pc
 import pyarrow.csv
 from numpy.typing import NDArray
 
-from fedsim.components.compressed import opened
-from fedsim.components.text import UTF16, utf8
 from fedsim.data.missing import missing_cells
 from fedsim.data.readers.arrow import levels_of_text, named_columns
 from fedsim.data.readers.columns import Columns, Matrix, in_one_pass
 from fedsim.data.readers.csv_layout import MISSING, Layout, layout
 from fedsim.errors import InputError, quoted
+from fedsim.formats.compressed import opened
+from fedsim.formats.text import UTF16, utf8
 
 FIRST = 1 << 16
 """Number of bytes that are read to detect the layout. More bytes are read if the lines are long."""
@@ -196,7 +196,9 @@ def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[...,
 
 def _source(file: BinaryIO) -> Any:
     """Return the form of the file that pyarrow reads fastest."""
-    return pyarrow.OSFile(str(file.name)) if isinstance(file, io.BufferedReader) else file
+    if not isinstance(file, io.BufferedReader):
+        return file
+    return pyarrow.OSFile(str(file.name))
 
 
 def _contains(file: BinaryIO, quote: bytes) -> bool:
@@ -212,7 +214,9 @@ def _contains(file: BinaryIO, quote: bytes) -> bool:
 
 def _lasting(kind: pyarrow.DataType) -> pyarrow.DataType:
     """Return the type with which to read a whole column, given its type at the beginning of the file."""
-    return pyarrow.dictionary(pyarrow.int32(), pyarrow.string()) if pyarrow.types.is_string(kind) else kind
+    if not pyarrow.types.is_string(kind):
+        return kind
+    return pyarrow.dictionary(pyarrow.int32(), pyarrow.string())
 
 
 def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]]:
@@ -236,7 +240,8 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
 
 def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[str, NDArray[Any]]:
     """Return the columns without the empty rows, and the empty columns without a name, that spreadsheets add."""
-    names, kept = [name.strip() for name in form.names], list[int]()
+    names = [name.strip() for name in form.names]
+    kept = list[int]()
     for place, column in enumerate(columns):
         if isinstance(column, pyarrow.ChunkedArray):
             if not names[place] and column.null_count == len(column):
@@ -249,7 +254,10 @@ def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[st
     arrays = named_columns([names[place] for place in kept], [columns[place] for place in kept])
     empty: NDArray[np.bool_] | None = None
     for values in arrays.values():
-        absent = np.isnan(values) if values.dtype.kind == "f" else missing_cells(values)
+        if values.dtype.kind == "f":
+            absent = np.isnan(values)
+        else:
+            absent = missing_cells(values)
         empty = absent if empty is None else empty & absent
         if not empty.any():
             return arrays if matrix is None else Columns(arrays, matrix)
@@ -265,13 +273,17 @@ def _plain(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
     if texts and len(numbers) == len(texts) and not all(map(np.isnan, numbers)):  # type: ignore[arg-type]
         values = np.append(np.array(numbers, np.float64), np.nan)[codes]
         whole = all(re.fullmatch(r"[-+−]?\d{1,15}", text) for text in texts if text not in MISSING)
-        return values.astype(np.int64) if whole and not np.isnan(values).any() else values
+        if whole and not np.isnan(values).any():
+            return values.astype(np.int64)
+        return values
     # Cells with the same text share one object.
     return np.array([*(None if text in MISSING else text for text in texts), None], dtype=object)[codes]
 
 
 def _trimmed(text: str) -> str:
-    return text.strip() if text.isascii() else unicodedata.normalize("NFC", text).strip()
+    if text.isascii():
+        return text.strip()
+    return unicodedata.normalize("NFC", text).strip()
 
 
 def _number(text: str, point: str) -> float | None:
@@ -291,7 +303,9 @@ def _number(text: str, point: str) -> float | None:
     if re.fullmatch(r"[-+]?[1-9]\d{0,2}([\u00a0\u202f\u2009]\d{3})+(\.\d+)?", plain):
         # Spreadsheets put these spaces between thousands. Codes, such as phone numbers, have ordinary ones.
         plain = "".join(plain.split())
-    return float(plain) if re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", plain) else None
+    if not re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", plain):
+        return None
+    return float(plain)
 
 
 def _reason(error: Exception) -> str:

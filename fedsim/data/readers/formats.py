@@ -15,11 +15,11 @@ import pyarrow
 import pyarrow.json
 from numpy.typing import NDArray
 
-from fedsim.components.compressed import ENDINGS, opened
-from fedsim.components.spreadsheets import first_sheet
 from fedsim.data.readers.arrow import arrow_columns, frame_columns
 from fedsim.data.readers.csv_table import csv_columns
 from fedsim.errors import InputError
+from fedsim.formats.compressed import ENDINGS, opened
+from fedsim.formats.spreadsheets import first_sheet
 
 Columns = dict[str, NDArray[Any]]
 
@@ -79,7 +79,11 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
     if ending in CONVERSIONS:
         # The name stands inside quotes of the shell and of another language, where no escaping suits all of them.
         is_plain = re.fullmatch(r"\w[\w .,+()-]*", path.name)
-        file, advice = (path, "Convert it") if is_plain else (Path(f"table{ending}"), f"Name it table{ending}, and run")
+        if is_plain:
+            file, advice = (path, "Convert it")
+        else:
+            file = Path(f"table{ending}")
+            advice = f"Name it table{ending}, and run"
         command = CONVERSIONS[ending].format(file=file.name, stem=file.stem)
         raise InputError(f"{where}: fedsim does not read {ending} files. {advice}:\n  {command}")
     if ending in (".npz", ".svm", ".libsvm", ".svmlight"):
@@ -142,7 +146,10 @@ def _frame(path: Path, where: str, function: str, arguments: dict[str, Any]) -> 
         return read(path, **arguments)
     except ImportError as error:
         package = re.search(r"['`](?:Import )?(\w+)['`]", str(error))
-        name = package[1] if package else "the package that pandas names"
+        if package:
+            name = package[1]
+        else:
+            name = "the package that pandas names"
         raise InputError(f"{where}: pandas needs {name} to read this format. Run `pip install {name}`, or save the"
                          " table as CSV (of Excel: CSV UTF-8).") from None  # fmt: skip
     except (ValueError, OSError, KeyError, TypeError, AttributeError, UnicodeError) as error:
@@ -163,7 +170,8 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
             names, numbered = None, False
             if isinstance(content, dict) and isinstance(content.get("data"), list):
                 numbered = "schema" in content
-                names, content = content.get("columns"), content["data"]
+                names = content.get("columns")
+                content = content["data"]
             frame = pd.DataFrame(content, columns=names).rename(columns=str)
             if numbered and "index" in frame and list(frame["index"]) == list(range(len(frame))):
                 # With `orient="table"`, pandas also saves the row numbers.
@@ -196,9 +204,10 @@ def _of_arff(path: Path, where: str) -> Columns:
     """Return the columns of an ARFF file, the format of Weka and OpenML. Nominal attributes become text."""
     with opened(path, where) as file:
         text = file.read().decode("utf-8-sig", "replace")
-    head, _, body = (
-        re.split(r"(?im)^(\s*@data.*)$", text, maxsplit=1) if re.search(r"(?im)^\s*@data", text) else ("",) * 3
-    )
+    if re.search(r"(?im)^\s*@data", text):
+        head, _, body = re.split(r"(?im)^(\s*@data.*)$", text, maxsplit=1)
+    else:
+        head, _, body = ("",) * 3
     attributes = [match.groups() for line in head.splitlines() if (match := ATTRIBUTE.match(line.strip()))]
     rows = [line for line in body.splitlines() if line.strip() and not line.lstrip().startswith("%")]
     if not attributes or not rows:
@@ -209,11 +218,13 @@ def _of_arff(path: Path, where: str) -> Columns:
         raise InputError(f"{where}: the records have weights in braces, which fedsim does not use. Remove them.")
     places = [f"column {place}" for place in range(len(attributes))]
     content = "\n".join([",".join(places), *rows]).encode()
-    read, columns = csv_columns(content, name=where, header=True, quote="'" if '"' not in body else '"'), Columns()
+    read = csv_columns(content, name=where, header=True, quote="'" if '"' not in body else '"')
+    columns = Columns()
     if any(place not in read for place in places):
         raise InputError(f"{where}: it has {len(places)} attributes, but other numbers of values. Correct the file.")
     for place, (quoted_name, kind) in zip(places, attributes, strict=True):
-        name, values = quoted_name.strip("'\"").replace("\\'", "'"), read[place]
+        name = quoted_name.strip("'\"").replace("\\'", "'")
+        values = read[place]
         if kind.startswith("{") and values.dtype.kind in "fiu":
             levels = {_number(level): level for level in re.findall(r"[-+.\w]+", kind)}
             values = np.array([None if np.isnan(v) else levels.get(float(v), f"{v:g}") for v in values], dtype=object)
@@ -224,6 +235,8 @@ def _of_arff(path: Path, where: str) -> Columns:
 def _number(level: str) -> float | None:
     """Return the number as which the CSV reader reads a nominal value, or None for text."""
     try:
-        return {"true": 1.0, "false": 0.0}[level.lower()] if level.isalpha() else float(level)
+        if not level.isalpha():
+            return float(level)
+        return {"true": 1.0, "false": 0.0}[level.lower()]
     except (KeyError, ValueError):
         return None

@@ -13,13 +13,14 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
 from fedsim.engine.streams import pair, purpose
+from fedsim.system.kernels import njit
 
 Ints = NDArray[np.int64]
 Reals = NDArray[np.float64]
 
-NODE_CLOCK, EDGE_CLOCK = purpose("node clock"), purpose("edge clock")
+NODE_CLOCK = purpose("node clock")
+EDGE_CLOCK = purpose("edge clock")
 NO_PEER, REMOTE = -1, -2
 """`NO_PEER` replaces the second row of an event if it is a gradient, and `REMOTE` a row that is on another rank."""
 LEAST_WINDOW = 65_536
@@ -91,10 +92,15 @@ class Clocks:
         self._u = np.concatenate([nodes, ends[edges, 0]])
         self._v = np.concatenate([np.zeros(len(nodes), np.int64), ends[edges, 1]])
         self._mean = np.concatenate([1.0 / own[nodes], 1.0 / rates[edges]])
-        self._edge, self._edges = edges, len(rates)
+        self._edge = edges
+        self._edges = len(rates)
         self._row = row
         self._total = float(own[nodes].sum() + rates[edges].sum())
-        everybody, ticks = (len(row), float(own.sum())) if node_clocks else (0, 0.0)
+        if node_clocks:
+            everybody = len(row)
+            ticks = float(own.sum())
+        else:
+            everybody, ticks = (0, 0.0)
         self._window = max(LEAST_WINDOW, everybody + np.count_nonzero(rates > 0.0)), ticks + float(rates.sum())
         self.count = np.full(len(self._u), -1, np.int64)
         self.next = np.zeros(len(self._u))
@@ -121,7 +127,8 @@ class Clocks:
             if used >= 0:
                 break
             # This happens in one of 10^9 windows.
-            (self.next, self.count), capacity = saved, 2 * capacity
+            (self.next, self.count) = saved
+            capacity = 2 * capacity
         time, clock = _sorted(time[:used], clock[:used], self.now, end)
         self.now = max(self.now, end)
         at_node = clock < self._nodes
@@ -131,7 +138,8 @@ class Clocks:
 
     def _ticks_until(self, end: float, capacity: int) -> tuple[int, Reals, Ints]:
         """Advance the clocks, and return the number, the times and the clocks of their ticks. See `_ticks`."""
-        time, clock = np.empty(capacity), np.empty(capacity, np.int64)
+        time = np.empty(capacity)
+        clock = np.empty(capacity, np.int64)
         state = self._u, self._v, self._mean, self.next, self.count
         return _ticks(self._seed, self._nodes, *state, float(end), time, clock), time, clock
 
@@ -141,7 +149,8 @@ class Clocks:
         `node_next` and `node_count` are `[rows]`. `edge_next` and `edge_count` are `[m]`, with 0 for edges of other
         ranks.
         """
-        nodes, edges = slice(None, self._nodes), slice(self._nodes, None)
+        nodes = slice(None, self._nodes)
+        edges = slice(self._nodes, None)
         saved = {"clock_now": np.array(self.now)}
         for name, values in (("next", self.next), ("count", self.count)):
             saved[f"node_{name}"] = np.zeros(int((self._row >= 0).sum()), values.dtype)
@@ -152,7 +161,8 @@ class Clocks:
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
         """Restore the state that `save` returned."""
-        nodes, edges = slice(None, self._nodes), slice(self._nodes, None)
+        nodes = slice(None, self._nodes)
+        edges = slice(self._nodes, None)
         for name, values in (("next", self.next), ("count", self.count)):
             values[nodes] = saved[f"node_{name}"][self._row[self._u[nodes]]]
             values[edges] = saved[f"edge_{name}"][self._edge]
@@ -180,7 +190,8 @@ def _ticks(seed, nodes, u, v, mean, following, count, end, time, clock_of):  # p
             if count[clock] >= 0:
                 if used == len(time):
                     return -1
-                time[used], clock_of[used] = following[clock], clock
+                time[used] = following[clock]
+                clock_of[used] = clock
                 used += 1
             count[clock] += 1
             following[clock] += _gap(seed, nodes, u, v, mean, clock, count[clock])
@@ -213,10 +224,15 @@ def _sort(time, clock, start, end) -> None:  # pragma: no cover - compiled
         bucket = min(int((times[i] - start) * scale), n - 1)
         place = offset[bucket]
         offset[bucket] += 1
-        time[place], clock[place] = times[i], clocks[i]
+        time[place] = times[i]
+        clock[place] = clocks[i]
     for i in range(1, n):
-        t, c, j = time[i], clock[i], i - 1
+        t = time[i]
+        c = clock[i]
+        j = i - 1
         while j >= 0 and (time[j] > t or (time[j] == t and clock[j] > c)):
-            time[j + 1], clock[j + 1] = time[j], clock[j]
+            time[j + 1] = time[j]
+            clock[j + 1] = clock[j]
             j -= 1
-        time[j + 1], clock[j + 1] = t, c
+        time[j + 1] = t
+        clock[j + 1] = c

@@ -60,14 +60,18 @@ class CrossRankExchanges:
     """
 
     def __init__(self, hand: LocalExecutor, layout: Layout, ends: Ints, dim: int, dtype: np.dtype) -> None:
-        self._hand, self._layout, self._dim, self._dtype = hand, layout, dim, dtype
+        self._hand = hand
+        self._layout = layout
+        self._dim = dim
+        self._dtype = dtype
         self._owner = layout.owner(layout.topology.position[ends])
         self._inbox = Inbox(np.zeros((0, dim), dtype), np.zeros(0, np.int64))
         self._unused = np.zeros(0, np.int64)
 
     def play(self, batch: Batch) -> int:
         """Run a batch, and return the place of the first event with a value that is not finite, or -1."""
-        left, bad = np.arange(len(batch.time)), len(batch.time)
+        left = np.arange(len(batch.time))
+        bad = len(batch.time)
         self._open(batch)
         while len(left) or self._peers:
             left, worst = self._hand.step(batch, left)
@@ -134,7 +138,8 @@ class CrossRankExchanges:
     def _unpack(self, peer: int, body: NDArray[np.uint8], count: int) -> None:
         if len(self._unused) < count:
             self._grow(count)
-        slots, self._unused = self._unused[:count], self._unused[count:]
+        slots = self._unused[:count]
+        self._unused = self._unused[count:]
         self._slot[self._of[peer][body[: 8 * count].view(np.int64)]] = slots
         self._inbox.depth[slots] = body[8 * count : 16 * count].view(np.int64)
         self._inbox.message[slots] = body[16 * count :].view(self._dtype).reshape(count, self._dim)

@@ -28,7 +28,7 @@ from numba import types
 from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
-from fedsim.components.kernels import njit
+from fedsim.system.kernels import njit
 
 Matrix = NDArray[np.float64]
 Space = tuple[Any, Any, Any]  # of numpy's complex longdouble: it brings no types
@@ -61,7 +61,8 @@ class FlowTable(NamedTuple):
 
     def pack(self) -> CompiledFlow:
         """Return the table for compiled code. Without modes, the numbers end with three matrices of working memory."""
-        k, groups = len(self.scale), len(self.powers)
+        k = len(self.scale)
+        groups = len(self.powers)
         if groups:
             numbers = self.exponents.ravel(), self.modes
         else:
@@ -143,7 +144,8 @@ def _difference(table: FlowTable, reference: FlowTable) -> float:
     """Return max |E - E_ref| / max(1, |E_ref|) in balanced coordinates over the checked times."""
     worst = 0.0
     weight = reference.scale[None, :] / reference.scale[:, None]
-    by_modes, by_squaring = table.pack(), reference.pack()
+    by_modes = table.pack()
+    by_squaring = reference.pack()
     for t in _CHECKED_TIMES:
         exact = _evaluate(by_squaring, t) * weight
         found = _evaluate(by_modes, t) * weight
@@ -169,7 +171,9 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
 
     None: the clusters cannot be told apart.
     """
-    exponents, powers, modes = [], [], []
+    exponents = []
+    powers = []
+    modes = []
     eigenvalues = np.linalg.eigvals(squaring.balanced).astype(np.complex128)
     weight = np.where(pattern, squaring.scale[:, None] / squaring.scale[None, :], 0.0)
     clusters = _clusters(eigenvalues, tolerance)
@@ -182,7 +186,10 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
         if centre.imag < 0.0:
             continue
         mean = complex(np.trace(block) / len(members))
-        centre = 0j if centre == 0j else complex(mean.real, mean.imag if centre.imag else 0.0)
+        if centre == 0j:
+            centre = 0j
+        else:
+            centre = complex(mean.real, mean.imag if centre.imag else 0.0)
         terms = _terms(left, right, block, centre, float(np.abs(eigenvalues).max()))
         exponents.append((centre.real, centre.imag))
         powers.append(len(terms))
@@ -202,7 +209,8 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
 def _clusters(eigenvalues: NDArray[np.complex128], tolerance: float) -> list[tuple[complex, list[int]]]:
     """Return (centre, members) of eigenvalues closer than the tolerance; on the real axis with a real centre."""
     reach = tolerance * float(np.abs(eigenvalues).max())
-    left, clusters = set(range(len(eigenvalues))), []
+    left = set(range(len(eigenvalues)))
+    clusters = []
     while left:
         members = [left.pop()]
         for member in members:
@@ -227,13 +235,16 @@ def _invariant_spaces(balanced: Matrix, eigenvalues: NDArray[np.complex128], clu
 
     lefts, rights = [], []
     for members in clusters:
-        others, inside = np.delete(eigenvalues, members), eigenvalues[members]
+        others = np.delete(eigenvalues, members)
+        inside = eigenvalues[members]
 
         def belongs(x: complex, others=others, inside=inside) -> bool:
             return len(others) == 0 or np.abs(inside - x).min() < np.abs(others - x).min()
 
         upper, basis, size = schur(balanced.astype(complex), output="complex", sort=belongs)  # pyright: ignore
-        block, rest, coupling = upper[:size, :size], upper[size:, size:], upper[:size, size:]
+        block = upper[:size, :size]
+        rest = upper[size:, size:]
+        coupling = upper[:size, size:]
         if size != len(members):
             raise np.linalg.LinAlgError("clusters overlap")
         if 0 < size < len(upper):
@@ -251,8 +262,10 @@ def _refined(balanced: Matrix, left: Any, right: Any, places: list[slice]) -> Sp
     """Return bases with `right left = 1` and `right A left` free of what couples two clusters, to extended digits."""
     from scipy.linalg import solve_sylvester
 
-    matrix, one = balanced.astype(np.clongdouble), np.eye(len(balanced))
-    left, right = left.astype(np.clongdouble), right.astype(np.clongdouble)
+    matrix = balanced.astype(np.clongdouble)
+    one = np.eye(len(balanced))
+    left = left.astype(np.clongdouble)
+    right = right.astype(np.clongdouble)
     for _ in range(2):
         for _ in range(2):
             right = right @ (2 * one - left @ right)
@@ -263,14 +276,16 @@ def _refined(balanced: Matrix, left: Any, right: Any, places: list[slice]) -> Sp
             if not all(np.isfinite(part).all() for part in blocks):
                 return left, right, whole
             turn[a, b] = solve_sylvester(*blocks)
-        left, right = left @ (one + turn), (one - turn) @ right
+        left = left @ (one + turn)
+        right = (one - turn) @ right
     return left, right, right @ matrix @ left
 
 
 def _terms(left: Any, right: Any, block: Any, centre: complex, largest: float) -> list[Any]:
     """Return `(A - centre)^j P / j!` for j = 0, 1, ... with P the spectral projector of one cluster."""
     one = np.eye(len(block))
-    terms, power = [left @ right], one
+    terms = [left @ right]
+    power = one
     unit = max(largest, np.finfo(float).tiny)
     for j in range(1, len(block)):
         power = power @ (block - centre * one) / j
@@ -299,11 +314,19 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
         out[_u(at) + _u(i)] = 0.0
     m = 2 * groups
     for group in range(groups):
-        real, imaginary = numbers[2 * group], numbers[2 * group + 1]
+        real = numbers[2 * group]
+        imaginary = numbers[2 * group + 1]
         less = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real part * t) - 1
-        whole, half = 1.0 + less, imaginary * t / 2.0
-        sine, cosine = (math.sin(half), math.cos(half)) if half != 0.0 else (0.0, 1.0)
-        first, second = less - 2.0 * sine * sine * whole, 2.0 * sine * cosine * whole  # exp(.) cos - 1, exp(.) sin
+        whole = 1.0 + less
+        half = imaginary * t / 2.0
+        if half != 0.0:
+            sine = math.sin(half)
+            cosine = math.cos(half)
+        else:
+            sine, cosine = (0.0, 1.0)
+        # These are exp(.) cos - 1 and exp(.) sin.
+        first = less - 2.0 * sine * sine * whole
+        second = 2.0 * sine * cosine * whole
         for _ in range(sizes[2 + group]):
             if imaginary == 0.0:
                 add(out, at, less, numbers, m, size)
@@ -313,7 +336,9 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
                 add(out, at, second, numbers, m + size, size)
                 m += 2 * size
             whole *= t
-            less, first, second = whole, whole * (cosine * cosine - sine * sine), second * t
+            less = whole
+            first = whole * (cosine * cosine - sine * sine)
+            second = second * t
     for i in range(k):
         out[_u(at) + _u(i * k + i)] += 1.0  # the sum of the projectors, which every first power left out
 
@@ -332,14 +357,18 @@ def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
     balanced = np.int64(0)
     scale = balanced + k * k
     step = scale + k
-    f, product = step + k * k, step + 2 * k * k
+    f = step + k * k
+    product = step + 2 * k * k
     norm = 0.0
     for i in range(k):
         row = 0.0
         for j in range(k):
             row += abs(numbers[balanced + i * k + j] * t)
         norm = max(norm, row)
-    doublings = max(0, math.ceil(math.log2(2.0 * norm))) if norm > 0.0 else 0
+    if norm > 0.0:
+        doublings = max(0, math.ceil(math.log2(2.0 * norm)))
+    else:
+        doublings = 0
     _combine(numbers, k, step, t / 2.0**doublings, balanced, 0.0, balanced)
     _combine(numbers, k, f, 1.0 / _TERMS, step, 0.0, step)
     for term in range(_TERMS - 1, 0, -1):  # Horner: X/1 (1 + X/2 (1 + X/3 (...)))
@@ -372,7 +401,8 @@ def _times(numbers, k, a, b, out):  # pragma: no cover - compiled
             numbers[out + i * k + j] = total
 
 
-_vector, _counts = types.Array(types.float64, 1, "C"), types.Array(types.int64, 1, "C")
+_vector = types.Array(types.float64, 1, "C")
+_counts = types.Array(types.int64, 1, "C")
 _SIGNATURE = types.void(_counts, _vector, types.float64, _vector, types.int64)
 _flow_at = function_at(_SIGNATURE)
 

@@ -43,9 +43,16 @@ class RowGradients:
         counts: Counts,
         compiled: CompiledObjective | None,
     ) -> None:
-        self._problem, self._nodes, self._sampling = problem, nodes, sampling
-        self._streams, self._counts, self._compiled = Streams(seed), counts, compiled
-        initial = torch.empty(0) if problem.initial_buffers is None else problem.initial_buffers
+        self._problem = problem
+        self._nodes = nodes
+        self._sampling = sampling
+        self._streams = Streams(seed)
+        self._counts = counts
+        self._compiled = compiled
+        if problem.initial_buffers is None:
+            initial = torch.empty(0)
+        else:
+            initial = problem.initial_buffers
         self.buffers = initial.repeat(len(nodes), 1)
         if compiled is not None:
             self._scratch = np.zeros(max(compiled.scratch, 1))
@@ -56,7 +63,10 @@ class RowGradients:
         if self._compiled is None:
             return self._gradient(rows, x, batch, draws)
         self._counts.gradients += len(rows)
-        self._counts.samples += int(self._problem.records[self._nodes[rows]].sum()) if batch is None else batch.records
+        if batch is None:
+            self._counts.samples += int(self._problem.records[self._nodes[rows]].sum())
+        else:
+            self._counts.samples += batch.records
         out = torch.empty_like(x)
         for place, row in enumerate(rows):
             self._one(int(row), x[place].numpy(), batch, place, out[place].numpy())
@@ -74,7 +84,8 @@ class RowGradients:
         oracle = self._oracle(rows)
         if not self._problem.trains:
             return oracle.gradient(x, batch)
-        oracle.numbers, oracle.buffers = draws, self.buffers[rows]
+        oracle.numbers = draws
+        oracle.buffers = self.buffers[rows]
         gradient = oracle.gradient(x, batch)
         self.buffers[rows] = oracle.buffers
         return gradient
@@ -106,8 +117,18 @@ class RowGradients:
 
     def _one(self, row: int, x: NDArray, batch: Minibatch | None, place: int, out: NDArray) -> None:
         assert self._compiled is not None
-        used = 0 if batch is None else max(int(np.count_nonzero(batch.weights[place])), 1)
-        indices = np.empty(0, np.int64) if batch is None else batch.indices[place, :used]
-        weights = np.empty(0) if batch is None else batch.weights[place, :used]
-        reals, ints = self._compiled.reals, self._compiled.ints
+        if batch is None:
+            used = 0
+        else:
+            used = max(int(np.count_nonzero(batch.weights[place])), 1)
+        if batch is None:
+            indices = np.empty(0, np.int64)
+        else:
+            indices = batch.indices[place, :used]
+        if batch is None:
+            weights = np.empty(0)
+        else:
+            weights = batch.weights[place, :used]
+        reals = self._compiled.reals
+        ints = self._compiled.ints
         self._compiled.gradient(row, x, indices, weights, reals, ints, self._scratch, out)

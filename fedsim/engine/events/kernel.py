@@ -31,10 +31,10 @@ from numba import typeof, types
 from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
-from fedsim.components.kernels import njit, one_at_a_time
 from fedsim.engine.events.flow import CompiledFlow, add, lean, write_flow
 from fedsim.engine.sampling import KINDS, draw_batch, width
 from fedsim.parallel.machine import COMPILATION
+from fedsim.system.kernels import njit, one_at_a_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -53,7 +53,8 @@ _u = np.uint64
 # numba has a type for every constant such as 0 or True, and would compile functions again for each of them.
 FIRST, ALWAYS = np.int64(0), np.bool_(True)
 
-_reals, _ints = types.Array(types.float64, 1, "C"), types.Array(types.int64, 1, "C")
+_reals = types.Array(types.float64, 1, "C")
+_ints = types.Array(types.int64, 1, "C")
 GRADIENT = types.FunctionType(types.void(types.int64, _reals, _ints, _reals, _reals, _ints, _reals, _reals))
 """Signature of a compiled gradient; see `fedsim.api.problem.CompiledObjective`."""
 _integer = types.int64
@@ -155,7 +156,8 @@ def scratch(v: NDArray) -> Scratch:
 
 def table(dynamics: Dynamics, flow: Flow, travels: int) -> Table:
     """Return the arrays of a table of coefficients. Nodes exchange only the first `travels` coordinates."""
-    nothing, k = np.zeros(0), dynamics.k
+    nothing = np.zeros(0)
+    k = dynamics.k
     return Table(
         flow.still,
         flow.compiled,
@@ -287,7 +289,12 @@ def _three(out, to, s, p, a, q, b, r, d, size):  # pragma: no cover - compiled
 
 @lean
 def _six(out, to, s, p, step, m, row, size):  # pragma: no cover - compiled
-    a, b, d, e, f, g = m[row], m[row + 1], m[row + 2], m[row + 3], m[row + 4], m[row + 5]
+    a = m[row]
+    b = m[row + 1]
+    d = m[row + 2]
+    e = m[row + 3]
+    f = m[row + 4]
+    g = m[row + 5]
     p, q, r, u, w, x = _u(p), _u(p + step), _u(p + 2 * step), _u(p + 3 * step), _u(p + 4 * step), _u(p + 5 * step)
     for i in range(size):
         c = _u(i)
@@ -297,7 +304,8 @@ def _six(out, to, s, p, step, m, row, size):  # pragma: no cover - compiled
 @lean
 def _combine(out, to, total, v, at, dim, m, row, pattern, a, size):  # pragma: no cover - compiled
     """`out[to + c] = sum_b m[row + b] v[at + b dim + c]` over the columns b of row a of the pattern, ascending."""
-    k, count = len(pattern.counts), pattern.counts[a]
+    k = len(pattern.counts)
+    count = pattern.counts[a]
     first = a * k
     b = pattern.columns[first]
     if k == 6 and count == 6:
@@ -400,19 +408,30 @@ def _write_jump(table, jump, e):  # pragma: no cover - compiled
 def _meet(depth, i, j):  # pragma: no cover - compiled
     """Update the depths of both nodes: an exchange follows all earlier exchanges of either node."""
     steps = max(depth[i], depth[j]) + 1
-    depth[i], depth[j] = steps, steps
+    depth[i] = steps
+    depth[j] = steps
 
 
 @flat
 def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
     """Exchange messages between rows i and j over edge e. Return whether their difference is finite."""
-    k, dim, v, good = len(table.point), len(room.x), state.v, True
-    own, other, m, m_other, jump, flow = room.own, room.other, room.m, room.m_other, room.jump, room.flow
+    k = len(table.point)
+    dim = len(room.x)
+    v = state.v
+    good = True
+    own = room.own
+    other = room.other
+    m = room.m
+    m_other = room.m_other
+    jump = room.jump
+    flow = room.flow
     moves_i = _elapse(state, table, i, t, flow, FIRST)
     moves_j = _elapse(state, table, j, t, flow, k * k)
     _write_jump(table, jump, e)
     for lo in range(0, dim, TILE):
-        size, at_i, at_j = min(TILE, dim - lo), i * k * dim + lo, j * k * dim + lo
+        size = min(TILE, dim - lo)
+        at_i = i * k * dim + lo
+        at_j = j * k * dim + lo
         _times(own, room.total, v, at_i, dim, flow, FIRST, table.pattern, moves_i, size)
         _times(other, room.total, v, at_j, dim, flow, k * k, table.pattern, moves_j, size)
         _weighted(m, FIRST, table.message, own, FIRST, TILE, size)
@@ -429,7 +448,9 @@ def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
 @lean
 def finish_dual_exchange(state, table, room, i, j, e):  # pragma: no cover - compiled
     """Complete an exchange of the dual gradients `room.g` of i and `room.x` of j. Return whether it is finite."""
-    dim, v, jump = len(room.x), state.v, room.jump
+    dim = len(room.x)
+    v = state.v
+    jump = room.jump
     add(room.g, FIRST, -1.0, room.x, FIRST, dim)
     _write_jump(table, jump, e)
     for a in range(len(table.point)):
@@ -443,10 +464,13 @@ def finish_dual_exchange(state, table, room, i, j, e):  # pragma: no cover - com
 @flat
 def _combined(state, table, room, i, t, weights, out, to):  # pragma: no cover - compiled
     """Update row i to the time t, and write a weighted sum of its variables to `out[to:]`."""
-    k, dim, v = len(table.point), len(room.x), state.v
+    k = len(table.point)
+    dim = len(room.x)
+    v = state.v
     moves = _elapse(state, table, i, t, room.flow, FIRST)
     for lo in range(0, dim, TILE):
-        size, at = min(TILE, dim - lo), i * k * dim + lo
+        size = min(TILE, dim - lo)
+        at = i * k * dim + lo
         if moves:
             _multiply_part(v, at, dim, room.flow, FIRST, table.pattern, room.own, room.total, size)
         _weighted(out, to + lo, weights, v, at, dim, size)
@@ -484,7 +508,11 @@ def finish_remote_exchange(
         theirs, at: array with the message of the other node, and its first place there.
         depth: depth of the other node.
     """
-    k, dim, jump, m, good = len(table.point), len(room.x), room.jump, room.m, True
+    k = len(table.point)
+    dim = len(room.x)
+    jump = room.jump
+    m = room.m
+    good = True
     _write_jump(table, jump, e)
     for lo in range(0, dim, TILE):
         size = min(TILE, dim - lo)
@@ -506,10 +534,15 @@ def finish_remote_exchange(
 @flat
 def apply(state, table, room, i):  # pragma: no cover - compiled
     """Complete a gradient event with the gradient `room.g`. Return whether the residual is finite."""
-    k, dim, v, g, good = len(table.point), len(room.x), state.v, room.g, True
+    k = len(table.point)
+    dim = len(room.x)
+    v = state.v
+    g = room.g
+    good = True
     part = min(state.gradients[i], len(table.gradient_jump) // k - 1)
     for lo in range(0, dim, TILE):
-        size, at = min(TILE, dim - lo), i * k * dim + lo
+        size = min(TILE, dim - lo)
+        at = i * k * dim + lo
         for a in range(k):
             if table.residual[a] != 0.0:
                 add(g, lo, table.residual[a], v, at + a * dim, size)
@@ -556,7 +589,9 @@ def play(gradient, state, table, room, data, batch):  # pragma: no cover - compi
     """Run events in order. Return the first one with a value that is not finite (or -1), and the number of records."""
     samples = 0
     for event in range(len(batch.time)):
-        i, j, t = batch.a[event], batch.b[event], batch.time[event]
+        i = batch.a[event]
+        j = batch.b[event]
+        t = batch.time[event]
         if j < 0:
             good, cost = gradient_event(gradient, state, table, data, room, i, t)
             samples += cost
@@ -570,7 +605,8 @@ def play(gradient, state, table, room, data, batch):  # pragma: no cover - compi
 @njit(cache=True, error_model="numpy")
 def _outputs(v, last, now, table, weights, out):  # pragma: no cover - compiled
     k = len(weights)
-    flow, row = np.empty(k * k), np.empty(k)
+    flow = np.empty(k * k)
+    row = np.empty(k)
     for i in range(v.shape[0]):
         for a in range(k):
             row[a] = weights[a]

@@ -70,7 +70,9 @@ class PlainHand:
     """The `fedsim.engine.events.cross_rank.LocalExecutor` that runs one event at a time."""
 
     def __init__(self, rules: Rules, gradients: RowGradients, state: State) -> None:
-        self._rules, self._gradients, self._state = rules, gradients, state
+        self._rules = rules
+        self._gradients = gradients
+        self._state = state
         self._away = np.zeros(len(state.v), bool)
         self._sent: dict[int, Reals] = {}
         self._begun: list[int] = []
@@ -93,7 +95,9 @@ class PlainHand:
         return np.array(rest, np.int64), bad
 
     def _play(self, batch: Batch, event: int) -> bool:
-        i, j, t = int(batch.a[event]), int(batch.b[event]), float(batch.time[event])
+        i = int(batch.a[event])
+        j = int(batch.b[event])
+        t = float(batch.time[event])
         with np.errstate(all="ignore"):
             if j == NO_PEER:
                 return _gradient(self._rules, self._gradients, self._state, i, t)
@@ -108,14 +112,18 @@ class PlainHand:
     def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
         events = np.array(self._begun, np.int64)
         rows = np.maximum(batch.a[events], batch.b[events])
-        messages = np.stack([self._sent[row] for row in rows.tolist()]) if len(rows) else np.empty((0, 0))
+        if len(rows):
+            messages = np.stack([self._sent[row] for row in rows.tolist()])
+        else:
+            messages = np.empty((0, 0))
         return events, messages, self._state.depth[rows]
 
     def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
         bad = len(batch.time)
         for event, slot in zip(events.tolist(), slots.tolist(), strict=True):
             row = max(int(batch.a[event]), int(batch.b[event]))
-            own, other = self._sent.pop(row), inbox.message[slot].copy()
+            own = self._sent.pop(row)
+            other = inbox.message[slot].copy()
             with np.errstate(all="ignore"):
                 self._rules.gossip(self._state.v[row], own, other, int(batch.edge[event]))
             self._state.depth[row] = max(self._state.depth[row], inbox.depth[slot]) + 1
@@ -142,7 +150,8 @@ def _gradient(rules: Rules, gradients: RowGradients, state: State, i: int, t: fl
 def _gossip(rules: Rules, state: State, i: int, j: int, edge: int, t: float) -> bool:
     for node in (i, j):
         _elapse(rules, state, node, t)
-    m_i, m_j = rules.message(state.v[i], i), rules.message(state.v[j], j)
+    m_i = rules.message(state.v[i], i)
+    m_j = rules.message(state.v[j], j)
     rules.gossip(state.v[i], m_i, m_j, edge)
     rules.gossip(state.v[j], m_j, m_i, edge)
     state.depth[i] = state.depth[j] = max(state.depth[i], state.depth[j]) + 1
@@ -153,9 +162,15 @@ class TableRules:
     """The rules of a table of coefficients. Every result is rounded to the type of the state when it is stored."""
 
     def __init__(self, table: Dynamics, flow: Flow, gradients: RowGradients, travels: int) -> None:
-        self._t, self._flow, self._gradients, self._travels = table, flow, gradients, travels
+        self._t = table
+        self._flow = flow
+        self._gradients = gradients
+        self._travels = travels
         self._jumps = table.gradient_jump.reshape(-1, table.k)
-        self._maps = None if table.gradient_map is None else table.gradient_map.reshape(-1, table.k, table.k)
+        if table.gradient_map is None:
+            self._maps = None
+        else:
+            self._maps = table.gradient_map.reshape(-1, table.k, table.k)
 
     def flow(self, v: Reals, elapsed: float) -> None:
         """`v <- exp(A elapsed) v`."""
@@ -168,7 +183,8 @@ class TableRules:
 
     def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
         """`e = g + residual . v`; `v <- gradient_map v + gradient_jump (x) e`, with those of the node's count."""
-        e, part = g.copy(), min(count, len(self._jumps) - 1)
+        e = g.copy()
+        part = min(count, len(self._jumps) - 1)
         _add(e, self._t.residual, v)
         if self._maps is not None:
             v[:] = _times(self._maps[part], np.ones((len(v), len(v)), bool), v)
@@ -228,7 +244,8 @@ class FunctionRules:
     """The rules of an algorithm that is defined by functions of rows."""
 
     def __init__(self, algorithm: EventAlgorithm, travels: int) -> None:
-        self._algorithm, self._travels = algorithm, travels
+        self._algorithm = algorithm
+        self._travels = travels
 
     def flow(self, v: Reals, elapsed: float) -> None:
         if elapsed != 0.0:
@@ -253,7 +270,8 @@ class FunctionRules:
 
     def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
         other = np.concatenate([other[: self._travels], own[self._travels :]])
-        sent, received = torch.from_numpy(own[None]), torch.from_numpy(other[None])
+        sent = torch.from_numpy(own[None])
+        received = torch.from_numpy(other[None])
         self._set(v, "gossip", self._algorithm.gossip(self._rows(v), sent, received))
 
     def _rows(self, v: Reals) -> dict[str, torch.Tensor]:

@@ -12,9 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from fedsim.components.kernels import is_saved
 from fedsim.engine.events.clocks import Batch
 from fedsim.parallel.machine import COMPILATION
+from fedsim.system.kernels import is_saved
 
 PATIENCE = 3.0
 """Seconds of simple code after which a run switches. This is about as long as to compile the kernel."""
@@ -36,13 +36,16 @@ class PlainFirst:
     """
 
     def __init__(self, plain: Play, compiled: Callable[[], Play], note: Path) -> None:
-        self._plain, self._make_compiled, self._note = plain, compiled, note
+        self._plain = plain
+        self._make_compiled = compiled
+        self._note = note
         self._compiled: Play | None = None
         self._seconds = 0.0
 
     def __call__(self, batch: Batch) -> int:
         """Run a batch, and return the first event with a value that is not finite, or -1."""
-        begin, end = 0, len(batch.time)
+        begin = 0
+        end = len(batch.time)
         while begin < end and self._compiled is None:
             started = time.perf_counter()
             # Like a compilation, this does not count as running time, so that first runs can be compared with others.

@@ -91,11 +91,20 @@ class Events(Runner):
         self.counts = Counts()
         self.spent: str | None = None
         self._budget = Budget(stop or {}, layout)
-        self._algorithm, self._problem, self._layout, self._x0, self._seed = algorithm, problem, layout, x0, seed
-        self._sampling, self._output, self._ends = sampling, output, setting.edges
+        self._algorithm = algorithm
+        self._problem = problem
+        self._layout = layout
+        self._x0 = x0
+        self._seed = seed
+        self._sampling = sampling
+        self._output = output
+        self._ends = setting.edges
         self._rates = np.asarray(rates, dtype=np.float64)
         self._traffic = np.zeros(len(self._ends))
-        self._table = algorithm.table(setting) if isinstance(algorithm, DynamicsAlgorithm) else None
+        if isinstance(algorithm, DynamicsAlgorithm):
+            self._table = algorithm.table(setting)
+        else:
+            self._table = None
         if self._table is not None and self._table.edge_scale is not None and len(self._table.edge_scale) != len(rates):
             raise InputError(
                 f"Dynamics.edge_scale: got {len(self._table.edge_scale)} values for {len(rates)} edges. Give one each"
@@ -111,17 +120,28 @@ class Events(Runner):
     def _choose(self, wanted: PlayerName) -> None:
         """Choose the player. The choice does not depend on the machine or the number of ranks."""
         sampling.check(self._sampling, self._problem)
-        nodes, kind, dual = self._layout.nodes, self._problem.kind, self._is_dual
+        nodes = self._layout.nodes
+        kind = self._problem.kind
+        dual = self._is_dual
         compiles = not dual and self._problem.dtype == torch.float64
         self._compiled = self._problem.compiled(nodes) if compiles else None
         self._gradients = RowGradients(self._problem, nodes, self._sampling, self._seed, self.counts, self._compiled)
-        best: PlayerName = "plain" if self._table is None else "kernel" if self._compiled is not None else "waves"
+        best: PlayerName
+        if self._table is None:
+            best = "plain"
+        elif self._compiled is not None:
+            best = "kernel"
+        else:
+            best = "waves"
         self.player: PlayerName = best if wanted == "auto" else wanted
         self._may_switch = wanted == "auto"
         if self._table is None and self.player != "plain":
             raise InputError(f"engine.player: {wanted} only supports tables of coefficients (Dynamics). Use plain")
         if self.player == "kernel" and self._compiled is None:
-            why = "dual gradients" if dual else f"problem {kind!r}, which has no compiled gradient"
+            if dual:
+                why = "dual gradients"
+            else:
+                why = f"problem {kind!r}, which has no compiled gradient"
             raise InputError(f"engine.player: kernel does not support {why}. Use waves or auto")
 
     @cached_property
@@ -147,7 +167,8 @@ class Events(Runner):
         """Set clocks and variables to their initial values. The gradients and the mean that this needs are counted."""
         rows = self._layout.rows
         self._clocks = self.clocks()
-        self._now, self._events = 0.0, 0
+        self._now = 0.0
+        self._events = 0
         v = self._start_values()
         depth = np.full(rows, self.counts.exchanges, np.int64)
         self.state = kernel.State(v, np.zeros(rows), np.zeros(rows, np.int64), depth)
@@ -159,11 +180,14 @@ class Events(Runner):
 
     def clocks(self) -> Clocks:
         """Return the clocks of this rank's nodes and edges, at time 0."""
-        here, ticks = np.flatnonzero((self._row[self._ends] >= 0).any(axis=1)), self._node_clocks
+        here = np.flatnonzero((self._row[self._ends] >= 0).any(axis=1))
+        ticks = self._node_clocks
         return Clocks(self._seed, self._layout.nodes, here, self._ends, self._rates, self._row, ticks, self._node_rates)
 
     def _start_values(self) -> NDArray:
-        x0, table, takes = self._x0, self._table, self._start_takes()
+        x0 = self._x0
+        table = self._table
+        takes = self._start_takes()
         gradient = mean = x0.new_zeros((1, x0.shape[1]))
         if takes:
             gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
@@ -171,7 +195,8 @@ class Events(Runner):
             mean = self._mean(gradient)
         if table is None:
             assert isinstance(self._algorithm, EventAlgorithm)
-            given, x0 = {"gradient": gradient, "mean_gradient": mean}, separate(x0)
+            given = {"gradient": gradient, "mean_gradient": mean}
+            x0 = separate(x0)
             first = self._algorithm.start(x0, **{name: given[name] for name in takes})
             plain.refuse_missing(self._algorithm, "start", first)
             return torch.stack([first[name].expand_as(x0) for name in self._algorithm.variables], dim=1).numpy()
@@ -206,13 +231,21 @@ class Events(Runner):
     def _make_player(self) -> Callable[[Batch], int]:
         """Return a function that runs a batch and returns the first event with a non-finite value (-1: none)."""
         if self._layout.size > 1:
-            hand = self._waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._rules())
-            dim, dtype = self._problem.dim, self.state.v.dtype
+            if self.player in ("kernel", "waves"):
+                hand = self._waves()
+            else:
+                hand = plain.PlainHand(*self._rules())
+            dim = self._problem.dim
+            dtype = self.state.v.dtype
             return CrossRankExchanges(hand, self._layout, self._ends, dim, dtype).play
         if self.player == "kernel":
             function = kernel.compiled(kernel.play)
-            return plain_first(function, self._plain, self._kernel) if self._may_switch else self._kernel()
-        return self._waves().play if self.player == "waves" else self._plain()
+            if not self._may_switch:
+                return self._kernel()
+            return plain_first(function, self._plain, self._kernel)
+        if self.player == "waves":
+            return self._waves().play
+        return self._plain()
 
     def _plain(self) -> Callable[[Batch], int]:
         return partial(plain.play, *self._rules())
@@ -227,11 +260,15 @@ class Events(Runner):
     def _arrays(self) -> kernel.Nodes:
         """Return the state and the table for compiled code, with new working memory."""
         assert self._table is not None
-        table, flat = kernel.table(self._table, self._flow, self._travels), self.state.v.reshape(-1)
+        table = kernel.table(self._table, self._flow, self._travels)
+        flat = self.state.v.reshape(-1)
         return kernel.Nodes(self.state._replace(v=flat), table, kernel.scratch(self.state.v))
 
     def _waves(self) -> Waves:
-        compiled = self._compiled_gradient() if self.player == "kernel" else None
+        if self.player == "kernel":
+            compiled = self._compiled_gradient()
+        else:
+            compiled = None
         return Waves(self._arrays(), self._is_dual, self._gradients, self.counts, compiled, self._layout.size > 1)
 
     def _compiled_gradient(self) -> Compiled:
@@ -240,7 +277,8 @@ class Events(Runner):
         return Compiled(self._compiled.gradient, data)
 
     def _kernel(self) -> Callable[[Batch], int]:
-        arrays, (gradient, data) = self._arrays(), self._compiled_gradient()
+        arrays = self._arrays()
+        (gradient, data) = self._compiled_gradient()
 
         def play(batch: Batch) -> int:
             bad, samples = kernel.with_gradient(kernel.play, gradient, *arrays, data, batch)
@@ -278,14 +316,18 @@ class Events(Runner):
 
     def _costs(self, own: Batch, bound: bool = False) -> dict[str, Any]:
         """Return the costs of this rank's events by name of the count, or (`bound`) an upper bound of their sums."""
-        steps, pairs = own.b == NO_PEER, own.b != NO_PEER
+        steps = own.b == NO_PEER
+        pairs = own.b != NO_PEER
         message = self._travels * self.state.v.itemsize
         costs = {name: np.zeros(len(own.time), np.int64) for name in NAMES}
         costs |= {"gradients": steps.astype(np.int64), "dual_gradients": 2 * self._is_dual * pairs}
         costs |= {"communications": pairs.astype(np.int64), "messages": 2 * pairs, "bytes": 2 * message * pairs}
         if "samples" in self._budget.bounds:
             rows = own.a[steps]
-            sizes = self._gradients.most_samples(rows) if bound else self._gradients.samples(rows, self._drawn(rows))
+            if bound:
+                sizes = self._gradients.most_samples(rows)
+            else:
+                sizes = self._gradients.samples(rows, self._drawn(rows))
             costs["samples"][steps] = sizes
         return {name: int(c.sum()) if bound else c for name, c in costs.items()}
 
@@ -328,7 +370,8 @@ class Events(Runner):
                     f"trace: event {event} is an exchange between {pair[0]} and {pair[1]}, which have no edge"
                 )
             edge[event] = number[pair]
-        first, second = self._row[a], np.where(kind == 1, self._row[b], NO_PEER)
+        first = self._row[a]
+        second = np.where(kind == 1, self._row[b], NO_PEER)
         here = (first >= 0) | (second >= 0)
         return Batch(time[here], first[here], second[here], edge[here])
 
@@ -342,7 +385,8 @@ class Events(Runner):
 
     def _count_exchanges(self, edges: Ints) -> None:
         """Count one exchange for each entry of `edges`."""
-        counts, size = self.counts, self._travels * self.state.v.itemsize
+        counts = self.counts
+        size = self._travels * self.state.v.itemsize
         np.add.at(self._traffic, edges, 2.0 * size)
         counts.communications += len(edges)
         counts.messages += 2 * len(edges)
@@ -368,16 +412,23 @@ class Events(Runner):
     def outputs(self) -> torch.Tensor:
         """Return every node's model `[rows, dim]` in position order, without counting or changing anything."""
         x = self._answers()
-        return torch.cat([x, self._gradients.buffers], dim=1) if self._problem.buffers else x
+        if not self._problem.buffers:
+            return x
+        return torch.cat([x, self._gradients.buffers], dim=1)
 
     def _answers(self) -> torch.Tensor:
         now = self._now if self._output == "flowed" else None
         if self._table is None:
             return self._function_outputs(now)
         last = self.state.last
-        state = self.state if now is not None else self.state._replace(last=np.zeros_like(last))
+        if now is not None:
+            state = self.state
+        else:
+            state = self.state._replace(last=np.zeros_like(last))
         x = torch.from_numpy(kernel.outputs(state, self._flow, self._table.output, now or 0.0)).to(self._x0.dtype)
-        return self._problem.dual_gradient(x, self._layout.nodes) if self._table.dual else x
+        if not self._table.dual:
+            return x
+        return self._problem.dual_gradient(x, self._layout.nodes)
 
     def state_metrics(self) -> dict[str, float]:
         """Return no columns, because asynchronous algorithms do not define any."""
@@ -409,7 +460,8 @@ class Events(Runner):
 
     def _all_edges(self, saved: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
         """Return the clocks with the edges of all ranks. Every rank sends those of `_own_edges`."""
-        own, gather = self._own_edges(), self._layout.transport.gather
+        own = self._own_edges()
+        gather = self._layout.transport.gather
         places = np.concatenate(gather(own))
         for name in ("edge_next", "edge_count"):
             saved[name][places] = np.concatenate(gather(saved[name][own]))
@@ -430,21 +482,30 @@ class Events(Runner):
         if BUFFERS in saved:
             self._gradients.buffers = torch.from_numpy(np.array(saved[BUFFERS]))
         # Events and counts are summed over ranks.
-        self._now, lead = float(saved["now"]), self._layout.rank == 0
+        self._now = float(saved["now"])
+        lead = self._layout.rank == 0
         self._events = int(saved["numbers"][0]) if lead else 0
-        counts = saved["numbers"][1:] if lead else np.zeros_like(saved["numbers"][1:])
+        if lead:
+            counts = saved["numbers"][1:]
+        else:
+            counts = np.zeros_like(saved["numbers"][1:])
         # Older checkpoints contain fewer counts.
         self.counts.restore(dict(zip(COUNTS, counts.tolist(), strict=False)))
 
     def final(self) -> dict[str, np.ndarray]:
         """Return each node's variables at its last event, the time of this event, and its number of gradients."""
-        described = self._algorithm if isinstance(self._algorithm, EventAlgorithm) else self._table
+        if isinstance(self._algorithm, EventAlgorithm):
+            described = self._algorithm
+        else:
+            described = self._table
         variables = () if described is None else described.variables
         named = {name: self.state.v[:, a] for a, name in enumerate(variables)}
         return {**named, **self._buffers(), "last event": self.state.last, "gradients": self.state.gradients}
 
     def _buffers(self) -> dict[str, np.ndarray]:
-        return {BUFFERS: self._gradients.buffers.numpy().copy()} if self._problem.buffers else {}
+        if not self._problem.buffers:
+            return {}
+        return {BUFFERS: self._gradients.buffers.numpy().copy()}
 
 
 def _earlier(batch: Batch, time: float) -> int:

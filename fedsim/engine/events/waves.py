@@ -22,7 +22,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
 from fedsim.engine.events.clocks import NO_PEER, REMOTE
 from fedsim.engine.events.kernel import (
     Data,
@@ -36,6 +35,7 @@ from fedsim.engine.events.kernel import (
     start_remote_exchange,
     with_gradient,
 )
+from fedsim.system.kernels import njit
 
 if TYPE_CHECKING:
     from fedsim.columns import Counts
@@ -90,8 +90,14 @@ class Waves:
     def __init__(
         self, nodes: Nodes, dual: bool, gradients: RowGradients, counts: Counts, inline: Compiled | None, crosses: bool
     ) -> None:
-        state, rows, dim = nodes.state, len(nodes.state.last), len(nodes.room.x)
-        self._nodes, self._dual, self._gradients, self._state, self._counts = nodes, dual, gradients, state, counts
+        state = nodes.state
+        rows = len(nodes.state.last)
+        dim = len(nodes.room.x)
+        self._nodes = nodes
+        self._dual = dual
+        self._gradients = gradients
+        self._state = state
+        self._counts = counts
         self._inline = inline
         self._begun = np.zeros(0, np.int64)
         self._wave = Wave(
@@ -106,12 +112,14 @@ class Waves:
 
     def play(self, batch: Batch) -> int:
         """Run a batch of events. Return the first one with a value that is not finite, or -1."""
-        left, bad = np.arange(len(batch.time)), len(batch.time)
+        left = np.arange(len(batch.time))
+        bad = len(batch.time)
         while len(left):
             left, worst = self.step(batch, left)
             # Continue with the events before the bad one, because an even earlier one may also be bad.
             if worst < bad:
-                bad, left = worst, left[left < worst]
+                bad = worst
+                left = left[left < worst]
         return bad if bad < len(batch.time) else -1
 
     def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
@@ -119,7 +127,8 @@ class Waves:
 
         If no event is bad, the second value is the number of events.
         """
-        left, rest = left.copy(), (self._wave, self._dual)
+        left = left.copy()
+        rest = (self._wave, self._dual)
         if self._inline:
             gradient, data = self._inline
             found = with_gradient(_pass, gradient, self._nodes, data, batch, left, *rest)
@@ -167,13 +176,20 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
     and the first bad event.
     """
     state, table, room = nodes
-    kept, awaited, begun, taken, samples, bad = 0, 0, 0, 0, 0, len(batch.time)
+    kept = 0
+    awaited = 0
+    begun = 0
+    taken = 0
+    samples = 0
+    bad = len(batch.time)
     # With a compiled gradient there is no reference counting, which assignments of whole arrays need.
     for row in range(len(wave.busy)):
         wave.busy[row] = wave.away[row]
     for place in range(len(left)):
         event = left[place]
-        i, j, t = batch.a[event], batch.b[event], batch.time[event]
+        i = batch.a[event]
+        j = batch.b[event]
+        t = batch.time[event]
         good, waits = True, True
         if (i >= 0 and wave.busy[i]) or (j >= 0 and wave.busy[j]):
             # A node plays its events in order, so both ends wait for the next pass.
@@ -181,20 +197,24 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
             kept += 1
         elif j == NO_PEER and data is not None:
             good, cost = gradient_event(gradient, state, table, data, room, i, t)
-            taken, samples, waits = taken + 1, samples + cost, False
+            taken = taken + 1
+            samples = samples + cost
+            waits = False
         elif (i == REMOTE or j == REMOTE) and not dual:
             start_remote_exchange(state, table, room, max(i, j), t, wave.message, max(i, j) * len(room.x))
             wave.away[max(i, j)] = True
             wave.begun[begun] = event
             begun += 1
         elif j != NO_PEER and not dual:
-            good, waits = gossip(state, table, room, i, j, batch.edge[event], t), False
+            good = gossip(state, table, room, i, j, batch.edge[event], t)
+            waits = False
         else:
             # This is a gradient that torch computes, or an exchange of two dual gradients.
             for row in (i, j):
                 if row >= 0:
                     read(state, table, room, row, t)
-                    wave.event[awaited], wave.row[awaited] = event, row
+                    wave.event[awaited] = event
+                    wave.row[awaited] = row
                     for c in range(len(room.x)):
                         wave.point[awaited, c] = room.x[c]
                     awaited += 1
@@ -214,9 +234,14 @@ _pass_that_waits = njit(cache=True, error_model="numpy")(_pass)
 def _finish(nodes, batch, wave, awaited, answers):  # pragma: no cover - compiled
     """Use the awaited gradients. Return the number of exchanges that start with them, and the first bad event."""
     state, table, room = nodes
-    begun, bad, place, dim = 0, len(batch.time), 0, len(room.x)
+    begun = 0
+    bad = len(batch.time)
+    place = 0
+    dim = len(room.x)
     while place < awaited:
-        event, row, good = wave.event[place], wave.row[place], True
+        event = wave.event[place]
+        row = wave.row[place]
+        good = True
         if batch.b[event] == NO_PEER:
             room.g[:] = answers[place]
             good = apply(state, table, room, row)
@@ -246,7 +271,9 @@ def _meet(nodes, batch, events, wave, inbox, depths, slots):  # pragma: no cover
         first = batch.a[event] >= 0
         row = batch.a[event] if first else batch.b[event]
         wave.away[row] = False
-        sign, edge, at = 1.0 if first else -1.0, batch.edge[event], slot * dim
+        sign = 1.0 if first else -1.0
+        edge = batch.edge[event]
+        at = slot * dim
         if not finish_remote_exchange(
             state, table, room, row, edge, sign, wave.message, row * dim, inbox, at, depths[slot]
         ):

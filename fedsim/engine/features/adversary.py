@@ -1,7 +1,7 @@
 """Byzantine nodes: an attack replaces the messages that they send.
 
 The adversary knows the rows of all honest nodes, and its own communication is not counted. Metrics and the optimum that
-they refer to leave these nodes out (`fedsim/runtime/metrics.py`).
+they refer to leave these nodes out (`fedsim/runtime/observing/metrics.py`).
 
 A forged packet has the length of the one that it replaces, but any values, even those that its encoding cannot express.
 So the adversary is at least as strong as a real one.
@@ -38,7 +38,10 @@ class Adversary(Feature):
     def __init__(self, attack: Attack, base: Path = Path()) -> None:
         self._attack = attack
         is_custom = callable(attack.kind) or ":" in attack.kind
-        self._custom = registry.find("adversary", attack.kind, base) if is_custom else None
+        if is_custom:
+            self._custom = registry.find("adversary", attack.kind, base)
+        else:
+            self._custom = None
 
     def join(self, run: Run) -> None:
         self._network = run.network
@@ -70,7 +73,8 @@ class Adversary(Feature):
         """Return what clients of an asynchronous server send instead of `updates`. They are in ascending order."""
         # Every process has all these rows, so the attack needs no network.
         alone: Any = SimpleNamespace(total=tree_sum, everyone=lambda v: (v.clone(), clients))
-        self._network, self._is_bad = alone, self._attack.bad(n)
+        self._network = alone
+        self._is_bad = self._attack.bad(n)
         return self.replaced(updates, clients)
 
     def _routed(self, requests: list[Route]) -> list[Route]:
@@ -89,7 +93,8 @@ class Adversary(Feature):
         is_bad = torch.from_numpy(self._is_bad[senders])
         if not is_bad.any() or is_bad.all():
             return v
-        forged, shape = attack(rows[~is_bad], rows[is_bad], self._attack.strength), rows[is_bad].shape
+        forged = attack(rows[~is_bad], rows[is_bad], self._attack.strength)
+        shape = rows[is_bad].shape
         if not isinstance(forged, torch.Tensor) or forged.shape not in (shape, shape[1:], (1, *shape[1:])):
             raise RunError(f"adversary.kind: the function must return a tensor {list(shape)}, or one row for all")
         rows[is_bad] = forged.to(rows)

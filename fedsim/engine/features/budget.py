@@ -52,7 +52,10 @@ class Budget:
         return self._first(counts, lambda spent, bound: spent >= bound)
 
     def _first(self, counts: Counts, ends: Callable[[float, float], bool]) -> str | None:
-        whole = reduce_counts(counts.as_dict(), self._layout) if self.bounds else {}
+        if self.bounds:
+            whole = reduce_counts(counts.as_dict(), self._layout)
+        else:
+            whole = {}
         return next((name for name, bound in self.bounds.items() if ends(whole[name], bound)), None)
 
     def last_allowed(self, counts: Counts, time: Reals, costs: Mapping[str, Ints]) -> tuple[float, str] | None:
@@ -66,13 +69,17 @@ class Budget:
         own = np.stack([time, *(costs[name].astype(np.float64) for name in self.bounds)], axis=1)
         events = np.concatenate(self._layout.transport.gather(own))
         events = events[np.argsort(events[:, 0], kind="stable")]
-        times, ends = events[:, 0], []
+        times = events[:, 0]
+        ends = []
         for column, (name, bound) in enumerate(self.bounds.items(), start=1):
             spent = before[name] + np.cumsum(events[:, column])
             for place in np.flatnonzero(spent >= bound)[:1]:
                 # On a cluster, events can have the same time. The budget allows all of them or none.
                 last = np.searchsorted(times, times[place], side="right") - 1
-                end = times[place] if spent[last] == bound else np.nextafter(times[place], -np.inf)
+                if spent[last] == bound:
+                    end = times[place]
+                else:
+                    end = np.nextafter(times[place], -np.inf)
                 ends.append((float(end) if before[name] < bound else -np.inf, name))
         return min(ends, key=lambda end: end[0], default=None)
 

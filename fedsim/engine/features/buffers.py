@@ -36,7 +36,10 @@ class _Averaged(Feature):
     def join(self, run: Run) -> None:
         self._run = run
         is_shared = run.algorithm.communicates and run.algorithm.shares_buffers
-        self._sent = run.problem.buffers - run.problem.local_buffers if is_shared else 0
+        if is_shared:
+            self._sent = run.problem.buffers - run.problem.local_buffers
+        else:
+            self._sent = 0
         self._last: list[Any] = []
         self._extends = True
         self._pass_on: PassOn = run.network.respond
@@ -136,10 +139,14 @@ class ClientBuffers(_Averaged):
 
     def join(self, run: Run) -> None:
         super().join(run)
-        problem, x0 = run.problem, run.start
+        problem = run.problem
+        x0 = run.start
         self._layers = problem.local_dim
         self._stay = problem.local_dim + problem.buffers - self._sent
-        first = x0.new_empty(1, 0) if problem.initial_buffers is None else problem.initial_buffers[None].to(x0.device)
+        if problem.initial_buffers is None:
+            first = x0.new_empty(1, 0)
+        else:
+            first = problem.initial_buffers[None].to(x0.device)
         self._server = first[:, : self._sent]
         local = first[:, self._sent :]
         layers = x0[:, problem.dim - self._layers :]
@@ -160,11 +167,15 @@ class ClientBuffers(_Averaged):
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
         """Give the clients the buffers and layers with which they start the round."""
-        rows = cohort.fetched(self._clients.take(cohort.rows)) if self._stay else None
+        if self._stay:
+            rows = cohort.fetched(self._clients.take(cohort.rows))
+        else:
+            rows = None
         for oracle in oracles:
             oracle.buffers = self._server.expand(len(oracle.nodes), -1)
             if rows is not None:
-                block, rows = rows[: len(oracle.nodes)], rows[len(oracle.nodes) :]
+                block = rows[: len(oracle.nodes)]
+                rows = rows[len(oracle.nodes) :]
                 oracle.buffers = torch.cat([oracle.buffers, block[:, self._layers :]], dim=1)
                 oracle.layers = block[:, : self._layers] if self._layers else None
         self._handed_out = [(oracle.buffers, oracle.layers) for oracle in oracles]
@@ -188,21 +199,26 @@ class ClientBuffers(_Averaged):
         # One row stands for all clients if they have nothing of their own.
         if alike(x) and not self._stay:
             return repeated(torch.cat([x[:1], server], dim=1), len(x))
-        clients, server, common = self._clients.kept(), server.numpy(), x.shape[1] - self._layers
+        clients = self._clients.kept()
+        server = server.numpy()
+        common = x.shape[1] - self._layers
         models = zeros((len(x), x.shape[1] + self._sent + self._stay - self._layers), server.dtype)
-        models[:, :common], models[:, x.shape[1] : x.shape[1] + self._sent] = x[:, :common].numpy(), server
+        models[:, :common] = x[:, :common].numpy()
+        models[:, x.shape[1] : x.shape[1] + self._sent] = server
         for rows, values in ((slice(None), clients.others), (clients.at, clients.rows)):
             models[rows, common : x.shape[1]] = values[:, : self._layers]
             models[rows, x.shape[1] + self._sent :] = values[:, self._layers :]
         return torch.from_numpy(models)
 
     def fields(self) -> Mapping[str, Kept]:
-        clients, server = self._clients.kept(), self._server.cpu().numpy()
+        clients = self._clients.kept()
+        server = self._server.cpu().numpy()
         rows, others = (np.concatenate([server.repeat(len(a), 0), a], axis=1) for a in (clients.rows, clients.others))
         return {BUFFERS: Kept(clients.at, rows, others)}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
-        layout, device = self._run.layout, self._server.device
+        layout = self._run.layout
+        device = self._server.device
         kept = Kept.of_rank(saved, BUFFERS, layout.lo, layout.hi)
         self._server = torch.from_numpy(kept.others[:, : self._sent].copy()).to(device)
         local = Kept(kept.at, kept.rows[:, self._sent :], kept.others[:, self._sent :])

@@ -11,8 +11,8 @@ from typing import ClassVar
 
 import numpy as np
 
-from fedsim.components.generators import follow, seeded
 from fedsim.engine.feature import Feature, Run
+from fedsim.system.generators import follow, seeded
 
 AHEAD = 64  # number of seeds that are computed in one call
 
@@ -31,7 +31,8 @@ class GlobalGenerators(Feature):
 
     def join(self, run: Run) -> None:
         self._run = run
-        self._first, self._seeds = 0, list[int]()  # the seeds of some steps from the first one on
+        self._first = 0
+        self._seeds = list[int]()  # the seeds of some steps from the first one on
 
     def advancing(self) -> AbstractContextManager[None]:
         return seeded() if self.is_active else nullcontext()
@@ -39,7 +40,8 @@ class GlobalGenerators(Feature):
     def playing(self, step: int) -> AbstractContextManager[None]:
         if self.is_active:
             if not 0 <= step - self._first < len(self._seeds):
-                nodes, steps = np.full(AHEAD, self._run.layout.lo), step + np.arange(AHEAD)
+                nodes = np.full(AHEAD, self._run.layout.lo)
+                steps = step + np.arange(AHEAD)
                 self._first = step
                 self._seeds = self._run.oracles[0].streams.seeds("global generators", nodes, steps).tolist()
             follow(self._seeds[step - self._first])

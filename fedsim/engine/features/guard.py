@@ -67,20 +67,30 @@ class Guard(Feature):
         seed: int,
         budget: float | None = None,
     ) -> None:
-        self.privacy, self.multipliers, self.budget = privacy, dict(multipliers), budget
-        self._layout, self._shares, self._records = layout, problem.shares, problem.records
+        self.privacy = privacy
+        self.multipliers = dict(multipliers)
+        self.budget = budget
+        self._layout = layout
+        self._shares = problem.shares
+        self._records = problem.records
         self._longest = int(problem.records.max())
         secure = privacy is not None and privacy.secure_noise
-        self.noise, self._key = Noise(layout, None if secure else seed), "system" if secure else f"{seed:016x}"
+        self.noise = Noise(layout, None if secure else seed)
+        self._key = "system" if secure else f"{seed:016x}"
         self.refusal: str | None = None
         self.taps: list[Tap] = []
         self.ledger: Ledger | None = None
         self.seconds = 0.0
         # The last round in which noise was added to rows, and the requests that have sent data without any noise.
-        self._perturbed, self._is_releasing, self._unprotected = -1, False, set[str]()
+        self._perturbed = -1
+        self._is_releasing = False
+        self._unprotected = set[str]()
         self._spent: set[tuple[int, Charge]] = set()
         if privacy is not None:
-            exposure = np.ones(layout.n) if privacy.trust == "local" else self._unit_weights / self._unit_weights.max()
+            if privacy.trust == "local":
+                exposure = np.ones(layout.n)
+            else:
+                exposure = self._unit_weights / self._unit_weights.max()
             self.ledger = Ledger(privacy.delta, privacy.relation, exposure.tolist(), fresh=privacy.secure_noise)
 
     @property
@@ -150,7 +160,8 @@ class Guard(Feature):
         """Return the standard deviation of the noise that each of this rank's messages gets, `[rows]`."""
         assert self.privacy is not None
         # In a round of some clients, these are not the nodes of the layout.
-        p, nodes = self.privacy, self._network.nodes
+        p = self.privacy
+        nodes = self._network.nodes
         shares = self._shares[nodes]
         if p.trust == "local":
             unit = self._unit_weights[nodes] / shares
@@ -211,7 +222,8 @@ class Guard(Feature):
         if first.charge.worker is None and self.privacy.trust != "local":
             raise RunError("privacy.trust: every worker adds noise to its own row in this method. Set trust: local")
         self._perturbed = self._run.round
-        v, radius = torch.cat([r.v for r in requests]), torch.cat([r.radius for r in requests])
+        v = torch.cat([r.v for r in requests])
+        radius = torch.cat([r.radius for r in requests])
         whole = Perturb(first.round, v, first.charge, radius)
         drawn = self.noise.normal(first.charge.name, self._step(first), first.v.shape[1], self._network.nodes)
         noise = torch.from_numpy(self.row_deviations(first.charge, whole.radius)[:, None] * drawn)
@@ -224,13 +236,17 @@ class Guard(Feature):
         """Return the standard deviation of the noise in each row of a `Perturb`, `[rows]`; 0 for other workers."""
         assert self.privacy is not None
         nodes = self._network.nodes
-        adds_noise = np.full(len(nodes), True) if charge.worker is None else nodes == charge.worker
+        if charge.worker is None:
+            adds_noise = np.full(len(nodes), True)
+        else:
+            adds_noise = nodes == charge.worker
         unit = adds_noise / (charge.rate * (1 if self.privacy.unit == "user" else self._records[nodes]))
         with np.errstate(invalid="ignore"):  # The radius of a run that diverges may be infinite.
             return self.multipliers[charge.name] * self.privacy.factor * unit * radius[:, 0].double().numpy()
 
     def _subsample(self, first: Subsample) -> list[Any]:
-        charge, blocks = first.charge, self._network.blocks
+        charge = first.charge
+        blocks = self._network.blocks
         if first.of == "workers":
             return [self.noise.common_uniform("workers", first.round, self._layout.n) < charge.rate] * len(blocks)
         records = self._records[self._network.nodes][:, None]
@@ -281,7 +297,10 @@ class Guard(Feature):
             return
         promise = {name: field_values(self.privacy)[name] for name in ("unit", "relation", "trust", "delta")}
         header = {**promise, "exposure": self.ledger.exposure.tolist()}
-        text = self.ledger.open(folder, again) if self._layout.rank == 0 else ""
+        if self._layout.rank == 0:
+            text = self.ledger.open(folder, again)
+        else:
+            text = ""
         text = self._layout.transport.broadcast_object(text)
         try:
             if text:
@@ -330,7 +349,10 @@ class Guard(Feature):
 
     def _facts(self, ledger: Ledger, p: Privacy) -> dict[str, Any]:
         spent = ledger.by_worker()
-        server = [math.inf] * len(spent) if p.trust == "central" else spent
+        if p.trust == "central":
+            server = [math.inf] * len(spent)
+        else:
+            server = spent
         return {
             "unit": p.unit,
             "relation": p.relation,
@@ -353,7 +375,10 @@ class Guard(Feature):
 
 def _counted(saved: Mapping[str, NDArray]) -> dict[str, Any]:
     """Return the counts in a checkpoint in the form that `Ledger.merge` needs."""
-    seal = saved["ledger.seal"].tobytes() if "ledger.seal" in saved else b""
+    if "ledger.seal" in saved:
+        seal = saved["ledger.seal"].tobytes()
+    else:
+        seal = b""
     least = int(saved.get("ledger.entries", 0))
     return {"least": least, "seal": seal, "reached": int(saved.get("ledger.reached", least))}
 

@@ -44,7 +44,10 @@ class LocalLayers(Feature):
             return self._served(requests, pass_on)
         if not self._is_supported(first):
             is_laplacian = isinstance(first, Mix) and first.matrix == "laplacian"
-            what = "uses the graph's Laplacian" if is_laplacian else f"makes a {type(first).__name__} request"
+            if is_laplacian:
+                what = "uses the graph's Laplacian"
+            else:
+                what = f"makes a {type(first).__name__} request"
             raise Unsupported(
                 f"problem.local: this algorithm {what}, which does not support local layers. Use decentralized_sgd,"
                 " gradient_tracking or another algorithm that mixes whole models"

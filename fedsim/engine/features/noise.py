@@ -67,6 +67,8 @@ def system_uniform(count: int) -> NDArray[np.float64]:
 def system_normal(count: int) -> NDArray[np.float64]:
     """Return standard normals from the operating system's entropy (Box and Muller)."""
     half = (count + 1) // 2
-    first, second = system_uniform(half), system_uniform(half)
-    radius, angle = np.sqrt(-2 * np.log1p(-first)), 2 * np.pi * second
+    first = system_uniform(half)
+    second = system_uniform(half)
+    radius = np.sqrt(-2 * np.log1p(-first))
+    angle = 2 * np.pi * second
     return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]

@@ -75,7 +75,9 @@ class PacketStatistics(Feature):
 
     def facts(self) -> Mapping[str, Any]:
         stats = self._recorded
-        return {"compression_ratio": stats.packed / stats.dense} if stats.dense else {}
+        if not stats.dense:
+            return {}
+        return {"compression_ratio": stats.packed / stats.dense}
 
     def _total(self) -> CompressionStats:
         """Return the statistics of all ranks, which all call this."""

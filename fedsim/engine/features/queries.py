@@ -58,9 +58,15 @@ class Queries:
 
         If the budget ends within a call, nodes get one point each in turn, in the order of their numbers.
         """
-        taking_part = np.ones(len(self.asked), dtype=bool) if mask is None else mask
+        if mask is None:
+            taking_part = np.ones(len(self.asked), dtype=bool)
+        else:
+            taking_part = mask
         wanted = np.where(taking_part, count, 0)
-        remaining = np.inf if self._limit is None else self._limit - int(self.asked.sum())
+        if self._limit is None:
+            remaining = np.inf
+        else:
+            remaining = self._limit - int(self.asked.sum())
         if wanted.sum() <= remaining:
             return wanted
         each, rest = divmod(int(remaining), int(taking_part.sum()))
@@ -73,7 +79,8 @@ class Queries:
         if counts.any():
             self.asked -= counts
         for node in nodes[counts[nodes] > 0].tolist():
-            remaining, log = int(counts[node]), self.log[node]
+            remaining = int(counts[node])
+            log = self.log[node]
             while remaining:
                 number, values, points = log.pop()
                 kept = max(len(values) - remaining, 0)
@@ -86,7 +93,10 @@ class Queries:
         parts: list[dict[str, NDArray]] = []
         for node in nodes.tolist():
             log = self.log.get(node, [])
-            values = np.concatenate([v for _, v, _ in log]) if log else np.empty(0)
+            if log:
+                values = np.concatenate([v for _, v, _ in log])
+            else:
+                values = np.empty(0)
             rounds = np.repeat([r for r, _, _ in log], [len(v) for _, v, _ in log]).astype(np.int64)
             part = {"node": np.full(len(values), node), "number": np.arange(len(values)), "round": rounds}
             part["value"] = values
@@ -124,7 +134,10 @@ class FunctionValues(Feature):
         queries = oracle.memory.get(self.name)
         if queries is None:
             # The first value of the run is asked for in a round of clients, which had nothing to copy.
-            queries = Queries(oracle.n, self._limit) if self._run is None else self.of(self._run.oracles[0]).copy()
+            if self._run is None:
+                queries = Queries(oracle.n, self._limit)
+            else:
+                queries = self.of(self._run.oracles[0]).copy()
             oracle.memory[self.name] = queries
         return queries
 
@@ -138,7 +151,9 @@ class FunctionValues(Feature):
         """
         queries = self.of(oracle)
         # Values and their log are on the CPU.
-        count, device, points = points.shape[1], points.device, points.cpu()
+        count = points.shape[1]
+        device = points.device
+        points = points.cpu()
         if oracle.cohort is not None:
             is_member = np.isin(np.arange(oracle.n), oracle.cohort)
             rows = is_member if rows is None else rows & is_member
@@ -158,7 +173,9 @@ class FunctionValues(Feature):
         self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, chosen: Ints, batch: Minibatch | None
     ) -> torch.Tensor:
         """Evaluate `points [chosen, count, dim]` for some rows of the block, add noise, and log the values."""
-        problem, nodes, count = oracle.problem, oracle.nodes[chosen], points.shape[1]
+        problem = oracle.problem
+        nodes = oracle.nodes[chosen]
+        count = points.shape[1]
         if batch is None:
             # Users' functions may draw from the global generators, which follow a seed of (run, node, number of the
             # value).
@@ -167,7 +184,8 @@ class FunctionValues(Feature):
             problem.follow(seeds.reshape(numbers.shape))
             values, failures = problem.answers(points, nodes)
         else:
-            values, failures = problem.sampled_values(points, nodes, batch.of(chosen)), 0
+            values = problem.sampled_values(points, nodes, batch.of(chosen))
+            failures = 0
         values = values.double()
         number = -1 if self._run is None else self._run.round
         for place, node in enumerate(nodes.tolist()):
@@ -175,7 +193,10 @@ class FunctionValues(Feature):
                 before = int(queries.asked[node])
                 noise = oracle.streams.normal("query noise", nodes[place : place + 1], before, count)[0]
                 values[place] += problem.noise * torch.from_numpy(noise)
-            kept = points[place].numpy().astype(np.float64) if problem.dim <= POINTS_UP_TO else None
+            if problem.dim <= POINTS_UP_TO:
+                kept = points[place].numpy().astype(np.float64)
+            else:
+                kept = None
             queries.log.setdefault(node, []).append((number, values[place].numpy().copy(), kept))
         oracle.counts.queries += values.numel()
         oracle.counts.failures += failures
@@ -204,18 +225,24 @@ class FunctionValues(Feature):
             return {}
         assert self._run is not None
         log = self.log()
-        points = self._run.problem.in_user_units(torch.from_numpy(log["x"])) if "x" in log else None
+        if "x" in log:
+            points = self._run.problem.in_user_units(torch.from_numpy(log["x"]))
+        else:
+            points = None
         return {"queries": log if points is None else {**log, "x": points.numpy()}}
 
     def facts(self) -> Mapping[str, Any]:
-        return {"queries_per_client": self.asked.tolist()} if self.asked.any() else {}
+        if not self.asked.any():
+            return {}
+        return {"queries_per_client": self.asked.tolist()}
 
     def save(self) -> Mapping[str, NDArray]:
         """Return the log with one row per node, padded to the largest number of queries."""
         if not self.asked.any():
             return {}
         assert self._run is not None
-        log, longest = self.log(), int(self.asked.max())
+        log = self.log()
+        longest = int(self.asked.max())
         nodes = np.concatenate([oracle.nodes for oracle in self._run.oracles])
         saved: dict[str, NDArray] = {"query.asked": self.asked[None]}
         for name in LOGGED:
@@ -231,7 +258,8 @@ class FunctionValues(Feature):
         if "query.asked" not in saved:
             return
         assert self._run is not None
-        asked, row = saved["query.asked"][0], 0
+        asked = saved["query.asked"][0]
+        row = 0
         for oracle in self._run.oracles:
             queries = self.of(oracle)
             queries.asked = asked.copy()
@@ -242,8 +270,12 @@ class FunctionValues(Feature):
 
 def _restored(saved: Mapping[str, NDArray], row: int, count: int) -> list[Logged]:
     """Return the log of one node, whose first `count` entries in a row of the saved arrays are its own."""
-    rounds, values = saved["query.round"][row, :count], saved["query.value"][row, :count]
+    rounds = saved["query.round"][row, :count]
+    values = saved["query.value"][row, :count]
     cuts = np.flatnonzero(np.diff(rounds)) + 1
-    points = np.split(saved["query.x"][row, :count], cuts) if "query.x" in saved else [None] * (len(cuts) + 1)
+    if "query.x" in saved:
+        points = np.split(saved["query.x"][row, :count], cuts)
+    else:
+        points = [None] * (len(cuts) + 1)
     pieces = zip(np.split(rounds, cuts), np.split(values, cuts), points, strict=True)
     return [(int(r[0]), v, p) for r, v, p in pieces if len(r)]

@@ -28,7 +28,8 @@ class Traffic(Feature):
 
     def join(self, run: Run) -> None:
         topology = run.layout.topology
-        self._n, self._total = topology.n, np.zeros(topology.m)
+        self._n = topology.n
+        self._total = np.zeros(topology.m)
         keys = self._keys(*topology.edges.T)
         self._order = np.argsort(keys, kind="stable")
         self._sorted = keys[self._order]
@@ -54,7 +55,8 @@ class Traffic(Feature):
 
     def total(self) -> NDArray[np.float64]:
         """Return the bytes of all accepted rounds, `[m]` in the order of the topology's edges."""
-        known, self._edges = self._edges, {}
+        known = self._edges
+        self._edges = {}
         for (at, _), (ends, sizes, count) in self._accepted.items():
             _, edges = self._edges[at] = known[at] = known.get(at) or (ends, self._edges_of(ends))
             self._total += np.bincount(edges, np.full(len(edges), count * sizes, float), len(self._total) + 1)[:-1]

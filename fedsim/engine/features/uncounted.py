@@ -33,7 +33,10 @@ class UncountedWork(Feature):
     def advancing(self) -> Iterator[None]:
         # A problem with a composite term passes all calls on to its smooth part.
         problem = vars(self._run.problem).get("smooth", self._run.problem)
-        others = problem.functions.values() if isinstance(problem.functions, Mapping) else ()
+        if isinstance(problem.functions, Mapping):
+            others = problem.functions.values()
+        else:
+            others = ()
         with ExitStack() as watches:
             for watched in (problem, *(other for other in others if isinstance(other, Problem))):
                 watches.enter_context(self._watching(watched))

@@ -67,7 +67,8 @@ class DeviceNetwork(LocalNetwork):
         links: Links,
     ) -> None:
         super().__init__(layout, blocks, matrices, counts)
-        self._device, self._links = device, links
+        self._device = device
+        self._links = links
 
     @cached_property
     def _routes(self) -> Routes:
@@ -76,7 +77,8 @@ class DeviceNetwork(LocalNetwork):
     def _there(self, plan: Plan) -> _OnDevice:
         """Return the parts of a plan on the device."""
         if plan.on_device is None:
-            rows, inner = np.arange(self._layout.rows), plan.inner
+            rows = np.arange(self._layout.rows)
+            inner = plan.inner
             outer = np.concatenate([rows[: inner.start], rows[inner.stop :]])
             way = Fused if can_fuse(self._device) else Passes
             sent = {peer: torch.from_numpy(own).to(self._device) for peer, own in plan.ghosts.sent.items()}
@@ -92,7 +94,9 @@ class DeviceNetwork(LocalNetwork):
         parts.inner.write(out, everything)
         wait()
         parts.outer.write(out, everything)
-        return [out] if len(self._blocks) == 1 else [out[rows] for rows in self._blocks]
+        if len(self._blocks) == 1:
+            return [out]
+        return [out[rows] for rows in self._blocks]
 
     def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
         everything, wait = self._bring(requests, plan)
@@ -103,7 +107,11 @@ class DeviceNetwork(LocalNetwork):
         """Return this process's rows followed by the ghosts, and a function that waits for the ghosts."""
         values = [visible(r).detach() for r in requests]
         self._charge_edges(requests, values, plan)
-        own, ghosts = torch.cat(values) if len(values) > 1 else values[0].contiguous(), plan.ghosts
+        if len(values) > 1:
+            own = torch.cat(values)
+        else:
+            own = values[0].contiguous()
+        ghosts = plan.ghosts
         if self._layout.size == 1:
             return own, lambda: None
         # Compressed rows are encoded and decoded on the CPU.
@@ -122,7 +130,8 @@ class DeviceNetwork(LocalNetwork):
         return everything, self._links.start(sends, {peer: came[place] for peer, place in ghosts.came.items()})
 
     def total(self, terms: torch.Tensor) -> torch.Tensor:
-        layout, cohort = self._layout, self._cohort
+        layout = self._layout
+        cohort = self._cohort
         if cohort is not None:
             levels, roots = cohort.additions
             for into, other in levels:
@@ -160,7 +169,8 @@ class DeviceRoutes(Routes):
         return values[torch.from_numpy(order).to(values.device)]
 
     def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
-        layout, nodes = self._layout, np.concatenate(self._sources)
+        layout = self._layout
+        nodes = np.concatenate(self._sources)
         tables = self._tables(table, values.new_empty(1, *values.shape[1:]).nbytes)
         begin, whole = merged(tables, np.argsort(nodes))
         lengths = [int(table[a:b].sum()) for a, b in pairwise(layout.ranges)]

@@ -92,11 +92,14 @@ class LocalNetwork:
     def serving(self, cohort: Cohort, blocks: Sequence[slice]) -> Iterator[None]:
         """Answer the blocks of some clients only. Inside, the network behaves as if there were no other nodes."""
         before = self._blocks, self.nodes
-        self._blocks, self.nodes, self._cohort = blocks, cohort.nodes, cohort
+        self._blocks = blocks
+        self.nodes = cohort.nodes
+        self._cohort = cohort
         try:
             yield
         finally:
-            (self._blocks, self.nodes), self._cohort = before, None
+            (self._blocks, self.nodes) = before
+            self._cohort = None
 
     @property
     def blocks(self) -> Sequence[slice]:
@@ -122,7 +125,10 @@ class LocalNetwork:
     def respond(self, requests: list[Any]) -> list[Any]:
         """Return the network's own answers, after all features have seen the requests."""
         if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
-            taking_part = self.here if requests[0].rows is None else requests[0].rows & self.here
+            if requests[0].rows is None:
+                taking_part = self.here
+            else:
+                taking_part = requests[0].rows & self.here
             requests = [replace(request, rows=taking_part) for request in requests]
         if len(requests) > 1:
             refuse_disagreement(requests)
@@ -168,13 +174,16 @@ class LocalNetwork:
             mix_rows(0, offsets, columns, weights, base, addresses, mixed)
         else:
             # Rows that need no message are mixed while the messages are on their way.
-            addresses, inner = np.concatenate([addresses, far.addresses - base]), plan.inner
+            addresses = np.concatenate([addresses, far.addresses - base])
+            inner = plan.inner
             mix_rows(inner.start, offsets, columns, weights, base, addresses, mixed[inner])
             far.finish()
             mix_rows(0, offsets, columns, weights, base, addresses, mixed[: inner.start])
             mix_rows(inner.stop, offsets, columns, weights, base, addresses, mixed[inner.stop :])
         out = torch.from_numpy(mixed)
-        return [out] if len(self._blocks) == 1 else [out[rows] for rows in self._blocks]
+        if len(self._blocks) == 1:
+            return [out]
+        return [out[rows] for rows in self._blocks]
 
     def _send(
         self, requests: list[Any], values: list[torch.Tensor], base: int, addresses: NDArray[np.int64], plan: Plan
@@ -220,15 +229,23 @@ class LocalNetwork:
         nodes = np.concatenate([self._layout.nodes, plan.ghosts.nodes])
         answers = []
         for rows in self._blocks:
-            begin, end = offsets[rows.start], offsets[rows.stop]
-            chosen, own = columns[begin:end], offsets[rows.start : rows.stop + 1] - begin
+            begin = offsets[rows.start]
+            end = offsets[rows.stop]
+            chosen = columns[begin:end]
+            own = offsets[rows.start : rows.stop + 1] - begin
             answers.append(Gathered(rows_of(chosen), own, nodes[chosen], weights[begin:end]))
         return answers
 
     def _sum(self, requests: list[Any], mean: bool) -> list[torch.Tensor]:
         values = [dense(r.v) for r in requests]
-        weight = None if requests[0].weight is None else torch.cat([r.weight for r in requests])
-        mask = None if requests[0].rows is None else requests[0].rows[self.nodes]
+        if requests[0].weight is None:
+            weight = None
+        else:
+            weight = torch.cat([r.weight for r in requests])
+        if requests[0].rows is None:
+            mask = None
+        else:
+            mask = requests[0].rows[self.nodes]
         total = sum_columns(values, lambda part: self.total(weighted(part, weight, mask)))
         size = total.nbytes
         if mean:
@@ -238,7 +255,10 @@ class LocalNetwork:
                     f"{describe(requests[0])}: no node takes part with a positive weight. Check problem.weights, or"
                     " the numbers of samples that algorithm.client returns"
                 )
-            total = total.div_(mass) if total.is_floating_point() else total.double() / mass
+            if total.is_floating_point():
+                total = total.div_(mass)
+            else:
+                total = total.double() / mass
         length = requests[0].length
         self._charge_sum(requests, weight, mask, size if length is None else length(total))
         return [total] * len(requests)
@@ -251,13 +271,20 @@ class LocalNetwork:
 
     def _serve(self, requests: list[Any], first: Serve) -> list[tuple[torch.Tensor | None, Any]]:
         """Return the replies to each block with the memory of the server, and count every message."""
-        sent = torch.zeros(len(self.nodes), 1) if first.v is None else torch.cat([dense(r.v) for r in requests])
+        if first.v is None:
+            sent = torch.zeros(len(self.nodes), 1)
+        else:
+            sent = torch.cat([dense(r.v) for r in requests])
         uploads, clients = self.everyone(sent)
         replies, memory = served(first, None if first.v is None else uploads.to(sent.device), clients)
         present = np.isin(self.nodes, clients)
         is_remote = self.nodes != first.at
-        up = None if first.v is None else (lengths(requests) * is_remote)[present]
-        answers, down = [None] * len(requests), None
+        if first.v is None:
+            up = None
+        else:
+            up = (lengths(requests) * is_remote)[present]
+        answers = [None] * len(requests)
+        down = None
         if replies is not None:
             values = dense(replies)
             # Absent nodes get any row, because the engine discards their new state.
@@ -274,14 +301,17 @@ class LocalNetwork:
 
     def everyone(self, values: torch.Tensor) -> tuple[torch.Tensor, NDArray[np.int64]]:
         """Return the rows of the participating nodes of all ranks on the CPU, and their ascending numbers, for free."""
-        rows, nodes = values.detach().cpu(), self.nodes
+        rows = values.detach().cpu()
+        nodes = self.nodes
         if self._layout.size > 1:
-            gather, array = self._layout.transport.all_gather, np.ascontiguousarray(rows.numpy())
+            gather = self._layout.transport.all_gather
+            array = np.ascontiguousarray(rows.numpy())
             nodes = np.concatenate([part.view(np.int64) for part in gather(as_bytes(nodes))])
             parts = [part.view(array.dtype).reshape(-1, array.shape[1]) for part in gather(as_bytes(array))]
             rows = torch.from_numpy(np.concatenate(parts))
         order = np.argsort(nodes)
-        order = order if self.here is None else order[self.here[nodes[order]]]
+        if self.here is not None:
+            order = order[self.here[nodes[order]]]
         return rows[torch.from_numpy(order)], nodes[order]
 
     def _route(self, requests: list[Any]) -> list[Any]:
@@ -296,7 +326,9 @@ class LocalNetwork:
         return self._cpu_total(terms)
 
     def _cpu_total(self, terms: torch.Tensor) -> torch.Tensor:
-        return global_sum(terms, self._layout) if self._cohort is None else self._cohort.total(terms)
+        if self._cohort is not None:
+            return self._cohort.total(terms)
+        return global_sum(terms, self._layout)
 
     def _mass(
         self, weight: torch.Tensor | None, mask: NDArray[np.bool_] | None, rows: NDArray[np.bool_] | None
@@ -307,12 +339,16 @@ class LocalNetwork:
                 return float(self._layout.n if members is None else len(members))
             return float(np.count_nonzero(rows if members is None else rows[members]))
         weight = weight.cpu()
-        kept = weight.clone() if mask is None else torch.where(torch.from_numpy(mask), weight, torch.zeros_like(weight))
+        if mask is None:
+            kept = weight.clone()
+        else:
+            kept = torch.where(torch.from_numpy(mask), weight, torch.zeros_like(weight))
         return float(self._cpu_total(kept[:, None])[0])
 
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
         """Count one message for every pair of neighbours and direction."""
-        counts, width = self._counts, values[0].nbytes // values[0].shape[0]
+        counts = self._counts
+        width = values[0].nbytes // values[0].shape[0]
         if isinstance(requests[0].v, torch.Tensor):
             sizes = same_size(width)
             counts.bytes += plan.messages * width
@@ -340,13 +376,20 @@ class LocalNetwork:
         """Count a message to the server from every node with a weight above 0, and `size` bytes to all participants."""
         sizes = lengths(requests)
         taking_part = np.ones(len(sizes), bool) if mask is None else mask
-        sending = taking_part if weight is None else taking_part & (weight.cpu().numpy() != 0)
-        up, down = int(sending.sum()), int(taking_part.sum())
+        if weight is None:
+            sending = taking_part
+        else:
+            sending = taking_part & (weight.cpu().numpy() != 0)
+        up = int(sending.sum())
+        down = int(taking_part.sum())
         # Late clients receive the answer as well, before their next round.
         if self._cohort is not None and self.here is not None:
             down = len(sizes)
         sizes_up = sizes[sending]
-        packets = reduce_counts({"up": int(sizes_up.sum())}, self._layout)["up"] if requests[0].forward else np.inf
+        if requests[0].forward:
+            packets = reduce_counts({"up": int(sizes_up.sum())}, self._layout)["up"]
+        else:
+            packets = np.inf
         size_down = int(min(packets, size))
         self._counts.charge_sum(up, down, int(sizes_up.sum()), down * size_down)
         for note in self.hooks.summed:

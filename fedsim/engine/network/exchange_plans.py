@@ -31,7 +31,8 @@ class Plan:
     """
 
     def __init__(self, layout: Layout, whole: Csr) -> None:
-        self._layout, self._whole = layout, whole
+        self._layout = layout
+        self._whole = whole
         self.on_device: Any = None
         # A single process holds all rows, so it needs none of other ranks.
         self.csr = whole if layout.size == 1 else self.ghosts.local(whole)
@@ -97,7 +98,8 @@ class Plans:
     """
 
     def __init__(self, layout: Layout, given: Mapping[str, Any]) -> None:
-        self._layout, self._given = layout, dict(given)
+        self._layout = layout
+        self._given = dict(given)
         if "W" in given and not isinstance(given["W"], WeightSequence):
             self._given["W"] = WeightSequence.in_turn([Weights.of(given["W"])])
         self._round = 0
@@ -117,11 +119,16 @@ class Plans:
         Raises:
             Unsupported: the scenario has no such matrix.
         """
-        period = self._given["W"].period if name in NAMES and "W" in self._given else 1
-        if awake is None and period is not None:
-            kept, key = self._lasting, (name, self._round % period)
+        if name in NAMES and "W" in self._given:
+            period = self._given["W"].period
         else:
-            kept, key = self._passing, (name, b"" if awake is None else awake.tobytes())
+            period = 1
+        if awake is None and period is not None:
+            kept = self._lasting
+            key = (name, self._round % period)
+        else:
+            kept = self._passing
+            key = (name, b"" if awake is None else awake.tobytes())
         if key not in kept:
             kept[key] = Plan(self._layout, by_position(self._matrix(name, awake), self._layout.topology))
         return kept[key]
@@ -151,7 +158,9 @@ class Plans:
         if name not in self._given:
             have = ", ".join(self._given) or "none: without edges there are Sum, Mean and Collect"
             raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {have})")
-        return self._given[name] if awake is None else without(self._given[name], _between(awake), 0)
+        if awake is None:
+            return self._given[name]
+        return without(self._given[name], _between(awake), 0)
 
 
 def _between(awake: NDArray[np.bool_]) -> Callable[[Ints, Ints], NDArray[np.bool_]]:

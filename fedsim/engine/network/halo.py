@@ -89,7 +89,8 @@ class Ghosts:
         owners = layout.owner(self.positions)
         # Places among the ghosts of those that each rank holds, and the own rows that each rank needs.
         self._places = {int(r): np.flatnonzero(owners == r) for r in np.unique(owners)}
-        told, own = layout.owner(receivers[~mine]), senders[~mine] - layout.lo
+        told = layout.owner(receivers[~mine])
+        own = senders[~mine] - layout.lo
         self._to = {int(r): np.unique(own[told == r]) for r in np.unique(told)}
         self.copies: dict[str, NDArray] = {}
         self._messages: dict[int, Messages] = {}  # for the width of the last request
@@ -103,7 +104,8 @@ class Ghosts:
         if layout.size == 1:
             return csr
         offsets, columns, weights = csr
-        begin, end = offsets[layout.lo], offsets[layout.hi]
+        begin = offsets[layout.lo]
+        end = offsets[layout.hi]
         chosen = columns[begin:end]
         here = (chosen >= layout.lo) & (chosen < layout.hi)
         place = np.where(here, chosen - layout.lo, layout.rows + np.searchsorted(self.positions, chosen))
@@ -169,7 +171,8 @@ class Ghosts:
 
     def _buffers(self, width: int) -> Messages:
         sends = {peer: np.empty(HEADER * 8 + len(rows) * width, np.uint8) for peer, rows in self._to.items()}
-        receives, addresses = {}, np.empty(len(self.positions), np.int64)
+        receives = {}
+        addresses = np.empty(len(self.positions), np.int64)
         for peer, place in self._places.items():
             message = receives[peer] = np.empty(HEADER * 8 + len(place) * width, np.uint8)
             addresses[place] = message.ctypes.data + HEADER * 8 + np.arange(len(place)) * width
@@ -254,7 +257,8 @@ def refuse_another(transport: Transport, peer: int, theirs: Bytes, mine: Bytes) 
     """Raise a `RunError` if a message belongs to another request. It names both ranks and this rank's request."""
     if theirs.tobytes() == mine.tobytes():
         return
-    (number, _, width), (other, _, far_width) = mine.view(np.int64), theirs.view(np.int64)
+    (number, _, width) = mine.view(np.int64)
+    (other, _, far_width) = theirs.view(np.int64)
     raise RunError(
         f"ranks disagree on the next request: rank {transport.rank} asks for {transport.request[1]} (request {number},"
         f" {width} bytes a row), rank {peer} for something else (request {other}, {far_width} bytes a row)"

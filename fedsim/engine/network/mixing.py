@@ -14,7 +14,7 @@ from numba import types
 from numba.extending import intrinsic
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
+from fedsim.system.kernels import njit
 
 if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
@@ -66,7 +66,8 @@ def _prefetch(write: int) -> Any:
         from llvmlite import ir
 
         def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
-            place, number = ir.IntType(8).as_pointer(), ir.IntType(32)
+            place = ir.IntType(8).as_pointer()
+            number = ir.IntType(32)
             kind = ir.FunctionType(ir.VoidType(), [place, number, number, number])
             prefetch = builder.module.declare_intrinsic("llvm.prefetch", [place], kind)
             builder.call(prefetch, [builder.inttoptr(args[0], place), number(write), number(3), number(1)])
@@ -121,17 +122,28 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     the sums are computed for pieces of rows, and written directly to memory. The loops add five neighbours at once, as
     in a torus or a 4-regular graph, then four, then one. Rows with three neighbours, as in a ring, need a single pass.
     """
-    dim, size, written = out.shape[1], out.itemsize, out.ctypes.data
+    dim = out.shape[1]
+    size = out.itemsize
+    written = out.ctypes.data
     tile = CACHE // (len(addresses) * size) // 32 * 32
     # Load the next columns while the current ones are summed.
     ahead = tile >= NARROW and len(addresses) * dim * size > LARGE
     streams = not ahead and dim >= STREAMED and out.shape[0] * dim * size > LARGE
-    tile = tile if ahead else STREAMED if streams else TILE
+    if ahead:
+        tile = tile
+    elif streams:
+        tile = STREAMED
+    else:
+        tile = TILE
     # Part of a sum that is then written directly to memory.
     piece = np.empty(STREAMED if streams else 1, out.dtype)
-    claimed = dim * size if CLAIMED[0] <= dim * size <= CLAIMED[1] else 0
+    if CLAIMED[0] <= dim * size <= CLAIMED[1]:
+        claimed = dim * size
+    else:
+        claimed = 0
     for start in range(0, dim, tile):
-        n, shift = min(tile, dim - start), start * size
+        n = min(tile, dim - start)
+        shift = start * size
         begin = base + shift
         following = min(tile, dim - start - n) * size if ahead else 0
         for row in range(out.shape[0]):
@@ -139,33 +151,33 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
                 _fetch(begin + addresses[first + row] + n * size + line)
             for line in range(0, claimed, 64):
                 _claim(written + (row + 2) * dim * size + line)
-            p, end = offsets[first + row], offsets[first + row + 1]
+            p = offsets[first + row]
+            end = offsets[first + row + 1]
             target = written + row * dim * size + shift
             total = _pointer(piece.ctypes.data if streams else target, out)
             if p + 5 <= end:
-                a, b = _pointer(begin + addresses[columns[p]], out), _pointer(begin + addresses[columns[p + 1]], out)
-                c, d = (
-                    _pointer(begin + addresses[columns[p + 2]], out),
-                    _pointer(begin + addresses[columns[p + 3]], out),
-                )
+                a = _pointer(begin + addresses[columns[p]], out)
+                b = _pointer(begin + addresses[columns[p + 1]], out)
+                c = _pointer(begin + addresses[columns[p + 2]], out)
+                d = _pointer(begin + addresses[columns[p + 3]], out)
                 e = _pointer(begin + addresses[columns[p + 4]], out)
                 _first_five(
                     n, total, a, b, c, d, e, weights[p], weights[p + 1], weights[p + 2], weights[p + 3], weights[p + 4]
                 )
                 p += 5
             elif p + 3 == end:
-                a, b = _pointer(begin + addresses[columns[p]], out), _pointer(begin + addresses[columns[p + 1]], out)
+                a = _pointer(begin + addresses[columns[p]], out)
+                b = _pointer(begin + addresses[columns[p + 1]], out)
                 c = _pointer(begin + addresses[columns[p + 2]], out)
                 _three(n, total, a, b, c, weights[p], weights[p + 1], weights[p + 2])
                 p += 3
             else:
                 _clear(n, total)
             while p + 4 <= end:
-                a, b = _pointer(begin + addresses[columns[p]], out), _pointer(begin + addresses[columns[p + 1]], out)
-                c, d = (
-                    _pointer(begin + addresses[columns[p + 2]], out),
-                    _pointer(begin + addresses[columns[p + 3]], out),
-                )
+                a = _pointer(begin + addresses[columns[p]], out)
+                b = _pointer(begin + addresses[columns[p + 1]], out)
+                c = _pointer(begin + addresses[columns[p + 2]], out)
+                d = _pointer(begin + addresses[columns[p + 3]], out)
                 _add_four(n, total, a, b, c, d, weights[p], weights[p + 1], weights[p + 2], weights[p + 3])
                 p += 4
             while p < end:
@@ -180,7 +192,9 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
 @njit(error_model="numpy")
 def _release(piece, count, target):  # pragma: no cover - compiled
     """Copy `count` numbers to the target. Complete cache lines are written directly to memory."""
-    size, source, total = piece.itemsize, piece.ctypes.data, _pointer(target, piece)
+    size = piece.itemsize
+    source = piece.ctypes.data
+    total = _pointer(target, piece)
     first = min(count, -target % 64 // size)
     last = first + (count - first) * size // 64 * 64 // size
     for i in range(first):
@@ -207,7 +221,9 @@ def _first_five(count, total, a, b, c, d, e, wa, wb, wc, wd, we):  # pragma: no 
 def _three(count, total, a, b, c, wa, wb, wc):  # pragma: no cover - compiled
     """Write the sum of three rows, rounded after every term as by `_add`."""
     for i in range(count):
-        x, y, z = a[i], b[i], c[i]
+        x = a[i]
+        y = b[i]
+        z = c[i]
         total[i] = 0.0 + wa * x
         total[i] = total[i] + wb * y
         total[i] = total[i] + wc * z
@@ -229,8 +245,10 @@ def by_position(matrix: Any, topology: Topology) -> tuple[NDArray[np.int64], NDA
     """Convert a sparse matrix over node numbers to CSR format over positions, with ascending columns."""
     from scipy.sparse import csr_array
 
-    given, n = csr_array(matrix), topology.n
-    rows, columns = np.repeat(topology.position, np.diff(given.indptr)), topology.position[given.indices]
+    given = csr_array(matrix)
+    n = topology.n
+    rows = np.repeat(topology.position, np.diff(given.indptr))
+    columns = topology.position[given.indices]
     order = np.argsort(rows * n + columns)
     offsets = np.concatenate([[0], np.cumsum(np.bincount(rows, minlength=n))])
     return offsets, columns[order], given.data[order].astype(np.float64)

@@ -29,8 +29,13 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
     Raises:
         RunError: the request does not fit. The message contains the actual and the expected shape or type.
     """
-    v, weight, mask = request.v, request.weight, request.rows
-    values = v if isinstance(v, torch.Tensor) else getattr(v, "dense", None)
+    v = request.v
+    weight = request.weight
+    mask = request.rows
+    if isinstance(v, torch.Tensor):
+        values = v
+    else:
+        values = getattr(v, "dense", None)
     what = type(request).__name__
     if values is None:
         raise RunError(f"{what} got {type(v).__name__}. Give it a torch tensor or a packet")
@@ -78,7 +83,9 @@ def served(
 
 def visible(request: Any) -> torch.Tensor:
     """Return the rows that neighbours receive: those of the request, or the public copies that its packet updates."""
-    return dense(request.v) if request.copies is None else request.copies
+    if request.copies is not None:
+        return request.copies
+    return dense(request.v)
 
 
 def lengths(requests: list[Any]) -> NDArray[np.int64]:
@@ -88,12 +95,18 @@ def lengths(requests: list[Any]) -> NDArray[np.int64]:
 
 def lengths_of(v: torch.Tensor | Packet) -> NDArray[np.int64]:
     """Return the bytes that each row of a tensor or a packet takes in a message, `[rows]`."""
-    return np.full(len(v), v[:1].nbytes) if isinstance(v, torch.Tensor) else v.lengths()
+    if not isinstance(v, torch.Tensor):
+        return v.lengths()
+    return np.full(len(v), v[:1].nbytes)
 
 
 def describe(request: Request) -> str:
     """Describe the kind of a request. All blocks and ranks must make the same kind of request at the same time."""
-    v, matrix = request.v if isinstance(request, OfRows | Route) else None, request.matrix
+    if isinstance(request, OfRows | Route):
+        v = request.v
+    else:
+        v = None
+    matrix = request.matrix
     parts = [f"{type(request).__name__}{f'[{matrix}]' if matrix else ''}"]
     if v is not None:
         packed = "" if isinstance(v, torch.Tensor) else " packed"

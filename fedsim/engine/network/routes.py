@@ -11,12 +11,12 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.requests import Routed
-from fedsim.components.kernels import njit
 from fedsim.engine.feature_calls import Called
 from fedsim.engine.network.halo import HEADER, header, refuse_another
 from fedsim.engine.network.row_addresses import addresses_of, copy_rows
 from fedsim.errors import RunError
 from fedsim.parallel.transport import as_bytes
+from fedsim.system.kernels import njit
 from fedsim.topology.topology import edge_numbers
 
 if TYPE_CHECKING:
@@ -33,7 +33,9 @@ class Routes:
     """
 
     def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Counts) -> None:
-        self._layout, self._blocks, self._counts = layout, blocks, counts
+        self._layout = layout
+        self._blocks = blocks
+        self._counts = counts
         # This rank's rows by ascending node number.
         self._rank_of_row = np.argsort(np.argsort(layout.nodes))
         self._sources = [np.sort(layout.topology.order[a:b]) for a, b in pairwise(layout.ranges)]
@@ -44,7 +46,10 @@ class Routes:
         Raises:
             RunError: a destination or a source does not exist, or ranks make different requests.
         """
-        values = requests[0].v if len(requests) == 1 else torch.cat([r.v for r in requests])
+        if len(requests) == 1:
+            values = requests[0].v
+        else:
+            values = torch.cat([r.v for r in requests])
         values = values.detach().contiguous()
         to, source = self._addresses(requests, len(values))
         order, table = sorted_items(to, source, self._layout.n, self._layout.rows)
@@ -76,9 +81,12 @@ class Routes:
         Items that stay on this rank but had to be sorted are copied once, directly to their final place. The others are
         packed, sent, and then put in place.
         """
-        layout, width, nodes = self._layout, _width(values), np.concatenate(self._sources)
+        layout = self._layout
+        width = _width(values)
+        nodes = np.concatenate(self._sources)
         tables = self._tables(table, width)
-        away, bounds = np.ones(layout.size, bool), [int(table[:r].sum()) for r in layout.ranges]
+        away = np.ones(layout.size, bool)
+        bounds = [int(table[:r].sum()) for r in layout.ranges]
         away[layout.rank] = order is None
         # Order of the ranks in `places` below: first the received items, then those that stayed.
         ranks = [*np.flatnonzero(away), *np.flatnonzero(~away)]
@@ -86,7 +94,10 @@ class Routes:
         send = [(b - a) * width * int(w) for (a, b), w in zip(pairwise(bounds), away, strict=True)]
         receive = [int(t.sum()) * width * int(w) for t, w in zip(tables, away, strict=True)]
         stay = slice(bounds[layout.rank], bounds[layout.rank + 1])
-        packed = values if order is None else taken(values, np.delete(order, stay))
+        if order is None:
+            packed = values
+        else:
+            packed = taken(values, np.delete(order, stay))
         raw = layout.transport.all_to_all(as_bytes(packed.numpy()), send, receive)
         arrived = torch.from_numpy(raw.view(values.numpy().dtype).reshape(-1, *values.shape[1:]))
         if order is None:
@@ -114,7 +125,8 @@ class Routes:
         source = np.repeat(np.tile(nodes, len(table)), table.ravel())
         answers = []
         for rows in self._blocks:
-            begin, end = offsets[rows.start], offsets[rows.stop]
+            begin = offsets[rows.start]
+            end = offsets[rows.stop]
             answers.append(Routed(values[begin:end], offsets[rows.start : rows.stop + 1] - begin, source[begin:end]))
         return answers
 
@@ -137,11 +149,13 @@ class Routes:
 
 def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: Layout) -> None:
     """Raise a RunError if an item is sent between two nodes that have no edge in this direction."""
-    topology, n = layout.topology, layout.n
+    topology = layout.topology
+    n = layout.n
     for request, rows in zip(requests, blocks, strict=True):
         if not isinstance(request.v, torch.Tensor):
             raise RunError(f"Route got {type(request.v).__name__}. Give it a tensor, in the type that is sent")
-        to, source = np.asarray(request.to, np.int64), np.asarray(request.source, np.int64)
+        to = np.asarray(request.to, np.int64)
+        source = np.asarray(request.source, np.int64)
         if len(to) != len(source):
             return  # `Routes` explains this error.
         _refuse_outside("source", source, rows.stop - rows.start, "rows in its block")
@@ -150,7 +164,10 @@ def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: L
         if topology.arcs is not None and topology.one_way:
             linked = np.isin(senders * n + to, topology.arcs[:, 0] * n + topology.arcs[:, 1])
         else:
-            linked = edge_numbers(topology.edges, n, senders, to) >= 0 if topology.m else np.zeros(len(to), bool)
+            if topology.m:
+                linked = edge_numbers(topology.edges, n, senders, to) >= 0
+            else:
+                linked = np.zeros(len(to), bool)
         missing = np.flatnonzero(~linked & (senders != to))
         if len(missing):
             raise RunError(
@@ -187,7 +204,8 @@ def sorted_items(to: Ints, source: Ints, destinations: int, sources: int) -> tup
 def _counting_sort(to, source, table, order):  # pragma: no cover - compiled
     for i in range(len(to)):
         table[to[i], source[i]] += 1
-    slot, total = np.empty_like(table), 0
+    slot = np.empty_like(table)
+    total = 0
     for d in range(table.shape[0]):
         for s in range(table.shape[1]):
             slot[d, s] = total
@@ -211,12 +229,14 @@ def merged(tables: list[Ints], by_node: Ints) -> tuple[Ints | None, Ints]:
     Returns:
         The order, or None if the items are already sorted, and the counts `[rows, sources]` by ascending node number.
     """
-    starts, before = [], 0
+    starts = []
+    before = 0
     for table in tables:
         runs = np.cumsum(np.concatenate([[0], table.ravel()]))
         starts.append(before + runs[:-1].reshape(table.shape))
         before += int(runs[-1])
-    begin, length = np.concatenate(starts, axis=1)[:, by_node], np.concatenate(tables, axis=1)[:, by_node]
+    begin = np.concatenate(starts, axis=1)[:, by_node]
+    length = np.concatenate(tables, axis=1)[:, by_node]
     begin, runs = begin.ravel(), length.ravel()
     used = runs > 0
     if (np.diff(begin[used]) > 0).all():

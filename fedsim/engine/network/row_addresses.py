@@ -11,7 +11,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic
 from numpy.typing import NDArray
 
-from fedsim.components.kernels import njit
+from fedsim.system.kernels import njit
 
 
 def addresses_of(array: NDArray) -> NDArray[np.int64]:

@@ -89,10 +89,14 @@ class Clients:
         Args:
             may_overwrite: whether clients can reuse the memory of their state, because nothing will need `state` again.
         """
-        layout, no_nodes = self._layout, np.empty(0, np.int64)
+        layout = self._layout
+        no_nodes = np.empty(0, np.int64)
         n = layout.n - self._everybody.problem.unseen_clients
         chosen = drive_one(algorithm.cohort(k, n, RoundDraws(self._streams, no_nodes, k)), self._network)
-        members = np.arange(n) if chosen is None else checked_members(chosen, n)
+        if chosen is None:
+            members = np.arange(n)
+        else:
+            members = checked_members(chosen, n)
         members = members if here is None else members[here[members]]
         self.idle = not len(members) and self.idle is not False
         if len(members) < algorithm.min_clients:
@@ -109,7 +113,8 @@ class Clients:
         except TooFewClients:
             return state
         finally:
-            self._network.here, self._everybody.may_overwrite = None, False
+            self._network.here = None
+            self._everybody.may_overwrite = False
 
     def _play(
         self,
@@ -129,14 +134,19 @@ class Clients:
         Raises:
             TooFewClients: too many clients were late.
         """
-        layout, network, everybody = self._layout, self._network, self._everybody
+        layout = self._layout
+        network = self._network
+        everybody = self._everybody
         self.played = (), ()  # Old states need memory.
         block_bytes = BLOCK_BYTES
         if before is None:
             row_bytes = self._x0[:1].numel() * self._x0.element_size()
             block_bytes = max(block_bytes, len(cohort.nodes) * row_bytes // BLOCKS_AT_START)
         blocks = blocks_of(len(cohort.nodes), self._x0, self._block, block_bytes, everybody.problem.rows_at_once())
-        members = cohort.members if len(cohort.members) < layout.n else None
+        if len(cohort.members) < layout.n:
+            members = cohort.members
+        else:
+            members = None
         oracles = [everybody.among(cohort.nodes[rows], members) for rows in blocks]
         for prepare in network.hooks.begin_blocks:
             prepare(oracles, cohort)
@@ -152,5 +162,8 @@ class Clients:
         share(states)
         self.played = states, [f.nodes for f in oracles]
         # Late clients keep the state that they had before the round.
-        in_time = None if network.here is None else network.here[layout.nodes[cohort.rows]]
+        if network.here is None:
+            in_time = None
+        else:
+            in_time = network.here[layout.nodes[cohort.rows]]
         return merged(states, before, cohort, in_time)

@@ -37,7 +37,8 @@ class Outputs:
 
     def __init__(self, run: Run, features: Features, streams: Streams) -> None:
         self._run = run
-        self._features, self._streams = features, streams
+        self._features = features
+        self._streams = streams
         self._is_builtin_problem = comes_with_fedsim(run.problem)
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
         # These oracles do not add to the counts of the run.
@@ -50,21 +51,29 @@ class Outputs:
 
         If all nodes have the server's model, the result is one row, expanded to all of them.
         """
-        algorithm, problem = self._run.algorithm, self._run.problem
+        algorithm = self._run.algorithm
+        problem = self._run.problem
         if named := algorithm.models():
             return self._computed(blocks, algorithm.local_model if name is None else named[name])
         x = self._parameters(blocks)
-        return x if problem.buffers and x.shape[1] == problem.dim + problem.buffers else self._features.complete(x)
+        if problem.buffers and x.shape[1] == problem.dim + problem.buffers:
+            return x
+        return self._features.complete(x)
 
     def _computed(self, blocks: Sequence[Any], model: Model) -> torch.Tensor:
         """Return models that may train during the observation, on copies of the nodes' layers and buffers."""
-        problem, rows, device, parts = self._run.problem, self._run.layout.rows, self._run.start.device, []
+        problem = self._run.problem
+        rows = self._run.layout.rows
+        device = self._run.start.device
+        parts = []
         stored = self._features.complete(repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), rows))
         sizes = [len(f.nodes) for f in self._oracles]
         for s, before, own in zip(self._views(blocks), self._oracles, stored.split(sizes), strict=True):
             # A new oracle samples the same batches in every observation, and other ones than the training.
             f = BlockOracle(problem, before.nodes, self._streams, Counts())
-            f.hooks, f.draws, f.buffers = STANDALONE, OBSERVATION, own[:, problem.dim :].to(device)
+            f.hooks = STANDALONE
+            f.draws = OBSERVATION
+            f.buffers = own[:, problem.dim :].to(device)
             if problem.local_dim and self._run.algorithm.plays_in_cohorts:
                 f.layers = own[:, problem.dim - problem.local_dim : problem.dim].to(device)
             x = model(s, f).detach()
@@ -75,12 +84,15 @@ class Outputs:
                 )
             if states.is_shared(x, blocks[0]) and (len(x) == 1 or x.stride(0) == 0):
                 x = repeated(x[:1].cpu(), rows)
-                return self._features.complete(x) if x.shape[1] == problem.dim else x
+                if x.shape[1] == problem.dim:
+                    return self._features.complete(x)
+                return x
             parts.append((f.whole(x) if x.shape[1] == problem.dim else x.expand(len(own), -1)).cpu())
         return torch.cat(parts)
 
     def _parameters(self, blocks: Sequence[Any]) -> torch.Tensor:
-        algorithm, run = self._run.algorithm, self._run
+        algorithm = self._run.algorithm
+        run = self._run
         pairs = zip(self._views(blocks), self._oracles, strict=True)
         if type(algorithm).final_model is not SyncAlgorithm.final_model:
             # Computing these models needs requests, which do not belong to the run.
@@ -94,22 +106,32 @@ class Outputs:
             if algorithm.plays_in_cohorts and states.is_shared(models[0], blocks[0]):
                 return repeated(models[0][:1].cpu(), run.layout.rows)
         # The metrics of a custom problem could change the models, so they get a copy.
-        x = joined(models) if self._is_builtin_problem else torch.cat(models)
+        if self._is_builtin_problem:
+            x = joined(models)
+        else:
+            x = torch.cat(models)
         return x if x.is_cpu else x.cpu()
 
     def metrics(self, blocks: Sequence[Any]) -> dict[str, float | None]:
         """Return the means over all nodes of the algorithm's own metrics."""
         if not self._has_state_metrics:
             return {}
-        algorithm, layout = self._run.algorithm, self._run.layout
+        algorithm = self._run.algorithm
+        layout = self._run.layout
         parts = [algorithm.state_metrics(s, f) for s, f in zip(self._views(blocks), self._oracles, strict=True)]
         means: dict[str, float | None] = {}
         for name in parts[0]:
             pairs = zip(parts, self._oracles, strict=True)
             # A shared quantity has one number for all rows.
             values = [value.reshape(-1).expand(len(f.nodes)) for part, f in pairs if (value := part[name]) is not None]
-            rows = torch.cat(values).cpu().double()[:, None] if values else None
-            means[name] = None if rows is None else float(total(rows, layout)[0]) / layout.n
+            if values:
+                rows = torch.cat(values).cpu().double()[:, None]
+            else:
+                rows = None
+            if rows is None:
+                means[name] = None
+            else:
+                means[name] = float(total(rows, layout)[0]) / layout.n
         return means
 
     def _views(self, blocks: Sequence[Any]) -> Sequence[Any]:

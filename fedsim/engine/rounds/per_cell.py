@@ -21,7 +21,8 @@ class PerCell:
     """A number with a separate value for each cell. In a tensor, each of `n` nodes has one row for every cell."""
 
     def __init__(self, values: Sequence[float], n: int) -> None:
-        self.values, self._n = values, n
+        self.values = values
+        self._n = n
 
     @cached_property
     def _column(self) -> torch.Tensor:
@@ -33,16 +34,27 @@ class PerCell:
             is_exact = operation is not operator.pow and not (operation is operator.truediv and is_left)
             if not (is_exact and other.dtype is torch.float64 and other.shape[:-1] == self._column.shape[:1]):
                 return NotImplemented
-            return operation(self._column, other) if is_left else operation(other, self._column)
+            if is_left:
+                return operation(self._column, other)
+            return operation(other, self._column)
         if not isinstance(other, PerCell | int | float):
             return NotImplemented
-        others = other.values if isinstance(other, PerCell) else [other] * len(self.values)
-        pairs = (self.values, others) if is_left else (others, self.values)
+        if isinstance(other, PerCell):
+            others = other.values
+        else:
+            others = [other] * len(self.values)
+        if is_left:
+            pairs = (self.values, others)
+        else:
+            pairs = (others, self.values)
         return PerCell(list(map(operation, *pairs)), self._n)
 
-    __add__, __radd__ = (partialmethod(_combined, operator.add, True), partialmethod(_combined, operator.add, False))
-    __sub__, __rsub__ = (partialmethod(_combined, operator.sub, True), partialmethod(_combined, operator.sub, False))
-    __mul__, __rmul__ = (partialmethod(_combined, operator.mul, True), partialmethod(_combined, operator.mul, False))
+    __add__ = partialmethod(_combined, operator.add, True)
+    __radd__ = partialmethod(_combined, operator.add, False)
+    __sub__ = partialmethod(_combined, operator.sub, True)
+    __rsub__ = partialmethod(_combined, operator.sub, False)
+    __mul__ = partialmethod(_combined, operator.mul, True)
+    __rmul__ = partialmethod(_combined, operator.mul, False)
     __truediv__ = partialmethod(_combined, operator.truediv, True)
     __rtruediv__ = partialmethod(_combined, operator.truediv, False)
     __pow__ = partialmethod(_combined, operator.pow, True)

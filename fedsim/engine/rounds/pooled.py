@@ -52,8 +52,13 @@ class PooledRounds(Runner):
         stop: Mapping[str, float] | None = None,
         features: Iterable[Feature] = (),
     ) -> None:
-        one, self._rows, self._leads = Layout(ONE), layout.rows, layout.rank == 0
-        links = None if x0.device.type == "cpu" else ThroughHost(one.transport)
+        one = Layout(ONE)
+        self._rows = layout.rows
+        self._leads = layout.rank == 0
+        if x0.device.type == "cpu":
+            links = None
+        else:
+            links = ThroughHost(one.transport)
         self._rounds = Rounds(algorithm, problem, one, {}, x0, seed, stop=stop, links=links, features=features)
 
     def feature(self, name: str) -> Any:

@@ -90,9 +90,15 @@ class Rounds(Runner):
             check(algorithm.declared_batch, problem)
         by_cohort = algorithm.plays_in_cohorts
         sizes = block, problem.block_bytes, max(2, problem.rows_at_once())
-        self._blocks = [slice(0, layout.rows)] if by_cohort else states.blocks_of(layout.rows, x0, *sizes)
+        if by_cohort:
+            self._blocks = [slice(0, layout.rows)]
+        else:
+            self._blocks = states.blocks_of(layout.rows, x0, *sizes)
         parts = layout, self._blocks, matrices, self.counts
-        self._network = LocalNetwork(*parts) if links is None else DeviceNetwork(*parts, x0.device, links)
+        if links is None:
+            self._network = LocalNetwork(*parts)
+        else:
+            self._network = DeviceNetwork(*parts, x0.device, links)
         self._network.routes_anywhere = algorithm.routes_anywhere
         nodes = [layout.nodes[rows] for rows in self._blocks]
         self._oracles = [BlockOracle(problem, part, self._streams, self.counts) for part in nodes]
@@ -111,7 +117,8 @@ class Rounds(Runner):
         if self._siblings and not self._siblings.stack:
             rounds = play_together(self._siblings.algorithms, problem, layout, matrices, x0.clone(), seed)
             self._siblings.stack = Stack(rounds)
-        self._stacked_cells, self._is_checked = 0, False
+        self._stacked_cells = 0
+        self._is_checked = False
 
     def feature(self, name: str) -> Any:
         """Return a feature of this run by its name; None if the run does not use it."""
@@ -126,7 +133,10 @@ class Rounds(Runner):
     def row_names(self) -> frozenset[str]:
         names = [name for name, is_rows in states.state_fields(type(self._states[0])).items() if is_rows]
         # The rows of clients are saved as `Kept`, without those of clients that never participated.
-        saved = [] if self._clients else [f"state.{name}" for name in names]
+        if self._clients:
+            saved = []
+        else:
+            saved = [f"state.{name}" for name in names]
         return self._features.row_names.union(names, saved)
 
     @property
@@ -171,7 +181,10 @@ class Rounds(Runner):
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
         if not self._is_checked:
-            played = self._clients.played if self._clients else (self._states, [f.nodes for f in self._oracles])
+            if self._clients:
+                played = self._clients.played
+            else:
+                played = (self._states, [f.nodes for f in self._oracles])
             states.refuse_divergence(*played, self._round)
 
     def _next_round(self) -> None:
@@ -182,7 +195,12 @@ class Rounds(Runner):
         for begin in hooks.begin_round:
             begin(k)
         # A round is undone if it exceeds a bound, so keep what it changes. States are never modified, only replaced.
-        state, counts = (self._states, self.counts.as_dict()) if hooks.check_bounds else ([], {})
+        if hooks.check_bounds:
+            state = self._states
+            counts = self.counts.as_dict()
+        else:
+            state = []
+            counts = {}
         try:
             if not (self._siblings and k >= TRIAL and self._take_round(k, self._siblings)):
                 with self._features.playing(k):
@@ -190,7 +208,8 @@ class Rounds(Runner):
         except Spent as end:
             self._features.call("discard_steps")
             self._check_bounds(state, counts)
-            self.spent, self.reason = end.bound, end.reason
+            self.spent = end.bound
+            self.reason = end.reason
             return
         if hooks.check_bounds and self._check_bounds(state, counts):
             return
@@ -202,7 +221,9 @@ class Rounds(Runner):
     def _take_round(self, k: int, siblings: Siblings) -> bool:
         """Take round k from the stack of the siblings. Return False if this run must continue alone."""
         assert siblings.stack is not None
-        begun, stack, (f,) = time.perf_counter(), siblings.stack, self._oracles
+        begun = time.perf_counter()
+        stack = siblings.stack
+        (f,) = self._oracles
         played = stack.after(k)
         if played and not self._stacked_cells:
             before = stack.after(k - 1)
@@ -212,10 +233,13 @@ class Rounds(Runner):
             is_same = has_same_costs and states.are_identical(before.states[siblings.cell], self._states[0])
             played = played if is_same else None
         if played is None:
-            self._siblings, self._is_checked = None, False
+            self._siblings = None
+            self._is_checked = False
             return False
-        self._states, f.draws = [played.states[siblings.cell]], played.draws
-        self._stacked_cells, self._is_checked = len(played.states), played.is_finite
+        self._states = [played.states[siblings.cell]]
+        f.draws = played.draws
+        self._stacked_cells = len(played.states)
+        self._is_checked = played.is_finite
         vars(self.counts).update(played.counts)
         for note in self._hooks.exchanged:
             for ends, sizes in played.exchanges:
@@ -225,7 +249,10 @@ class Rounds(Runner):
 
     def _play_round(self, k: int) -> None:
         algorithm = self._algorithm.in_round(k)
-        here = self._features.present() if self._hooks.present else None
+        if self._hooks.present:
+            here = self._features.present()
+        else:
+            here = None
         # If this round can be undone, or if nodes skip it, the old state is needed again.
         needs_old = here is not None or bool(self._hooks.check_bounds or self._hooks.answer)
         needs_old = needs_old or "queries" in self._run.stop
@@ -298,7 +325,8 @@ class Rounds(Runner):
         return self._features.merged("logs", finished)
 
     def close(self) -> None:
-        contexts, self._until_close = self._until_close, None
+        contexts = self._until_close
+        self._until_close = None
         with contexts or nullcontext():
             self._features.call("close")
 

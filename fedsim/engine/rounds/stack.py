@@ -21,7 +21,6 @@ import torch
 from fedsim.api.problem import Minibatch, Problem
 from fedsim.api.requests import Mix
 from fedsim.columns import Counts
-from fedsim.components import generators
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine import states
 from fedsim.engine.feature_calls import FeatureCalls
@@ -31,8 +30,9 @@ from fedsim.engine.rounds.coroutines import drive_one
 from fedsim.engine.rounds.per_cell import PerCell, merged
 from fedsim.engine.sampling import draw
 from fedsim.engine.streams import START, RoundDraws, Streams
-from fedsim.files import memory
 from fedsim.parallel.machine import free_cores
+from fedsim.system import generators
+from fedsim.system.memory import memory
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Draws, Sampling, SyncAlgorithm
@@ -89,7 +89,8 @@ class _StackedOracle(BlockOracle):
         if sampling is None:
             return None
         cells = len(self.nodes) // self.n
-        nodes, steps = self.nodes[::cells].copy(), self.next_draws()
+        nodes = self.nodes[::cells].copy()
+        steps = self.next_draws()
         batch = draw(sampling, self.streams.seed, nodes, steps[::cells], self.problem.records)
         return Minibatch(batch.indices.repeat(cells, axis=0), batch.weights.repeat(cells, axis=0), steps)
 
@@ -102,7 +103,8 @@ class Stack:
     """
 
     def __init__(self, rounds: Iterator[Played]) -> None:
-        self._rounds, self._played = rounds, list[Played]()
+        self._rounds = rounds
+        self._played = list[Played]()
 
     def after(self, k: int) -> Played | None:
         """Return the result of round k, or None if the cells must compute it themselves."""
@@ -116,7 +118,8 @@ class Stack:
 
     def close(self) -> None:
         """Free the memory now. Finished runs still refer to this object until Python collects their cycles."""
-        self._rounds, self._played = iter(()), []
+        self._rounds = iter(())
+        self._played = []
 
 
 def play_together(
@@ -128,19 +131,26 @@ def play_together(
     seed: int,
 ) -> Iterator[Played]:
     """Yield the rounds of the cells whose resolved `algorithms` a function returns. See `Rounds` for the arguments."""
-    cells, n, counts, streams = algorithms(), layout.n, Counts(), Streams(seed)
+    cells = algorithms()
+    n = layout.n
+    counts = Counts()
+    streams = Streams(seed)
     f = _StackedOracle(problem, layout.nodes.repeat(len(cells)), streams, counts)
-    network, sent = _StackedNetwork(layout, matrices, counts, len(cells)), []
+    network = _StackedNetwork(layout, matrices, counts, len(cells))
+    sent = []
     network.hooks = FeatureCalls()
     network.hooks.exchanged = (lambda ends, sizes: sent.append((ends, same_size(int(sizes[0]) // len(cells)))),)
-    algorithm, is_custom = merged(cells, n), not comes_with_fedsim(cells[0])
+    algorithm = merged(cells, n)
+    is_custom = not comes_with_fedsim(cells[0])
     x0 = x0.repeat_interleave(len(cells), dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
     has_schedules = any(cell._changing for cell in cells)
     room = min(MOST_BYTES, memory() // (8 * free_cores()))
     for k in itertools.count():
-        begun, before = time.perf_counter(), is_custom and generators.states()
-        algorithm = merged([cell.in_round(k) for cell in cells], n) if has_schedules else algorithm
+        begun = time.perf_counter()
+        before = is_custom and generators.states()
+        if has_schedules:
+            algorithm = merged([cell.in_round(k) for cell in cells], n)
         sent.clear()
         network.at_round(k)
         state = drive_one(algorithm.round(state, k, f, RoundDraws(streams, f.nodes, k)), network)
@@ -156,7 +166,8 @@ def play_together(
 
 def _by_cell(state: Any, cells: int, n: int) -> tuple[list[Any], list[torch.Tensor]]:
     """Return the state of each cell, and the tensors in them. These are copies, which no later round can change."""
-    by_field, copies = dict[str, Sequence[Any]](), dict[int, tuple[torch.Tensor, Sequence[torch.Tensor]]]()
+    by_field = dict[str, Sequence[Any]]()
+    copies = dict[int, tuple[torch.Tensor, Sequence[torch.Tensor]]]()
     for name, value, is_rows in states.parts_of(state):
         if isinstance(value, torch.Tensor) and is_rows:
             if id(value) not in copies:

@@ -7,17 +7,19 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.problem import Minibatch, Nodes
-from fedsim.components.kernels import njit
 from fedsim.errors import InputError
 from fedsim.problems.analytic.compiled import GRADIENT, LOSS, CompiledProblem
 from fedsim.problems.analytic.record_sums import dot
+from fedsim.system.kernels import njit
 
 CACHED = 1 << 16  # number of values that fit into the cache
 
 
 @njit(GRADIENT, cache=True)
 def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
-    d, n, wide = ints[0], ints[1], ints[2]
+    d = ints[0]
+    n = ints[1]
+    wide = ints[2]
     node = ints[3 + slot]
     centre = n * wide + node * d
     for c in range(d):
@@ -32,14 +34,19 @@ def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: 
 
 @njit(LOSS, cache=True)
 def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
-    d, n, wide = ints[0], ints[1], ints[2]
+    d = ints[0]
+    n = ints[1]
+    wide = ints[2]
     node = ints[3 + slot]
     centre = n * wide + node * d
     for c in range(d):
         scratch[c] = x[c] - reals[centre + c]
     value = 0.0
     for c in range(d):
-        row = reals[node * d + c] * scratch[c] if wide == d else dot(reals, node * wide + c * d, scratch, 0, d)
+        if wide == d:
+            row = reals[node * d + c] * scratch[c]
+        else:
+            row = dot(reals, node * wide + c * d, scratch, 0, d)
         value += row * scratch[c]
     return 0.5 * value
 
@@ -59,7 +66,8 @@ class Quadratic(CompiledProblem):
     """
 
     kind = "quadratic"
-    _gradient, _loss = staticmethod(_gradient), staticmethod(_loss)
+    _gradient = staticmethod(_gradient)
+    _loss = staticmethod(_loss)
 
     def __init__(
         self,
@@ -75,12 +83,18 @@ class Quadratic(CompiledProblem):
         self._refuse_unusable(curvature, centre)
         self.records = np.zeros(self.n, dtype=np.int64)
         self._scratch = self.dim
-        self._reals = np.concatenate([curvature.ravel(), centre.ravel()]) if numbers is None else numbers.reshape(-1)
+        if numbers is None:
+            self._reals = np.concatenate([curvature.ravel(), centre.ravel()])
+        else:
+            self._reals = numbers.reshape(-1)
         self._curvature = self._reals[: curvature.size].reshape(curvature.shape)
         self._centre = self._reals[curvature.size :].reshape(centre.shape)
         self._ints = np.concatenate([[self.dim, self.n, curvature[0].size], np.arange(self.n)]).astype(np.int64)
         if extremes is None:
-            values = np.sort(curvature, axis=1) if self.diagonal else np.linalg.eigvalsh(curvature)
+            if self.diagonal:
+                values = np.sort(curvature, axis=1)
+            else:
+                values = np.linalg.eigvalsh(curvature)
             extremes = np.asarray(values[:, [0, -1]], dtype=np.float64)
         self.mu, self.L = least, _ = np.ascontiguousarray(extremes.T)
         if not (least > 0).all():
@@ -93,7 +107,8 @@ class Quadratic(CompiledProblem):
     def hessian_product(
         self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None
     ) -> torch.Tensor:
-        a, directions = self._curvature[nodes], self._doubles(v)
+        a = self._curvature[nodes]
+        directions = self._doubles(v)
         return torch.from_numpy(a * directions if self.diagonal else (a * directions[:, None]).sum(axis=2))
 
     def _refuse_unusable(self, curvature: NDArray[np.float64], centre: NDArray[np.float64]) -> None:
@@ -108,14 +123,16 @@ class Quadratic(CompiledProblem):
 
     def optimum(self) -> torch.Tensor:
         """Return the solution of `sum_i A_i (x - b_i) = 0`."""
-        a, b = self._curvature, self._centre
+        a = self._curvature
+        b = self._centre
         if self.diagonal:
             return torch.from_numpy((a * b).sum(axis=0) / a.sum(axis=0))
         return torch.from_numpy(np.linalg.solve(a.sum(axis=0), np.einsum("nij,nj->i", a, b)))
 
     def dual_gradient(self, s: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return `b_i + A_i^{-1} s_i`."""
-        own, centre = self._curvature[nodes], torch.from_numpy(self._centre[nodes])
+        own = self._curvature[nodes]
+        centre = torch.from_numpy(self._centre[nodes])
         if self.diagonal:
             return centre + s / torch.from_numpy(own)
         inverse = torch.from_numpy(np.stack([np.linalg.inv(a) for a in own]))
@@ -123,7 +140,8 @@ class Quadratic(CompiledProblem):
 
     def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return `b_i + (I + step A_i)^{-1} (v_i - b_i)`."""
-        own, centre = self._curvature[nodes], torch.from_numpy(self._centre[nodes])
+        own = self._curvature[nodes]
+        centre = torch.from_numpy(self._centre[nodes])
         if self.diagonal:
             return centre + (v - centre) / (1 + step * torch.from_numpy(own))
         sizes = step.numpy()[:, 0]
@@ -142,14 +160,16 @@ class Consensus(Quadratic):
 
     def __init__(self, values: NDArray[np.float64]) -> None:
         numbers = np.empty((2, *values.shape))
-        numbers[0], numbers[1] = 1.0, values
+        numbers[0] = 1.0
+        numbers[1] = values
         super().__init__(numbers[0], numbers[1], np.ones((len(values), 2)), numbers)
 
 
 @njit(cache=True)
 def _swap(values, last, draws):  # pragma: no cover - compiled
     """Continue a Fisher-Yates shuffle of `values[: last + 1]` until the draws run out, and return the new `last`."""
-    mask, count = 2 ** int(np.log2(last) + 1) - 1, 0
+    mask = 2 ** int(np.log2(last) + 1) - 1
+    count = 0
     for draw in draws:
         mask >>= mask >> 1 >= last - count
         draws[count] = draw & mask

@@ -52,7 +52,8 @@ class SharedCurvature(Problem):
     kind = "shared_curvature"
 
     def __init__(self, n: int, records: int, dim: int, seed: int) -> None:
-        self.n, self.dim = n, dim
+        self.n = n
+        self.dim = dim
         rng = np.random.default_rng(seed)
         lam = np.logspace(0, -2, dim) / 2.5
         mean = rng.normal(size=dim) * np.sqrt(lam)
@@ -102,7 +103,10 @@ class SharedCurvatureRecords:
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> ShiftedRecords:
         """Return the gradients of these records."""
         part = self._problem.parts[node]
-        chosen = part if len(records) == len(part) else part[torch.from_numpy(records)]
+        if len(records) == len(part):
+            chosen = part
+        else:
+            chosen = part[torch.from_numpy(records)]
         return ShiftedRecords(self._problem.slope(x), chosen)
 
 
@@ -110,7 +114,8 @@ class ShiftedRecords(Gradients):
     """`shared - b_j` for records b `[m, dim]`."""
 
     def __init__(self, shared: torch.Tensor, b: torch.Tensor) -> None:
-        self.shared, self.b = shared, b
+        self.shared = shared
+        self.b = b
 
     def _explicit(self) -> Explicit:
         return Explicit(self.shared - self.b, [self.b.shape[1]])
@@ -134,7 +139,8 @@ class Same(Signals):
     """The same vector for each of m records."""
 
     def __init__(self, vector: torch.Tensor, count: int) -> None:
-        self._vector, self._count = vector, count
+        self._vector = vector
+        self._count = count
 
     def squared_norms(self) -> torch.Tensor:
         return self._vector.square().sum().expand(self._count, 1)

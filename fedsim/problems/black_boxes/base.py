@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import Minibatch, Nodes, Problem
 from fedsim.api.ranges import Finite, NonNegativeInt
-from fedsim.components.generators import follow, seed_at, seeded
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import RunError, Unsupported
+from fedsim.system.generators import follow, seed_at, seeded
 
 HOPELESS = 10  # number of failed evaluations, without any success, after which fedsim reports a broken function
 
@@ -56,9 +56,12 @@ class BlackBox(Problem):
     _start = torch.tensor(0.5, dtype=torch.float64)  # the initial point `[dim]`, or one number for all coordinates
 
     def __init__(self, n: int, dim: int, noise: float = 0.0) -> None:
-        self.n, self.dim, self.noise = n, dim, noise
+        self.n = n
+        self.dim = dim
+        self.noise = noise
         self.records = np.zeros(n, dtype=np.int64)
-        self._known, self._missing = np.zeros(n, dtype=bool), np.zeros(n, dtype=np.int64)
+        self._known = np.zeros(n, dtype=bool)
+        self._missing = np.zeros(n, dtype=np.int64)
 
     @abstractmethod
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
@@ -69,7 +72,8 @@ class BlackBox(Problem):
         inside = self.inside(points.double())
         if comes_with_fedsim(self):
             return torch.stack([self._values(inside[row], int(node)) for row, node in enumerate(nodes)])
-        found, seeds = [], self.seeds_of(inside, nodes)
+        found = []
+        seeds = self.seeds_of(inside, nodes)
         with seeded():
             for row, node in enumerate(nodes):
                 follow(seeds[row, 0])
@@ -94,7 +98,8 @@ class BlackBox(Problem):
             RunError: the function of a client has failed many times and never returned a value.
         """
         seeds = self._seeds
-        values, failed = self.values(points, nodes), 0
+        values = self.values(points, nodes)
+        failed = 0
         sound = points.isfinite().all(dim=2)  # infinite points come from a diverging method, not from a broken function
         for retries_left in reversed(range(self.failures.retries + 1)):
             row, place = (values.isnan() & sound).nonzero(as_tuple=True)

@@ -13,8 +13,8 @@ from pydantic import Field
 
 from fedsim.api.ranges import Finite
 from fedsim.components import registry
-from fedsim.components.generators import follow, seed_at, seeded
 from fedsim.errors import InputError, RunError
+from fedsim.system.generators import follow, seed_at, seeded
 
 Reals = NDArray[np.float64]
 ROUNDING = 1e-12  # allowed violation of a constraint, relative to the width of the box
@@ -24,7 +24,8 @@ class Box:
     """Map between the user's box and the unit cube, `x = low + width z`. All arrays are `[dim]`."""
 
     def __init__(self, low: Reals, high: Reals) -> None:
-        self.low, self.width = low, high - low
+        self.low = low
+        self.width = high - low
 
     def real(self, z: Reals) -> Reals:
         """Return points `[..., dim]` in the user's units."""
@@ -52,7 +53,8 @@ class Linear:
 
     def within(self, box: Box, base: Path) -> Polytope:
         """Return the projection onto the feasible part of the box."""
-        dim, lengths = len(box.low), [len(row) for row in self.matrix]
+        dim = len(box.low)
+        lengths = [len(row) for row in self.matrix]
         if len(lengths) != len(self.upper) or set(lengths) != {dim}:
             raise InputError(
                 f"problem.constraints: matrix has {len(lengths)} rows of {sorted(set(lengths))} numbers, upper has"
@@ -85,16 +87,22 @@ class Polytope:
         moved = points.copy()
         for place in np.flatnonzero((points @ self._matrix.T > self._upper + ROUNDING).any(axis=1)):
             nearest = self._nearest(points[place])
-            moved[place] = points[place] if nearest is None else nearest.clip(0.0, 1.0)
+            if nearest is None:
+                moved[place] = points[place]
+            else:
+                moved[place] = nearest.clip(0.0, 1.0)
         return moved
 
     def _nearest(self, point: Reals) -> Reals | None:
         from scipy.optimize import nnls
 
         needed = self._bounds - self._sides @ point
-        system, target = np.vstack([self._sides.T, needed]), np.append(np.zeros(len(point)), 1.0)
+        system = np.vstack([self._sides.T, needed])
+        target = np.append(np.zeros(len(point)), 1.0)
         residual = system @ nnls(system, target)[0] - target
-        return point - residual[:-1] / residual[-1] if abs(residual[-1]) > ROUNDING else None
+        if abs(residual[-1]) > ROUNDING:
+            return point - residual[:-1] / residual[-1]
+        return None
 
 
 @dataclass(frozen=True)
@@ -118,12 +126,16 @@ class OwnProjection:
     """Projection of points of the unit cube by a user function."""
 
     def __init__(self, function: Callable[[Reals], Any], name: str, box: Box) -> None:
-        self._function, self._name, self._box = function, name, box
+        self._function = function
+        self._name = name
+        self._box = box
 
     def __call__(self, points: Reals) -> Reals:
         """Return the projected points, `[count, dim]`."""
         with seeded():
-            return np.stack([self._moved(x) for x in self._box.real(points)]) if len(points) else points
+            if not len(points):
+                return points
+            return np.stack([self._moved(x) for x in self._box.real(points)])
 
     def _moved(self, x: Reals) -> Reals:
         follow(seed_at(x))

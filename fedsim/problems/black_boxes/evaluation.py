@@ -21,9 +21,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.components import registry
-from fedsim.components.generators import follow
-from fedsim.components.processes import GROUP, Child, end, pipes_to_parent, send
 from fedsim.errors import own_line
+from fedsim.system.generators import follow
+from fedsim.system.processes import GROUP, Child, end, pipes_to_parent, send
 
 Point = NDArray[np.float64]
 
@@ -54,7 +54,8 @@ class Here:
     """
 
     def __init__(self, function: Callable[[Point, int], Any], name: str) -> None:
-        self._function, self._name = function, name
+        self._function = function
+        self._name = name
 
     def __call__(self, x: Point, node: int, seed: int) -> float:
         """Return the function's value."""
@@ -88,7 +89,9 @@ class InProcesses:
     """
 
     def __init__(self, name: str, base: Path, timeout: float | None) -> None:
-        self._name, self._base, self._timeout = name, str(base), timeout
+        self._name = name
+        self._base = str(base)
+        self._timeout = timeout
         self._idle: list[Child] = []
         self._busy: set[Child] = set()
 
@@ -159,7 +162,9 @@ class Command:
     """
 
     def __init__(self, words: list[str], folder: Path, timeout: float | None) -> None:
-        self._words, self._folder, self._timeout = words, folder, timeout
+        self._words = words
+        self._folder = folder
+        self._timeout = timeout
         self._running: set[subprocess.Popen[str]] = set()
 
     def __call__(self, x: Point, node: int, seed: int) -> float:
@@ -219,7 +224,9 @@ class Command:
 
 
 def _ended(code: int) -> str:
-    return f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
+    if code < 0:
+        return f"was ended by signal {-code}"
+    return f"ended with exit code {code}"
 
 
 def _finite(value: float) -> float:

@@ -158,7 +158,8 @@ class ShiftedFunction(BlackBox):
 
     def __init__(self, p: TestFunctionParameters, n: int, seed: int) -> None:
         super().__init__(n, p.dim, p.noise)
-        self._p, self._standard = p, STANDARD[p.function]
+        self._p = p
+        self._standard = STANDARD[p.function]
         rng = generator(seed, "test function")
         low, high = self._standard.box
         shifts = p.shift * (high - low) / 2.0 * rng.standard_normal((n, p.dim))

@@ -63,7 +63,8 @@ class Attack(BlackBox):
         if data.task == "regression":
             raise InputError(f"problem attack: data {data.name!r} has numbers as labels. Use images with classes")
         self._p, self._widths = p, (self.dim, *p.hidden, len(data.classes))
-        self._low, self._high = float(data.features.min()), float(data.features.max())
+        self._low = float(data.features.min())
+        self._high = float(data.features.max())
         pixels = (data.features - self._low) / (self._high - self._low)
         labels = np.asarray(data.labels, dtype=np.int64)
         self._models = [self._classifier(node, pixels[part], labels[part]) for node, part in enumerate(parts)]
@@ -75,7 +76,8 @@ class Attack(BlackBox):
         return tanh_network.trained(self._widths, pixels, labels, rng, 1e-4, 60)
 
     def _choose(self, pixels: np.ndarray, labels: np.ndarray, image: int) -> tuple[torch.Tensor, int]:
-        inputs, true = torch.from_numpy(np.ascontiguousarray(pixels)), torch.from_numpy(labels)
+        inputs = torch.from_numpy(np.ascontiguousarray(pixels))
+        true = torch.from_numpy(labels)
         margins = torch.stack([_margins(tanh_network.logits(m, self._widths, inputs), true) for m in self._models])
         right = np.flatnonzero(margins.mean(dim=0).numpy() > 0)
         if not len(right):

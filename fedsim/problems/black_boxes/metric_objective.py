@@ -62,7 +62,8 @@ class MetricOptimisation(BlackBox):
         short = [node for node, part in enumerate(parts) if len(part) < 2]
         if short:
             raise InputError(f"problem metric_optimisation: node {short[0]} has fewer than two records")
-        self._p, self._widths = p, widths
+        self._p = p
+        self._widths = widths
         labels = np.asarray(data.labels, dtype=np.int64)
         pool = np.concatenate([part[::2] for part in parts])
         rng = generator(p.seed, "model")
@@ -96,7 +97,9 @@ class MetricOptimisation(BlackBox):
 def score(metric: str, labels: np.ndarray, predicted: np.ndarray, classes: int) -> float:
     """Return the mean of precision, recall, F1 or Jaccard over the classes that occur. A value 0/0 counts as 0."""
     table = np.bincount(labels * classes + predicted, minlength=classes * classes).reshape(classes, classes)
-    hit, true, said = np.diag(table).astype(float), table.sum(axis=1), table.sum(axis=0)
+    hit = np.diag(table).astype(float)
+    true = table.sum(axis=1)
+    said = table.sum(axis=0)
     below = {"precision": said, "recall": true, "f1": (true + said) / 2.0, "jaccard": true + said - hit}[metric]
     occurs = (true + said) > 0
     return float((hit[occurs] / np.maximum(below[occurs], 1e-300) * (below[occurs] > 0)).mean())

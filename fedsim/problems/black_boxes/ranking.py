@@ -11,11 +11,11 @@ import numpy as np
 import torch
 
 from fedsim.api.problem import Nodes
-from fedsim.components.generators import follow, seeded
 from fedsim.errors import InputError, RunError, Unsupported, quoted
 from fedsim.problems.black_boxes.constraints import own_function
 from fedsim.problems.black_boxes.evaluation import Here
 from fedsim.problems.black_boxes.user_functions import OwnBlackBox, OwnFailures, OwnParameters
+from fedsim.system.generators import follow, seeded
 
 
 @dataclass(frozen=True)
@@ -53,8 +53,10 @@ class Ranking(OwnBlackBox):
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the places `[rows, count]`. Points that the function does not list share the last one."""
-        inside, count = self.inside(points.double()), points.shape[1]
-        places, seeds = np.full(points.shape[:2], float(count)), self.seeds_of(inside, nodes)
+        inside = self.inside(points.double())
+        count = points.shape[1]
+        places = np.full(points.shape[:2], float(count))
+        seeds = self.seeds_of(inside, nodes)
         with seeded():
             for row, node in enumerate(nodes.tolist()):
                 follow(seeds[row, 0])

@@ -39,7 +39,8 @@ def trained(
     """
     from scipy.optimize import minimize
 
-    features, classes = torch.from_numpy(np.ascontiguousarray(inputs)), torch.from_numpy(labels)
+    features = torch.from_numpy(np.ascontiguousarray(inputs))
+    classes = torch.from_numpy(labels)
     first = np.concatenate(
         [
             np.r_[rng.standard_normal(inner * outer) / np.sqrt(inner), np.zeros(outer)]

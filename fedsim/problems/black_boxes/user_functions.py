@@ -19,13 +19,13 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import Nodes
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive
-from fedsim.components.generators import seeded
 from fedsim.components.trust import refuse_code
 from fedsim.errors import InputError
 from fedsim.problems.black_boxes.base import BlackBox, Failures
 from fedsim.problems.black_boxes.constraints import Box, Constraints, own_function
 from fedsim.problems.black_boxes.evaluation import Command, Evaluate, Failed, Here, InProcesses
 from fedsim.problems.parameters import Parameters
+from fedsim.system.generators import seeded
 
 SHOWN = 10  # number of coordinates of a point that error messages show
 SCRIPTS = (".py", ".sh", ".R", ".jl", ".m", ".pl")  # a first argument with such an ending is a script
@@ -110,7 +110,10 @@ class CommandParameters(OwnParameters):
         refuse_code(self.command, base)
         try:
             # Backslashes separate folders on Windows, so they must not escape the next character.
-            own = self.command.replace("\\", "\\\\") if sys.platform == "win32" else self.command
+            if sys.platform == "win32":
+                own = self.command.replace("\\", "\\\\")
+            else:
+                own = self.command
             words = shlex.split(own)
         except ValueError as error:
             raise InputError(f"problem.command: {self.command!r}: {error}") from None
@@ -147,15 +150,22 @@ class OwnBlackBox(BlackBox):
 
     def __init__(self, p: OwnParameters, n: int, base: Path, evaluate: Evaluate, named: dict[str, str]) -> None:
         super().__init__(n, p.dim, p.noise)
-        self._p, self._evaluate, self._named, self.failures = p, evaluate, named, p.failures
-        low, high = self._corner("lower", p.lower), self._corner("upper", p.upper)
+        self._p = p
+        self._evaluate = evaluate
+        self._named = named
+        self.failures = p.failures
+        low = self._corner("lower", p.lower)
+        high = self._corner("upper", p.upper)
         if not (low < high).all():
             where = int(np.flatnonzero(low >= high)[0])
             raise InputError(
                 f"problem.upper: got {high[where]:g} at coordinate {where}, which is not above lower = {low[where]:g}"
             )
         self._units = Box(low, high)
-        self._feasible = None if p.constraints is None else p.constraints.within(self._units, base)
+        if p.constraints is None:
+            self._feasible = None
+        else:
+            self._feasible = p.constraints.within(self._units, base)
         self._start = torch.from_numpy(self._unit_start(p.start))
         self._pool: ThreadPoolExecutor | None = None
 
@@ -169,7 +179,10 @@ class OwnBlackBox(BlackBox):
         return np.broadcast_to(corner, (self.dim,))
 
     def _unit_start(self, given: list[float] | None) -> NDArray[np.float64]:
-        point = np.full(self.dim, 0.5) if given is None else self._units.unit(self._corner("start", given))
+        if given is None:
+            point = np.full(self.dim, 0.5)
+        else:
+            point = self._units.unit(self._corner("start", given))
         if not ((point >= 0) & (point <= 1)).all():
             raise InputError("problem.start: a coordinate is outside the bounds. Use values between lower and upper")
         inside = self.inside(torch.from_numpy(point)).numpy()
@@ -197,7 +210,8 @@ class OwnBlackBox(BlackBox):
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the values of the user code, `[rows, count]`. With several workers, it runs them in parallel."""
         inside = self.inside(points.double())
-        real, seeds = self.real(inside.numpy()), self.seeds_of(inside, nodes).tolist()
+        real = self.real(inside.numpy())
+        seeds = self.seeds_of(inside, nodes).tolist()
         rows = zip(real, nodes, seeds, strict=True)
         tasks = [(x, int(node), seed) for row, node, own in rows for x, seed in zip(row, own, strict=True)]
         if self._p.workers > 1 and self._pool is None:

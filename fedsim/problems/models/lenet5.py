@@ -27,8 +27,10 @@ class LeNet5(nn.Module):
         super().__init__()
         self._colours, self._side = shape(features, "lenet5", 16)
         left = ((self._side - 4) // 2 - 4) // 2
-        self.conv1, self.conv2 = nn.Conv2d(self._colours, 6, 5), nn.Conv2d(6, 16, 5)
-        self.linear1, self.linear2 = nn.Linear(16 * left * left, 120), nn.Linear(120, 84)
+        self.conv1 = nn.Conv2d(self._colours, 6, 5)
+        self.conv2 = nn.Conv2d(6, 16, 5)
+        self.linear1 = nn.Linear(16 * left * left, 120)
+        self.linear2 = nn.Linear(120, 84)
         self.linear3 = nn.Linear(84, outputs)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:

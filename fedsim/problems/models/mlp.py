@@ -49,7 +49,8 @@ def stack(model: torch.nn.Module) -> tuple[list[Layer], Activation] | None:
     """
     if not isinstance(model, torch.nn.Sequential):
         return None
-    linear, between = list(model)[::2], list(model)[1::2]
+    linear = list(model)[::2]
+    between = list(model)[1::2]
     kinds = {type(layer) for layer in between}
     names: dict[type, Activation] = {torch.nn.Tanh: "tanh", Softplus: "softplus"}
     if len(kinds) > 1 or not kinds <= set(names) or len(linear) != len(between) + 1:

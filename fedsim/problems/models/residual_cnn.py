@@ -20,10 +20,12 @@ class Block(nn.Module):
 
     def __init__(self, inner: int, outer: int, stride: int, depth: int) -> None:
         super().__init__()
-        self._stride, self._more = stride, outer - inner
+        self._stride = stride
+        self._more = outer - inner
         self.conv1 = nn.Conv2d(inner, outer, 3, stride, padding=1, bias=False)
         self.conv2 = nn.Conv2d(outer, outer, 3, padding=1, bias=False)
-        self.bias1, self.bias2 = nn.Parameter(torch.zeros(1)), nn.Parameter(torch.zeros(1))
+        self.bias1 = nn.Parameter(torch.zeros(1))
+        self.bias2 = nn.Parameter(torch.zeros(1))
         self.scale = nn.Parameter(torch.ones(1))
         nn.init.normal_(self.conv1.weight, std=(2 / (9 * outer)) ** 0.5 * depth**-0.5)
         nn.init.zeros_(self.conv2.weight)
@@ -67,7 +69,8 @@ class ResidualCNN(nn.Module):
         self.conv = nn.Conv2d(self._colours, widths[0], 3, padding=1)
         nn.init.normal_(self.conv.weight, std=(2 / (9 * self._colours)) ** 0.5)
         nn.init.zeros_(self.conv.bias)  # pyright: ignore[reportArgumentType]
-        blocks, inner = [], widths[0]
+        blocks = []
+        inner = widths[0]
         for stage, outer in enumerate(widths):
             for place in range(depth):
                 stride = 2 if stage and not place else 1

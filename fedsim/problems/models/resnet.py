@@ -17,9 +17,12 @@ class Block(nn.Module):
 
     def __init__(self, inner: int, outer: int, stride: int) -> None:
         super().__init__()
-        self._stride, self._more = stride, outer - inner
-        self.conv1, self.bn1 = nn.Conv2d(inner, outer, 3, stride, padding=1, bias=False), nn.BatchNorm2d(outer)
-        self.conv2, self.bn2 = nn.Conv2d(outer, outer, 3, padding=1, bias=False), nn.BatchNorm2d(outer)
+        self._stride = stride
+        self._more = outer - inner
+        self.conv1 = nn.Conv2d(inner, outer, 3, stride, padding=1, bias=False)
+        self.bn1 = nn.BatchNorm2d(outer)
+        self.conv2 = nn.Conv2d(outer, outer, 3, padding=1, bias=False)
+        self.bn2 = nn.BatchNorm2d(outer)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Return `[m, outer, side / stride, side / stride]`."""
@@ -46,7 +49,8 @@ class ResNet(nn.Module):
     def __init__(self, features: int, outputs: int, depth: Count = 3, width: Count = 16) -> None:
         super().__init__()
         self._colours, self._side = shape(features, "resnet", 8)
-        self.conv, self.bn = nn.Conv2d(self._colours, width, 3, padding=1, bias=False), nn.BatchNorm2d(width)
+        self.conv = nn.Conv2d(self._colours, width, 3, padding=1, bias=False)
+        self.bn = nn.BatchNorm2d(width)
         widths = [width, *(width << stage for stage in range(3) for _ in range(depth))]
         strides = [2 if stage and not place else 1 for stage in range(3) for place in range(depth)]
         blocks = zip(widths[:-1], widths[1:], strides, strict=True)

@@ -27,10 +27,12 @@ class SimpleCNN(nn.Module):
     def __init__(self, features: int, outputs: int) -> None:
         super().__init__()
         self._colours, self._side = shape(features, "simple_cnn", 6)
-        self.conv1, self.conv2 = nn.Conv2d(self._colours, 32, 3), nn.Conv2d(32, 64, 3)
+        self.conv1 = nn.Conv2d(self._colours, 32, 3)
+        self.conv2 = nn.Conv2d(32, 64, 3)
         self.linear1 = nn.Linear(64 * ((self._side - 4) // 2) ** 2, 128)
         self.linear2 = nn.Linear(128, outputs)
-        self.dropout1, self.dropout2 = nn.Dropout(0.25), nn.Dropout(0.5)
+        self.dropout1 = nn.Dropout(0.25)
+        self.dropout2 = nn.Dropout(0.5)
         for layer in (self.conv1, self.conv2, self.linear1, self.linear2):
             nn.init.xavier_uniform_(layer.weight)
 

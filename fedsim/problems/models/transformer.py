@@ -15,8 +15,10 @@ class Block(nn.Module):
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
         self._heads = heads
-        self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
-        self.mixed, self.joined = nn.Linear(width, 3 * width), nn.Linear(width, width)
+        self.norm1 = nn.LayerNorm(width)
+        self.norm2 = nn.LayerNorm(width)
+        self.mixed = nn.Linear(width, 3 * width)
+        self.joined = nn.Linear(width, width)
         self.wide = nn.Linear(width, 4 * width)
         self.narrow = nn.Linear(4 * width, width)
         self.gelu = Gelu()
@@ -56,11 +58,13 @@ class Transformer(nn.Module):
         super().__init__()
         if min(width, heads, layers) < 1 or width % heads:
             raise InputError(f"problem.arguments: {heads} heads do not divide a width of {width} ({layers} layers)")
-        self.character, self.place = nn.Embedding(outputs, width), nn.Embedding(features, width)
+        self.character = nn.Embedding(outputs, width)
+        self.place = nn.Embedding(features, width)
         for table in (self.character, self.place):
             nn.init.normal_(table.weight, std=0.1)
         self.blocks = nn.ModuleList([Block(width, heads) for _ in range(layers)])
-        self.norm, self.linear = nn.LayerNorm(width), nn.Linear(width, outputs)
+        self.norm = nn.LayerNorm(width)
+        self.linear = nn.Linear(width, outputs)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Return scores `[m, places, outputs]` for the character that follows each one of `x [m, places]` (int64)."""

@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 import torch
 
-from fedsim.components.generators import seeded
 from fedsim.errors import InputError
+from fedsim.system.generators import seeded
 
 Augment = Callable[[torch.Tensor], torch.Tensor]
 PADDING = 4
@@ -46,7 +46,10 @@ def refuse_misfit(augment: Augment, images: torch.Tensor) -> None:
     except (RuntimeError, IndexError, ValueError, TypeError, AttributeError) as error:
         raise InputError(f"problem.augment: it fails on inputs of the shape {list(images.shape)}: {error}") from None
     if not isinstance(found, torch.Tensor) or len(found) != len(images):
-        made = list(found.shape) if isinstance(found, torch.Tensor) else type(found).__name__
+        if isinstance(found, torch.Tensor):
+            made = list(found.shape)
+        else:
+            made = type(found).__name__
         raise InputError(
             f"problem.augment: it returns {made} for inputs of the shape {list(images.shape)}. Return "
             "the same number of records"

@@ -75,4 +75,6 @@ def _name(func: Any, args: Any) -> str:
     name = func.overloadpacket.__name__
     if name == "pow" and len(args) > 1 and args[1] in (1, 2, 3):
         return "mul"
-    return name.removesuffix("_") if not name.startswith("__") else name
+    if name.startswith("__"):
+        return name
+    return name.removesuffix("_")

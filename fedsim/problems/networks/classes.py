@@ -49,7 +49,9 @@ class Classes:
             return torch.stack([-output.reshape(label.shape), output.reshape(label.shape)], dim=-1).double()
         scores = output.movedim(self.axis, -1).double()
         are_probabilities = bool((scores >= 0).all() and ((scores.sum(dim=-1) - 1).abs() < 1e-3).all())
-        return scores if are_probabilities else scores.log_softmax(dim=-1)
+        if are_probabilities:
+            return scores
+        return scores.log_softmax(dim=-1)
 
 
 def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | None) -> Classes | None:
@@ -111,7 +113,10 @@ def _among(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Los
     best = max(axes, key=gains.__getitem__)
     is_known = gains[best] > 0
     best = best if is_known else axes[-1]
-    reason = "as the loss does" if is_known else "although the loss does not show this"
+    if is_known:
+        reason = "as the loss does"
+    else:
+        reason = "although the loss does not show this"
     note = (
         f"several axes of the outputs {list(output.shape[1:])} of a record could hold the classes. The accuracy takes "
         f"axis {best} of a batch, {reason}. If that is wrong, set problem.loss, or problem.predict"

@@ -10,12 +10,12 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 
-from fedsim.components.generators import seeded, states
 from fedsim.data.lazy_inputs import Items
 from fedsim.data.record_lists import Parts
 from fedsim.problems.networks.layout import ModelLayout
 from fedsim.problems.networks.losses import FAILURES, LOSSES, Loss
 from fedsim.problems.networks.plain import Plain
+from fedsim.system.generators import seeded, states
 
 APART = 0.1  # noise on the initial parameters for testing whether records depend on each other (standard deviation)
 KEPT = 1 << 16  # numbers of a gradient that are kept for a comparison, in addition to the norms of its tensors
@@ -42,7 +42,8 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
     def spread(records: Any, count: int) -> torch.Tensor:
         return torch.from_numpy(np.asarray(records)[np.linspace(0, len(records) - 1, count).astype(np.int64)])
 
-    rng, width = np.random.default_rng(0), labels[0].numel()
+    rng = np.random.default_rng(0)
+    width = labels[0].numel()
     many = rng.permutation(len(labels))[: max(48, (1 << 20) // width)]
     _, first, counts = np.unique(labels[many].numpy(force=True), return_index=True, return_counts=True)
     # Padding usually has the smallest, the largest or the most frequent label.
@@ -72,7 +73,8 @@ def close(expected: torch.Tensor, actual: torch.Tensor, tolerance: float, floor:
     is_finite = expected.isfinite()
     if expected.shape != actual.shape or not torch.equal(is_finite, actual.isfinite()):
         return False
-    expected, actual = expected[is_finite].double(), actual[is_finite].double()
+    expected = expected[is_finite].double()
+    actual = actual[is_finite].double()
     return bool((expected - actual).norm() <= tolerance * (expected.norm() + floor))
 
 
@@ -121,8 +123,11 @@ def independence(
     """Return how results depend on the batch, from forward passes of up to six records."""
     # Layers that start at 0 would hide the layers before them.
     noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
-    x, six = noise.mul_(APART).to(layout.initial).add_(layout.initial), samples.further[:6]
-    inputs, labels, loss = a[six], b[six], plain.loss
+    x = noise.mul_(APART).to(layout.initial).add_(layout.initial)
+    six = samples.further[:6]
+    inputs = a[six]
+    labels = b[six]
+    loss = plain.loss
 
     def forward(records: list[int], trains: bool) -> tuple[torch.Tensor, list[torch.Tensor], bool]:
         """Return the loss, the outputs with a row for each record, and whether they are random."""
@@ -138,7 +143,10 @@ def independence(
             close(u[rows], v[:2], tolerance) for u, v in zip(whole, part, strict=True)
         )
 
-    independent, is_mean, outputs, values = [], True, [], []
+    independent = []
+    is_mean = True
+    outputs = []
+    values = []
     for trains in (True, False):
         value, outputs, is_random = forward([0, 1, 2, 3, 4], trains)
         values.append(value)
@@ -147,7 +155,8 @@ def independence(
             independent.append(agree(outputs, forward([0, 1, 5, 5, 4], trains)[1], slice(2)))
             continue
         try:
-            first, second = forward([0, 1], trains), forward([2, 3, 4], trains)
+            first = forward([0, 1], trains)
+            second = forward([2, 3, 4], trains)
         except FAILURES:  # The model or its loss needs larger batches.
             independent.append(False)
             continue
@@ -157,7 +166,10 @@ def independence(
         is_mean = is_mean and close(value, shares[0] * first[0] + shares[1] * second[0], 1e-5)
     repeats = close(values[0], forward([0, 1, 2, 3, 4], True)[0], tolerance**1.5)
     with torch.no_grad(), evaluating(x, layout.initial_buffers):
-        scores = plain.forward(inputs[:2], labels[:2])[1] if independent[1] else None
+        if independent[1]:
+            scores = plain.forward(inputs[:2], labels[:2])[1]
+        else:
+            scores = None
     has_tensor = isinstance(scores, torch.Tensor) and len(outputs) == 1
     if loss.shifts or loss.auxiliary:
         reason = "the model computes its own loss"
@@ -177,7 +189,8 @@ def _why_no_mean(loss: Loss, outputs: torch.Tensor, labels: torch.Tensor, tolera
     labels = labels[: max(4, OUTPUTS // outputs[0].numel())]
     outputs = outputs[torch.arange(len(labels)) % len(outputs)]
     try:
-        each, amounts = loss.each(outputs, labels), loss.amounts(labels)
+        each = loss.each(outputs, labels)
+        amounts = loss.amounts(labels)
         if each.shape != amounts.shape:
             return "the loss returns one number for the whole batch"
         in_parts = torch.cat([loss.each(outputs[part], labels[part]) for part in (slice(2), slice(2, None))])

@@ -59,7 +59,9 @@ class Recorded:
         """Delete the graphs of other functions, because a study keeps all its problems but runs them one by one."""
         holder = Recorded._holder and Recorded._holder()
         if holder is not None and holder is not self:
-            holder._graphs, holder._calls, holder._pool = {}, Counter(), None
+            holder._graphs = {}
+            holder._calls = Counter()
+            holder._pool = None
         Recorded._holder = weakref.ref(self)
 
     def _record(self, arguments: tuple[torch.Tensor, ...]) -> Function:

@@ -13,9 +13,9 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from fedsim.components.kernels import njit
 from fedsim.problems.networks.layout import ModelLayout
 from fedsim.problems.networks.losses import PerRecord, cross_entropy
+from fedsim.system.kernels import njit
 
 FEW = 16  # up to this number of records, a matrix library needs more time to rearrange the weights than to multiply
 ACTIVATIONS = {torch.nn.ReLU: False, torch.nn.Tanh: True}
@@ -64,7 +64,8 @@ def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragm
 @njit(inline="always")
 def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma: no cover - compiled
     """Write the gradient of one row. Outputs of layers, and the gradients with respect to them, are `[outputs, m]`."""
-    few, m = len(which) <= FEW, len(which)
+    few = len(which) <= FEW
+    m = len(which)
     # Plain constants have types of their own, for which numba would compile `_layer` again.
     begin, first = np.int64(0), np.int64(1)
     a = _taken(records, which, 0 if few else m)
@@ -116,7 +117,8 @@ def _taken(records, which, count):  # pragma: no cover - compiled
 @_part
 def _layer(x, begin, widths, layer):  # pragma: no cover - compiled
     """Return views of the weights `[outputs, inputs]` and biases `[outputs]` that start at `begin` in a row."""
-    inputs, outputs = widths[layer - 1], widths[layer]
+    inputs = widths[layer - 1]
+    outputs = widths[layer]
     end = begin + inputs * outputs
     return x[begin:end].reshape(outputs, inputs), x[end : end + outputs]
 
@@ -142,7 +144,10 @@ def _sum_records(s, out):  # pragma: no cover - compiled
 def _activate(z, tanh):  # pragma: no cover - compiled
     for o in range(len(z)):
         for j in range(z.shape[1]):
-            z[o, j] = math.tanh(z[o, j]) if tanh else max(z[o, j], z.dtype.type(0))
+            if tanh:
+                z[o, j] = math.tanh(z[o, j])
+            else:
+                z[o, j] = max(z[o, j], z.dtype.type(0))
 
 
 @_part
@@ -150,17 +155,22 @@ def _through_activation(s, values, tanh):  # pragma: no cover - compiled
     """Convert gradients with respect to the output of an activation into those with respect to its input."""
     for o in range(len(s)):
         for j in range(s.shape[1]):
-            s[o, j] *= 1 - values[o, j] * values[o, j] if tanh else values[o, j] > 0
+            if tanh:
+                s[o, j] *= 1 - values[o, j] * values[o, j]
+            else:
+                s[o, j] *= values[o, j] > 0
 
 
 @_part(error_model="numpy")
 def _softmax_slopes(z, labels, which, weights):  # pragma: no cover - compiled
     """Replace the outputs of the last layer by the gradient of the weighted cross-entropies with respect to them."""
     for j in range(len(which)):
-        most, total = z[0, j], z.dtype.type(0)
+        most = z[0, j]
+        total = z.dtype.type(0)
         for c in range(1, len(z)):
             # With a nan, all slopes become nan.
-            most = z[c, j] if z[c, j] > most or z[c, j] != z[c, j] else most
+            if z[c, j] > most or z[c, j] != z[c, j]:
+                most = z[c, j]
         for c in range(len(z)):
             z[c, j] = math.exp(z[c, j] - most)
             total += z[c, j]
@@ -174,7 +184,9 @@ def _products(w, records, which, z):  # pragma: no cover - compiled
     """Write `W a_j` for a few records to z, without copying the records."""
     outputs, m = len(w), len(which)
     for o in range(0, outputs, 4):
-        p, q, r = min(o + 1, outputs - 1), min(o + 2, outputs - 1), min(o + 3, outputs - 1)
+        p = min(o + 1, outputs - 1)
+        q = min(o + 2, outputs - 1)
+        r = min(o + 3, outputs - 1)
         for j in range(0, m, 2):
             k = min(j + 1, m - 1)
             first, second = _eight(w[o], w[p], w[q], w[r], records[which[j]], records[which[k]])
@@ -201,11 +213,18 @@ def _eight(p, q, r, s, u, v):  # pragma: no cover - compiled
 @_part
 def _write_sums(s, records, which, dw):  # pragma: no cover - compiled
     """Write `sum_j s_j a_j^T` for a few records, five at a time."""
-    m, factors = len(which), np.empty(5, s.dtype)
+    m = len(which)
+    factors = np.empty(5, s.dtype)
     for begin in range(0, m, 5):
-        second, third = which[min(begin + 1, m - 1)], which[min(begin + 2, m - 1)]
-        fourth, fifth = which[min(begin + 3, m - 1)], which[min(begin + 4, m - 1)]
-        p, q, r, t, u = records[which[begin]], records[second], records[third], records[fourth], records[fifth]
+        second = which[min(begin + 1, m - 1)]
+        third = which[min(begin + 2, m - 1)]
+        fourth = which[min(begin + 3, m - 1)]
+        fifth = which[min(begin + 4, m - 1)]
+        p = records[which[begin]]
+        q = records[second]
+        r = records[third]
+        t = records[fourth]
+        u = records[fifth]
         for o in range(len(s)):
             for j in range(5):
                 factors[j] = s[o, begin + j] if begin + j < m else 0
@@ -215,7 +234,11 @@ def _write_sums(s, records, which, dw):  # pragma: no cover - compiled
 @_part(fastmath={"contract"})
 def _add_five(to, factors, p, q, r, s, t, fresh):  # pragma: no cover - compiled
     """Add five vectors, multiplied by their factors, to `to`. If `fresh`, overwrite `to` instead."""
-    a, b, c, d, e = factors[0], factors[1], factors[2], factors[3], factors[4]
+    a = factors[0]
+    b = factors[1]
+    c = factors[2]
+    d = factors[3]
+    e = factors[4]
     if fresh:
         for i in range(len(to)):
             to[i] = (a * p[i] + b * q[i]) + (c * r[i] + d * s[i] + e * t[i])
@@ -233,8 +256,12 @@ def dense_rows(layout: ModelLayout, per_record: PerRecord, a: object, b: torch.T
         return None
     if any(module._forward_hooks or module._forward_pre_hooks for module in model.modules()):
         return None
-    layers = list(model) if type(model) is torch.nn.Sequential else [model]
-    linear, between = layers[::2], {type(layer) for layer in layers[1::2]}
+    if type(model) is torch.nn.Sequential:
+        layers = list(model)
+    else:
+        layers = [model]
+    linear = layers[::2]
+    between = {type(layer) for layer in layers[1::2]}
     if len(between) > 1 or not between <= set(ACTIVATIONS) or len(linear) * 2 - 1 != len(layers):
         return None
     sizes = [(m.in_features, m.out_features) for m in linear if type(m) is torch.nn.Linear and m.bias is not None]

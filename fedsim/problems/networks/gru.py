@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
-from fedsim.components.kernels import njit
+from fedsim.system.kernels import njit
 
 
 class CompiledGRU(TorchFunctionMode):
@@ -51,7 +51,8 @@ def _gru(
     batch_first: bool,
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the outputs and the last states, as `torch.gru` does."""
-    x, last = x.transpose(0, 1) if batch_first else x, []
+    x = x.transpose(0, 1) if batch_first else x
+    last = []
     directions = 1 + both_directions
     for layer in range(layers):
         outputs = []
@@ -62,7 +63,10 @@ def _gru(
             states = _Recurrence.apply(inputs, start[place], recurrent, recurrent_b)
             last.append(states[-1])
             outputs.append(states.flip(0) if direction else states)
-        x = torch.cat(outputs, dim=-1) if both_directions else outputs[0]
+        if both_directions:
+            x = torch.cat(outputs, dim=-1)
+        else:
+            x = outputs[0]
     return x.transpose(0, 1) if batch_first else x, torch.stack(last)
 
 
@@ -122,8 +126,11 @@ def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
     for t in range(steps):
         np.dot(states[t], w.T, products)
         for row in range(batch):
-            from_input, from_state, gate = inputs[t, row], products[row], gates[t, row]
-            before, after = states[t, row], states[t + 1, row]
+            from_input = inputs[t, row]
+            from_state = products[row]
+            gate = gates[t, row]
+            before = states[t, row]
+            after = states[t + 1, row]
             for i in range(2 * hidden):
                 gate[i] = 1.0 / (1.0 + math.exp(-(from_input[i] + from_state[i] + b[i])))
             for i in range(hidden):
@@ -141,15 +148,27 @@ def _backward(slopes, w, states, gates, of_inputs, of_products, of_state):  # pr
     of_recurrence = np.empty((batch, hidden), slopes.dtype)
     for t in range(steps - 1, -1, -1):
         for row in range(batch):
-            gate, before, slope = gates[t, row], states[t, row], slopes[t, row]
-            of_input, of_product, of_before = of_inputs[t, row], of_products[t, row], of_state[row]
+            gate = gates[t, row]
+            before = states[t, row]
+            slope = slopes[t, row]
+            of_input = of_inputs[t, row]
+            of_product = of_products[t, row]
+            of_before = of_state[row]
             for i in range(hidden):
-                r, z, n, q = gate[i], gate[hidden + i], gate[2 * hidden + i], gate[3 * hidden + i]
+                r = gate[i]
+                z = gate[hidden + i]
+                n = gate[2 * hidden + i]
+                q = gate[3 * hidden + i]
                 s = of_before[i] + slope[i]
                 of_n = s * (1 - z) * (1 - n * n)
-                of_r, of_z = of_n * q * r * (1 - r), s * (before[i] - n) * z * (1 - z)
-                of_input[i], of_input[hidden + i], of_input[2 * hidden + i] = of_r, of_z, of_n
-                of_product[i], of_product[hidden + i], of_product[2 * hidden + i] = of_r, of_z, of_n * r
+                of_r = of_n * q * r * (1 - r)
+                of_z = s * (before[i] - n) * z * (1 - z)
+                of_input[i] = of_r
+                of_input[hidden + i] = of_z
+                of_input[2 * hidden + i] = of_n
+                of_product[i] = of_r
+                of_product[hidden + i] = of_z
+                of_product[2 * hidden + i] = of_n * r
                 of_before[i] = s * z
         np.dot(of_products[t], w, of_recurrence)
         of_state += of_recurrence

@@ -24,7 +24,8 @@ class PlainRecords:
     """
 
     def __init__(self, rows: RowGradients, places: torch.Tensor) -> None:
-        self.rows, self._places = rows, places
+        self.rows = rows
+        self._places = places
         self.chunk = max(1, CHUNK_BYTES // rows.layout.initial.nbytes)
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Explicit:
@@ -39,7 +40,8 @@ def first_that_agrees(
     shortcuts: Iterable[RecordGradients], plain: PlainRecords, records: NDArray[np.int64]
 ) -> RecordGradients:
     """Return the first shortcut that gives the plain gradients of two records at two points, or else the plain way."""
-    start, chosen = plain.rows.layout.initial, np.array([0, records[0] - 1])
+    start = plain.rows.layout.initial
+    chosen = np.array([0, records[0] - 1])
 
     def summary(gradients: Gradients) -> tuple[torch.Tensor, torch.Tensor]:
         norms = gradients.squared_norms()

@@ -60,10 +60,12 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     curves = [(costs[seen], values[seen]) for costs, values in curves if (seen := ~np.isnan(values)).any()]
     if not curves:
         return None
-    grid, values = curves[0][0], [np.clip(own, 1 / HUGE if logarithmic else -HUGE, HUGE) for _, own in curves]
+    grid = curves[0][0]
+    values = [np.clip(own, 1 / HUGE if logarithmic else -HUGE, HUGE) for _, own in curves]
     if len(curves) == 1:
         return grid, values[0], values[0], values[0]
-    values = [np.log(own) for own in values] if logarithmic else values
+    if logarithmic:
+        values = [np.log(own) for own in values]
     if not all(np.array_equal(grid, costs) for costs, _ in curves):
         grid = np.unique(np.concatenate([costs for costs, _ in curves]))
         grid = grid[(grid >= max(costs[0] for costs, _ in curves)) & (grid <= min(costs[-1] for costs, _ in curves))]
@@ -82,7 +84,10 @@ def reaching_row(run: Result, metric: str, goal: float) -> int | None:
     Observations without a value are ignored.
     """
     values = run.column(metric)
-    is_bad = values < goal if column_of(metric).higher_is_better else values > goal
+    if column_of(metric).higher_is_better:
+        is_bad = values < goal
+    else:
+        is_bad = values > goal
     good = np.flatnonzero(~np.logical_or.accumulate(is_bad[::-1])[::-1] & ~np.isnan(values))
     return int(good[0]) if len(good) else None
 
@@ -95,7 +100,8 @@ def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
     if not all(map(math.isfinite, values)):  # They cannot be interpolated.
         return tuple(np.quantile(values, [0.25, 0.5, 0.75], method="nearest").tolist())
     # This is `np.quantile`, bit for bit, whose overhead would dominate the tables of a large study.
-    ordered, ends = sorted(values), []
+    ordered = sorted(values)
+    ends = []
     for place, share in (divmod((len(values) - 1) * quarter / 4, 1) for quarter in (1, 2, 3)):
         low, high = ordered[int(place) : int(place) + 2]
         ends.append(low + (high - low) * share if share < 0.5 else high - (high - low) * (1 - share))
@@ -107,7 +113,11 @@ def final_value(runs: Sequence[Result], column: str) -> Spread:
     if column_of(column).kind == "metric" and (lost := [run for run in runs if broke_off(run)]):
         return lost[0].outcome if len(runs) == 1 else outcomes(lost)
     ends = [float(values[-1]) for run in runs if len(values := known(run, column))]
-    return quartiles(ends) if ends else "not private" if column == "epsilon" and observed(runs) else "–"
+    if ends:
+        return quartiles(ends)
+    if column == "epsilon" and observed(runs):
+        return "not private"
+    return "–"
 
 
 def paid(runs: Sequence[Result], cost: str, metric: str, level: float | None) -> Spread:
@@ -117,7 +127,11 @@ def paid(runs: Sequence[Result], cost: str, metric: str, level: float | None) ->
     seen = [run for run in runs if run.has(cost) and run.has(metric)]
     rows = [None if broke_off(run) else reaching_row(run, metric, level) for run in seen]
     costs = [float(run.column(cost)[row]) for run, row in zip(seen, rows, strict=True) if row is not None]
-    return "–" if not seen else quartiles(costs) if len(costs) == len(seen) else "not reached"
+    if not seen:
+        return "–"
+    if len(costs) == len(seen):
+        return quartiles(costs)
+    return "not reached"
 
 
 def ranked(lines: Mapping[str, list[Result]], metric: str, cost: str = "", level: float | None = None) -> list[str]:
@@ -125,7 +139,10 @@ def ranked(lines: Mapping[str, list[Result]], metric: str, cost: str = "", level
     sign = -1 if column_of(metric).higher_is_better else 1
 
     def rank(name: str) -> tuple[float, float]:
-        spent = "" if level is None else paid(lines[name], cost, metric, level)
+        if level is None:
+            spent = ""
+        else:
+            spent = paid(lines[name], cost, metric, level)
         final = final_value(lines[name], metric)
         return np.inf if isinstance(spent, str) else spent[1], np.inf if isinstance(final, str) else sign * final[1]
 
@@ -144,7 +161,9 @@ def rounding_level(run: Result, metric: str) -> float:
     Exact methods stall there, at a value that depends on the order of sums and not on the method.
     """
     power = column_of(metric).rounding
-    return float(start_of(run, metric) * (LOST * np.finfo(float).eps) ** power) if power else 0.0
+    if not power:
+        return 0.0
+    return float(start_of(run, metric) * (LOST * np.finfo(float).eps) ** power)
 
 
 def broke_off(run: Result) -> bool:
@@ -179,7 +198,10 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
         names = reported.get(name) or {"method": name, "value": ""}
         places.setdefault((names["method"], ", ".join(edges)), []).append(names["value"])
     shown = {place: f" ({'; '.join(values)})" if any(values) else "" for place, values in places.items()}
-    space = "range" if result.facts.get("select", {}).get("trials") else "grid"
+    if result.facts.get("select", {}).get("trials"):
+        space = "range"
+    else:
+        space = "grid"
     return [
         f"{EDGE} {name}{values}: {edges} of its {space}; the best may lie beyond"
         for (name, edges), values in shown.items()
@@ -189,7 +211,9 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
 def tie_note(choice: dict[str, Any]) -> str:
     """Return a note on cells that were as good as the selected one, and on what decided between them, if any."""
     ties = [", ".join(f"{key}={value}" for key, value in cell.items()) for cell in choice.get("ties", ())]
-    return f"{choice['variant']}: {'; '.join(ties)} gave the same value; {choice['decided']} decided" if ties else ""
+    if not ties:
+        return ""
+    return f"{choice['variant']}: {'; '.join(ties)} gave the same value; {choice['decided']} decided"
 
 
 def default_goal(runs: list[Result], metric: str) -> float | None:
@@ -201,7 +225,8 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
     curves = [values for run in runs if len(values := known(run, metric)) and sign * values[-1] < sign * values[0]]
     if not curves:
         return None
-    firsts, lasts = [values[0] for values in curves], [values[-1] for values in curves]
+    firsts = [values[0] for values in curves]
+    lasts = [values[-1] for values in curves]
     if sign < 0:
         goal = float(np.floor(100 * min(lasts)) / 100)
         return goal if goal > max(firsts) else None
@@ -209,7 +234,9 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
         return None
     power = 10.0 ** np.ceil(np.log10(max(worst, *(rounding_level(run, metric) for run in observed(runs)))))
     digit = 10.0 ** (np.floor(np.log10(worst)) - 1)
-    return float(power) if power < min(firsts) else float(f"{np.ceil(worst / digit) * digit:.1e}")
+    if power < min(firsts):
+        return float(power)
+    return float(f"{np.ceil(worst / digit) * digit:.1e}")
 
 
 def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:

@@ -137,7 +137,10 @@ def _named(lines: Sequence[_Line], groups: Sequence[Sequence[_Line]] = ()) -> Li
     """
     groups = groups or [lines]
     repeated = any(len({line.name for line in own}) < len(own) for own in groups)
-    titles = path_titles([line.source.folder for own in groups for line in own]) if repeated else {}
+    if repeated:
+        titles = path_titles([line.source.folder for own in groups for line in own])
+    else:
+        titles = {}
     found: Lines = {}
     for line in lines:
         before = f"{titles[line.source.folder]}: " if titles else ""
@@ -196,4 +199,6 @@ def _without_titles(
 def _without(name: str, said: set[str]) -> str:
     pieces = SEPARATOR.split(name)  # texts, with a separator between two
     kept = [place for place in range(0, len(pieces), 2) if pieces[place] not in said]
-    return pieces[kept[0]] + "".join(pieces[k - 1] + pieces[k] for k in kept[1:]) if kept else name
+    if not kept:
+        return name
+    return pieces[kept[0]] + "".join(pieces[k - 1] + pieces[k] for k in kept[1:])

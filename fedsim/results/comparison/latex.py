@@ -90,14 +90,17 @@ POWER = re.compile(r"(?<![\w.])(-?[\d.]+)e([-+]\d+)(?!\w)")
 SIZE = re.compile(r"(?<!\w)([A-Za-z]) = ([\d.]+)(?!\w)")  # the value of a variable, such as n = 8
 COLUMN = 234.0  # points of the narrowest common column of two
 GAP = 4.0  # points on either side of a cell
-WIDE, NARROW = set("MWmw@%"), set("ijlI.,:;!'()[]| ")
+WIDE = set("MWmw@%")
+NARROW = set("ijlI.,:;!'()[]| ")
 
 
 def escaped(text: str) -> str:
     """Return LaTeX code that prints a text literally in text mode. Line breaks become spaces."""
     text = unicodedata.normalize("NFC", " ".join(text.split()))
     text = "".join(c if c.isascii() and c not in SPECIAL else _character(c) for c in text)
-    return re.sub(r"(?<=[-,?!'])(?=[-,`'])", "{}", text) if re.search(r"--|,,|[?!]`", text) else text
+    if not re.search(r"--|,,|[?!]`", text):
+        return text
+    return re.sub(r"(?<=[-,?!'])(?=[-,`'])", "{}", text)
 
 
 def _character(c: str) -> str:
@@ -121,16 +124,22 @@ def _character(c: str) -> str:
 
 def _greek(name: str, capital: bool, final: bool) -> str:
     if capital:
-        return f"$\\mathrm{{{LATIN_CAPITALS[name]}}}$" if name in LATIN_CAPITALS else f"$\\{name.capitalize()}$"
-    return "$o$" if name == "omicron" else rf"$\{'var' * final}{name}$"
+        if name not in LATIN_CAPITALS:
+            return f"$\\{name.capitalize()}$"
+        return f"$\\mathrm{{{LATIN_CAPITALS[name]}}}$"
+    if name == "omicron":
+        return "$o$"
+    return rf"$\{'var' * final}{name}$"
 
 
 def tabular(section: Section) -> list[str]:
     """Return the lines of a table in small type, as narrow as its cells allow."""
-    spans, head = section.spans, [_lines(lines) for lines in _headings(section)]
+    spans = section.spans
+    head = [_lines(lines) for lines in _headings(section)]
     lines = [rf"\begin{{tabular}}{{@{{}}l{'r' * (len(head) - 1)}@{{}}}}", r"\toprule"]
     if spans:
-        first, rules = 2, []
+        first = 2
+        rules = []
         for _, width in spans:
             rules.append(rf"\cmidrule(lr){{{first}-{first + width - 1}}}")
             first += width
@@ -172,7 +181,10 @@ def _points(text: str) -> float:
 
 def _headings(section: Section) -> list[list[str]]:
     """Wrap the headings so that they are not wider than the values below them."""
-    columns = zip(*section.rows, strict=True) if section.rows else ([""] for _ in section.head)
+    if section.rows:
+        columns = zip(*section.rows, strict=True)
+    else:
+        columns = ([""] for _ in section.head)
     widths = [max(map(len, column)) for column in columns]
     return [
         textwrap.wrap(head, max(width, *map(len, head.split()), 8), break_long_words=False) if head else [""]

@@ -40,7 +40,10 @@ def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out:
         schemes: maps names of schemes to rates `[m]` (float64), in the order of `topology.edges`.
         out: path of the figure without suffix.
     """
-    places = layout_of(topology.n, topology.edges) if topology.layout is None else topology.layout
+    if topology.layout is None:
+        places = layout_of(topology.n, topology.edges)
+    else:
+        places = topology.layout
     with panels(1, len(schemes), (3.4 * len(schemes), 3.5)) as (figure, axes):
         for axis, (name, rates) in zip(axes[0], schemes.items(), strict=True):
             _graph(axis, topology, places, rates)
@@ -55,15 +58,28 @@ def draw_partition(result: Result | StudyResult, out: Path, width: Width | None 
         return None
     # The columns are the node, its number of records, and that of each class.
     table = np.array(facts["counts"], dtype=np.int64)
-    classes, paper = facts["header"][2:], width is not None
-    table, labels = (table[:, 2:], list(map(str, classes))) if classes else (table[:, 1:2], ["records"])
-    shown = [as_label(label) for label in labels] if 1 < len(labels) <= len(CLASS_COLOURS) else []
+    classes = facts["header"][2:]
+    paper = width is not None
+    if classes:
+        table = table[:, 2:]
+        labels = list(map(str, classes))
+    else:
+        table = table[:, 1:2]
+        labels = ["records"]
+    if 1 < len(labels) <= len(CLASS_COLOURS):
+        shown = [as_label(label) for label in labels]
+    else:
+        shown = []
     inches = 7.0 if width is None else inches_of("plot", width)
-    across, above = legend_shape(shown, inches, paper) if shown else (1, 0.0)
+    if shown:
+        across, above = legend_shape(shown, inches, paper)
+    else:
+        across, above = (1, 0.0)
     from matplotlib.ticker import MaxNLocator
 
     with panels(1, 1, (inches, min(2.6, 0.6 * inches) + above), paper) as (figure, axes):
-        axis, bottom = axes[0, 0], np.zeros(len(table))
+        axis = axes[0, 0]
+        bottom = np.zeros(len(table))
         for index, counts in enumerate(table.T):
             axis.bar(np.arange(len(table)), counts, 0.9, bottom, color=CLASS_COLOURS[index % len(CLASS_COLOURS)])
             bottom += counts

@@ -45,7 +45,10 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
     groups = {name: run for name, run in groups.items() if draws(run, metric)}
     from matplotlib.ticker import MaxNLocator
 
-    inches = 3.3 * min(3, len(groups)) + 0.5 if width is None else inches_of("plot", width)
+    if width is None:
+        inches = 3.3 * min(3, len(groups)) + 0.5
+    else:
+        inches = inches_of("plot", width)
     columns = max(1, min(3, len(groups), int((inches - 0.4) / NARROWEST)))
     rows = -(-len(groups) // columns)
     size = (inches, max(1.3, 0.72 * (inches - 0.4) / columns) * rows + 0.5)

@@ -126,7 +126,8 @@ def panels(
 
 def legend_shape(labels: Sequence[str], inches: float, paper: bool) -> tuple[int, float]:
     """Return the number of columns of a legend that fits the width of the figure, and its height in inches."""
-    rc, widths = _legend_style(paper), _widths(labels, paper)
+    rc = _legend_style(paper)
+    widths = _widths(labels, paper)
     fitting = [columns for columns in range(1, len(labels) + 1) if _legend_width(widths, columns, paper) <= inches]
     columns = max(fitting, default=1)
     rows = -(-len(labels) // columns)
@@ -160,7 +161,8 @@ def _legend_width(widths: Sequence[float], columns: int, paper: bool) -> float:
     """Return the width of a legend in inches."""
     rc = _legend_style(paper)
     size = rc["legend.fontsize"]
-    handle, gap = (rc["legend.handlelength"] + rc["legend.handletextpad"]) * size, rc["legend.columnspacing"] * size
+    handle = (rc["legend.handlelength"] + rc["legend.handletextpad"]) * size
+    gap = rc["legend.columnspacing"] * size
     parts = np.array_split(widths, columns)  # as matplotlib fills them
     return (sum(handle + part.max(initial=0.0) for part in parts) + gap * (columns - 1) + size) / 72
 
@@ -191,7 +193,10 @@ def save(figure: Figure, out: Path, suffixes: Sequence[str] = (".png", ".svg"), 
 
     with writing(out.parent):
         out.parent.mkdir(parents=True, exist_ok=True)
-    files = [out] if out.suffix in FORMATS else [out.parent / (out.name + suffix) for suffix in suffixes]
+    if out.suffix in FORMATS:
+        files = [out]
+    else:
+        files = [out.parent / (out.name + suffix) for suffix in suffixes]
     undated = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}  # Without dates, equal results give equal files.
     use_fonts(figure)
     set_log_ticks(figure)

@@ -25,7 +25,9 @@ def families(texts: Iterable[str]) -> list[str]:
     usual = list(matplotlib.rcParams["font.family"])
     characters = {c for text in texts if not text.isascii() for c in text if c.isprintable() and not c.isspace()}
     missing = characters - _characters(_file(tuple(usual)))
-    return [*usual, *_others("".join(sorted(missing)))] if missing else usual
+    if not missing:
+        return usual
+    return [*usual, *_others("".join(sorted(missing)))]
 
 
 def use_fonts(figure: Any) -> None:
@@ -51,7 +53,8 @@ def _others(missing: str) -> tuple[str, ...]:
     """Return font families that together contain these characters. If some are missing, suggest a package."""
     from matplotlib import font_manager
 
-    found, left = [], set(missing)
+    found = []
+    left = set(missing)
     files = sorted(font_manager.findSystemFonts(), key=lambda file: ("Regular" not in file, file))
     for file in files if left else ():  # matplotlib's list of fonts may be outdated.
         there = left & _characters(file)

@@ -52,7 +52,10 @@ def plot_graph(
     results = several(result)
     if out is None:
         refuse_traps(results[0].folder)
-    file = Path(out) if out else results[0].folder / "plots" / "graph"
+    if out:
+        file = Path(out)
+    else:
+        file = results[0].folder / "plots" / "graph"
     lines = {name.removesuffix(EDGE): runs for name, runs in grouped("plot", results)[""].items()}
     for name in (name for name in variants or () if name not in lines):
         raise InputError(
@@ -73,7 +76,10 @@ def plot_graph(
     if file.suffix != ".gif":
         drawings.append(_draw(graphs, at or [np.inf], width, lambda figure, _: save(figure, file, FORMATS)))
     if file.suffix not in FORMATS:
-        film = file if file.suffix == ".gif" else file.with_name(f"{file.name}.gif")
+        if file.suffix == ".gif":
+            film = file
+        else:
+            film = file.with_name(f"{file.name}.gif")
         drawings.append(_draw(graphs, [np.inf], width, lambda figure, show: _animate(figure, show, graphs, film)))
     return Drawing([path for drawing in drawings for path in drawing], drawings[0].figure)
 
@@ -85,8 +91,15 @@ def _draw(
     from matplotlib.cm import ScalarMappable
     from matplotlib.colors import LogNorm
 
-    rows, columns = (1, len(graphs)) if len(at) == 1 else (len(graphs), len(at))
-    inches = min(3.2 * columns + 0.9, 11.0) if width is None else inches_of("plot", width)
+    if len(at) == 1:
+        rows = 1
+        columns = len(graphs)
+    else:
+        rows, columns = (len(graphs), len(at))
+    if width is None:
+        inches = min(3.2 * columns + 0.9, 11.0)
+    else:
+        inches = inches_of("plot", width)
     each = (inches - 0.9) / columns
     spans = np.array([frames.span() for frames, _ in graphs.values()])
     scale = LogNorm(10 ** spans.min(), 10 ** max(spans.max(), spans.min() + 0.1))

@@ -35,11 +35,15 @@ class Numbers(Formatter):
     """Writes numbers such as `2.5` on less than two decades, and otherwise powers of ten."""
 
     def __call__(self, x: float, pos: int | None = None) -> str:
-        low, high = sorted(self.axis.get_view_interval()) if self.axis else (x, x)
+        if self.axis:
+            low, high = sorted(self.axis.get_view_interval())
+        else:
+            low, high = (x, x)
         if low >= 0.01 and high < min(100 * low, 1e5):
             return f"{x:g}"
         exponent = math.floor(math.log10(x) + 1e-9)
-        factor, power = f"{x / 10.0**exponent:g}", f"10{str(exponent).translate(RAISED)}"
+        factor = f"{x / 10.0**exponent:g}"
+        power = f"10{str(exponent).translate(RAISED)}"
         return power if factor == "1" else f"{factor}×{power}"
 
 

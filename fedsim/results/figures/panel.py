@@ -103,7 +103,10 @@ def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | N
     """Return limits of the axis that exclude rounding errors and the huge values of diverging runs."""
     values = np.concatenate([run.column(metric) for run in runs])
     first = max(abs(float(run.column(metric)[0])) for run in runs)
-    top = 10.0 * first if first > 0 and np.nanmax(np.abs(values)) > BLOWN * first else None
+    if first > 0 and np.nanmax(np.abs(values)) > BLOWN * first:
+        top = 10.0 * first
+    else:
+        top = None
     level = max(rounding_level(run, metric) for run in runs)
     lost = is_positive(runs, metric) and level > 0 and np.nanmin(values) < level
     return float(10.0 ** np.floor(np.log10(level))) if lost else None, top
@@ -128,14 +131,18 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
     """
     for run in filter(broke_off, runs):
         _draw_broken_off(axis, run, metric, cost, look)
-    stairs, logarithmic = column_of(metric).kind != "metric", is_positive(runs, metric)
+    stairs = column_of(metric).kind != "metric"
+    logarithmic = is_positive(runs, metric)
     whole = [run for run in runs if not broke_off(run)]
     line = band(whole, metric, cost, logarithmic)
     if line is None:
         axis.plot([], [], label=label, **look.line)
         return
     grid, low, middle, high = line
-    seen = int((middle >= max(rounding_level(run, metric) for run in runs)).sum()) if logarithmic else len(grid)
+    if logarithmic:
+        seen = int((middle >= max(rounding_level(run, metric) for run in runs)).sum())
+    else:
+        seen = len(grid)
     every = 1 if seen <= FEW else seen // MARKS
     marks = (look.index * 3 % every, every)  # Markers alternate if lines coincide.
     style = "steps-post" if stairs else "default"
@@ -147,7 +154,8 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
 
 def visible_part(run: Result, metric: str, cost: str) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Return costs and values of a run that diverged or failed, without the values that are too large to draw."""
-    costs, values = run.column(cost), run.column(metric)
+    costs = run.column(cost)
+    values = run.column(metric)
     seen = np.abs(values) <= BLOWN * start_of(run, metric)
     return costs[seen], values[seen]
 
@@ -171,6 +179,8 @@ def guarantee(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Re
     time = runs[0].column(next(filter(runs[0].has, CLOCKS)))
     first = max(float(run.column(metric)[0]) for run in runs)
     holds = not any(bound["broken"] for bound in bounds)
-    prefactor, rate = max(bound["prefactor"] for bound in bounds), min(bound["rate"] for bound in bounds)
-    costs, values = runs[0].column(cost), (prefactor if holds else 1.0) * first * np.exp(-rate * time)
+    prefactor = max(bound["prefactor"] for bound in bounds)
+    rate = min(bound["rate"] for bound in bounds)
+    costs = runs[0].column(cost)
+    values = (prefactor if holds else 1.0) * first * np.exp(-rate * time)
     return Reference(*(("guarantee", "--") if holds else ("theoretical rate", ":")), colour, costs, values)

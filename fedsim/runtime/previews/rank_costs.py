@@ -33,11 +33,18 @@ def spread(p: Prepared, ranks: int) -> dict[str, Any]:
     owner = layout.owner(ends)
     cut = owner[:, 0] != owner[:, 1]
     crossing = np.concatenate([np.c_[ends[cut, 0], owner[cut]], np.c_[ends[cut, 1], owner[cut][:, ::-1]]])
-    once = np.unique(crossing, axis=0) if len(crossing) else np.empty((0, 3), np.int64)
+    if len(crossing):
+        once = np.unique(crossing, axis=0)
+    else:
+        once = np.empty((0, 3), np.int64)
     pairs = np.unique(once[:, 1:], axis=0)
     rows = np.diff(layout.ranges)
     rounds = p.rates is None
-    sent, own = (np.bincount(once[:, 1], minlength=ranks), rows) if rounds else _exchanges(p, owner, cut, rows)
+    if rounds:
+        sent = np.bincount(once[:, 1], minlength=ranks)
+        own = rows
+    else:
+        sent, own = _exchanges(p, owner, cut, rows)
     share = float(np.max(sent / np.maximum(own, 1e-300)))
     return {
         "ranks": ranks,
@@ -53,7 +60,8 @@ def spread(p: Prepared, ranks: int) -> dict[str, Any]:
 def _exchanges(p: Prepared, owner: np.ndarray, cut: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return each rank's exchanges with other ranks, and all its events, per unit of time."""
     assert p.rates is not None
-    rates, ranks = p.rates.rates, len(rows)
+    rates = p.rates.rates
+    ranks = len(rows)
     far = sum(np.bincount(owner[cut, side], weights=rates[cut], minlength=ranks) for side in (0, 1))
     near = np.bincount(owner[~cut, 0], weights=rates[~cut], minlength=ranks)
     return np.asarray(far), rows + near + far
@@ -83,8 +91,12 @@ def as_lines(facts: dict[str, Any]) -> list[str]:
     columns = [facts["rows"], facts["neighbours"], facts["sent"]]
     names = [str(rank) for rank in range(facts["ranks"])]
     if facts["ranks"] > 16:
-        columns, names = [[min(c), max(c)] for c in columns], ["least", "most"]
-    what = "models sent" if facts["per"] == "mixing" else "exchanges with others"
+        columns = [[min(c), max(c)] for c in columns]
+        names = ["least", "most"]
+    if facts["per"] == "mixing":
+        what = "models sent"
+    else:
+        what = "exchanges with others"
     head = f"  {'process':<8}{'nodes':>8}{'neighbours':>12}  {what} per {'round' if what[0] == 'm' else facts['per']}"
     table = [f"  {n:<8}{a:>8}{b:>12}  {c:>{len(what)}.6g}" for n, a, b, c in zip(names, *columns, strict=True)]
     return [head, *table, f"  {facts['ranks']} processes: {facts['verdict']}"]

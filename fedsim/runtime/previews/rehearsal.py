@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 # Larger runs are not rehearsed, because a check should take seconds. These are nodes, and numbers that a round reads.
-MOST_NODES, MOST_NUMBERS = 2_000, 10**8
+MOST_NODES = 2_000
+MOST_NUMBERS = 10**8
 MOST_ROUNDS = 10  # that are tried while no node takes part
 
 
@@ -35,7 +36,10 @@ class _Queried(BaseException):
 
 def rehearse(p: Prepared) -> None:
     """Raise the error with which the run would end in its first round with participants, or at its first gradient."""
-    records = int(p.problem.records.sum()) if p.problem.has_gradient else 0
+    if p.problem.has_gradient:
+        records = int(p.problem.records.sum())
+    else:
+        records = 0
     numbers = max(records, 100 * p.topology.n) * p.problem.dim
     if not p.kind.has_models or p.topology.n > MOST_NODES or numbers > MOST_NUMBERS:
         return
@@ -51,7 +55,8 @@ def rehearse(p: Prepared) -> None:
                     break
             return
         # Starting the events would compile their loop, so only one gradient and one loss are tried.
-        x, nodes = start_rows(p.scenario, p.problem, p.layout)[[0, 0]], p.layout.nodes[[0, 0]]
+        x = start_rows(p.scenario, p.problem, p.layout)[[0, 0]]
+        nodes = p.layout.nodes[[0, 0]]
         if not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks:
             p.problem.gradient(x, nodes)
         elif p.scenario.record.get("metrics") is None:

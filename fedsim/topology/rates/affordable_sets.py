@@ -83,7 +83,8 @@ class RateSet:
             return float(self.caps[0] * per_cost.max())
         if self.kind == "node_rate":
             best = np.zeros(len(self.caps))
-            ends, arc_values = self.cover.tocoo().row, np.concatenate([per_cost, per_cost])
+            ends = self.cover.tocoo().row
+            arc_values = np.concatenate([per_cost, per_cost])
             np.maximum.at(best, ends, arc_values[self.cover.tocoo().col])
             return float(self.caps @ best)
         return self._bandwidth_support(per_cost)
@@ -115,7 +116,10 @@ def rate_set(topology: Topology, kind: SetKind = "total", caps: float | Vector |
         raise InputError(f"rates: unknown set {kind!r}{did_you_mean(kind, names)}; known are {', '.join(names)}")
     if topology.is_server:
         raise InputError(f"rates of {topology.name!r}: a server has no edges, so no gossip rates")
-    costs = np.ones(topology.m) if topology.costs is None else topology.costs
+    if topology.costs is None:
+        costs = np.ones(topology.m)
+    else:
+        costs = topology.costs
     cover, merge = _matrices(kind, topology, costs)
     return RateSet(kind, costs, _caps(topology, cover.shape[0], caps), cover, merge)
 
@@ -139,7 +143,11 @@ def _matrices(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse,
     same = eye_array(topology.m, format="csr")
     if kind == "total":
         return csr_array(costs[None, :]), same
-    merge: Sparse = hstack([same, same], format="csr") if kind == "node_rate" else same
+    merge: Sparse
+    if kind == "node_rate":
+        merge = hstack([same, same], format="csr")
+    else:
+        merge = same
     # Both ends of an edge pay for its only arc, or each one for its own arc.
     where = np.concatenate(topology.edges.T), np.arange(2 * topology.m) % merge.shape[1]
     return coo_array((np.tile(costs, 2), where), shape=(topology.n, merge.shape[1])).tocsr(), merge

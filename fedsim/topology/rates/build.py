@@ -122,13 +122,25 @@ def build_rates(spec: Mapping[str, Any] | sections.Rates, topology: Topology, ba
     Raises:
         InputError: a key or name is unknown, keys contradict each other, or the rates are unsuitable.
     """
-    chosen = spec if isinstance(spec, sections.Rates) else make(sections.Rates, spec, at=("rates",))
-    known = None if chosen.chi1 is None or chosen.chi2 is None else Chi(chosen.chi1, chosen.chi2, exact=False)
+    if isinstance(spec, sections.Rates):
+        chosen = spec
+    else:
+        chosen = make(sections.Rates, spec, at=("rates",))
+    if chosen.chi1 is None or chosen.chi2 is None:
+        known = None
+    else:
+        known = Chi(chosen.chi1, chosen.chi2, exact=False)
     if chosen.file is not None:
         rates = read_rates(chosen.file, topology, base)
-        costs = np.ones(topology.m) if topology.costs is None else topology.costs
+        if topology.costs is None:
+            costs = np.ones(topology.m)
+        else:
+            costs = topology.costs
         return Rates("file", "none", rates, _constants(topology, rates, known), costs, solver=chosen.file)
-    caps = np.array(chosen.caps, dtype=np.float64) if isinstance(chosen.caps, list) else chosen.caps
+    if isinstance(chosen.caps, list):
+        caps = np.array(chosen.caps, dtype=np.float64)
+    else:
+        caps = chosen.caps
     return gossip_rates(topology, chosen.kind or "uniform", chosen.set, caps, chosen.solver, chosen.prune, known)
 
 

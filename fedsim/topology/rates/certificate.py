@@ -73,16 +73,23 @@ def _positive_part(matrix: Matrix) -> Matrix:
 def _least(function, near: float) -> float:
     """Minimise a quasi-convex function of `s > 0` by golden section in `log s` around `near`."""
     ratio = (np.sqrt(5) - 1) / 2
-    low, high = np.log(near) - 4, np.log(near) + 4
-    left, right = high - ratio * (high - low), low + ratio * (high - low)
-    at_left, at_right = function(np.exp(left)), function(np.exp(right))
+    low = np.log(near) - 4
+    high = np.log(near) + 4
+    left = high - ratio * (high - low)
+    right = low + ratio * (high - low)
+    at_left = function(np.exp(left))
+    at_right = function(np.exp(right))
     while high - low > 1e-5:
         if at_left < at_right:
-            high, right, at_right = right, left, at_left
+            high = right
+            right = left
+            at_right = at_left
             left = high - ratio * (high - low)
             at_left = function(np.exp(left))
         else:
-            low, left, at_left = left, right, at_right
+            low = left
+            left = right
+            at_left = at_right
             right = low + ratio * (high - low)
             at_right = function(np.exp(right))
     return float(min(at_left, at_right))

@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.text import decoded, no_formula
 from fedsim.errors import InputError
+from fedsim.formats.text import decoded, no_formula
 from fedsim.topology import search_path
 from fedsim.topology.readers import files
 from fedsim.topology.readers.edge_lists import edge_list
@@ -75,7 +75,10 @@ def write_rates(place: Path, topology: Topology, rates: Vector) -> None:
 def _listed_rates(place: Path, topology: Topology) -> Vector:
     content = files.load_yaml(place)
     given = content.get("rates")
-    labels, pairs = files.listed_edges(place, content) if isinstance(given, list) else ([], [])
+    if isinstance(given, list):
+        labels, pairs = files.listed_edges(place, content)
+    else:
+        labels, pairs = ([], [])
     if not isinstance(given, list) or len(given) != len(pairs):
         raise InputError(f"{place.name}: 'rates' must list one number per entry of 'edges'")
     ends = np.sort(np.array(pairs).reshape(-1, 2), axis=1)

@@ -43,7 +43,10 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
     cannot be factorised because of rounding errors, or the user presses Ctrl-C. The returned bound shows the accuracy.
     Every step is reported in the log.
     """
-    bound, stalled, name, began = 0.0, 0, "interior_point", time.perf_counter()
+    bound = 0.0
+    stalled = 0
+    name = "interior_point"
+    began = time.perf_counter()
     LOG.info("%d nodes, %d edges: looking for a start", topology.n, topology.m)
     try:
         point = _start(topology, rates)
@@ -104,12 +107,18 @@ class _Point:
     """A strictly feasible primal point with positive dual variables. `step` performs a Newton step."""
 
     def __init__(self, topology: Topology, rates: RateSet, l: Vector, t: float, g: float) -> None:
-        self.topology, self.set = topology, rates
+        self.topology = topology
+        self.set = rates
         self.u, self.v = topology.edges.T
-        self.l, self.t, self.g = l, t, g
+        self.l = l
+        self.t = t
+        self.g = g
         self._evaluate()
         mu = 1 / (rates.caps / self.q).sum()
-        self.Y, self.p, self.z, self.y = mu * self.X, mu / self.s, mu / l, mu / self.q
+        self.Y = mu * self.X
+        self.p = mu / self.s
+        self.z = mu / l
+        self.y = mu / self.q
         self.last = 1.0
 
     def _evaluate(self) -> None:
@@ -150,9 +159,12 @@ class _Point:
     def _primal_step(self, d: _Direction) -> float:
         length = min(1.0, 0.95 * _room(self.l, d.l), 0.95 * _room(self.q, d.q), 0.95 * _room(self.s, d.s))
         length = min(length, 0.95 * _room_psd(self.S1, d.S1))
-        old, slack = (self.l, self.t, self.g), self.s
+        old = (self.l, self.t, self.g)
+        slack = self.s
         while True:
-            self.l, self.t, self.g = old[0] + length * d.l, old[1] + length * d.t, old[2] + length * d.g
+            self.l = old[0] + length * d.l
+            self.t = old[1] + length * d.t
+            self.g = old[2] + length * d.g
             try:
                 self._evaluate()
             except np.linalg.LinAlgError:
@@ -165,7 +177,9 @@ class _Point:
         length = min(1.0, *(0.95 * _room(x, dx) for x, dx in ((self.z, d.z), (self.y, d.y), (self.p, d.p))))
         length = min(length, 0.95 * _room_psd(self.Y, d.Y))
         self.Y = self.Y + length * d.Y
-        self.p, self.z, self.y = self.p + length * d.p, self.z + length * d.z, self.y + length * d.y
+        self.p = self.p + length * d.p
+        self.z = self.z + length * d.z
+        self.y = self.y + length * d.y
         return length
 
 
@@ -173,7 +187,8 @@ class _Direction:
     """Newton's direction for complementarity products equal to `mu`."""
 
     def __init__(self, at: _Point, mu: float) -> None:
-        self.at, self.mu = at, mu
+        self.at = at
+        self.mu = mu
         XY = at.X @ at.Y
         K_P = _gram(at.P, at)
         self.S = K_P**2
@@ -202,7 +217,10 @@ class _Direction:
         """Eliminate the edges by a Cholesky factorisation, then solve for `t`, `g` and the dual variables of caps."""
         from scipy.linalg import cho_factor, cho_solve
 
-        at, mu, cover, merge = self.at, self.mu, self.at.set.cover, self.at.set.merge
+        at = self.at
+        mu = self.mu
+        cover = self.at.set.cover
+        merge = self.at.set.merge
         D = at.l / at.z
         delta = merge @ D
         C = ((cover * D) @ merge.T) / delta
@@ -213,8 +231,11 @@ class _Direction:
         H[np.diag_indices(len(H))] += 1 / delta
         factor = cho_factor(H, lower=False, overwrite_a=True, check_finite=False)
         solved = cho_solve(factor, np.column_stack([pull / delta + self.g0, self.h, C.T]), check_finite=False)
-        r, h, c = solved[:, 0], solved[:, 1], solved[:, 2:]
-        K, caps = len(at.y), at.set.caps
+        r = solved[:, 0]
+        h = solved[:, 1]
+        c = solved[:, 2:]
+        K = len(at.y)
+        caps = at.set.caps
         small = np.zeros((K + 2, K + 2))
         small[:K, :K] = np.diag(at.q / at.y) + N + C @ c
         small[:K, K] = -(C @ h)
@@ -224,7 +245,9 @@ class _Direction:
         trace = mu * (np.trace(at.X) - (1 / at.s).sum())
         right = np.concatenate([mu / at.y + u0 + C @ r, [trace - self.h @ r, 1.0]])
         found = np.linalg.solve(small, right)
-        dual, self.t, self.g = found[:K], float(found[K]), float(found[K + 1])
+        dual = found[:K]
+        self.t = float(found[K])
+        self.g = float(found[K + 1])
         self.w = r - c @ dual + self.t * h
         lam = (self.w - pull + merge @ (D * (cover.T @ dual))) / delta
         self.l = D * (mu / at.l - cover.T @ dual + merge.T @ lam)
@@ -232,7 +255,9 @@ class _Direction:
 
     def _rest(self) -> None:
         """Compute the directions of the eliminated variables."""
-        at, mu, n = self.at, self.mu, self.at.topology.n
+        at = self.at
+        mu = self.mu
+        n = self.at.topology.n
         self.S1 = weighted_laplacian(self.w, at.topology) - self.t * (np.eye(n) - 1 / n)
         bent = at.X @ self.S1 @ at.Y
         self.Y = mu * at.X - at.Y - 0.5 * (bent + bent.T)
@@ -252,7 +277,9 @@ def _gram(matrix: Matrix, at: _Point) -> Matrix:
 def _room(x: Vector, dx: Vector) -> float:
     """Return the largest step length for which `x` stays positive."""
     shrinking = dx < 0
-    return float((-x[shrinking] / dx[shrinking]).min()) if shrinking.any() else np.inf
+    if not shrinking.any():
+        return np.inf
+    return float((-x[shrinking] / dx[shrinking]).min())
 
 
 def _room_psd(matrix: Matrix, change: Matrix) -> float:

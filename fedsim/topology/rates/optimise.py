@@ -64,12 +64,17 @@ def optimise(topology: Topology, affordable: RateSet, solver: Solver = "auto", p
     # With one thread, the result does not depend on the number of cores.
     with threadpool_limits(limits=1, user_api="blas"):
         answer = _best(topology, affordable, solver)
-        return prune_and_resolve(topology, affordable, solver, answer) if prune else answer
+        if not prune:
+            return answer
+        return prune_and_resolve(topology, affordable, solver, answer)
 
 
 def _best(topology: Topology, affordable: RateSet, solver: str) -> Answer:
     """Return the solver's rates, or those of a simple rule if they are equally good (as on edge-transitive graphs)."""
-    answer = _auto(topology, affordable) if solver == "auto" else _by(solver, topology, affordable)
+    if solver == "auto":
+        answer = _auto(topology, affordable)
+    else:
+        answer = _by(solver, topology, affordable)
     rules = {name: affordable.normalise(rule(topology)) for name, rule in SCHEMES.items()}
     name = min(rules, key=lambda rule: required(topology, affordable, rules[rule]))
     if required(topology, affordable, rules[name]) > required(topology, affordable, answer.rates) * (1 + 1e-9):
@@ -78,13 +83,16 @@ def _best(topology: Topology, affordable: RateSet, solver: str) -> Answer:
 
 
 def _auto(topology: Topology, affordable: RateSet) -> Answer:
-    n, m = topology.n, topology.m
+    n = topology.n
+    m = topology.m
     if n <= CVXPY_NODES:
         try:
             first = _by("cvxpy", topology, affordable)
         except InputError:  # Clarabel failed
             return _by("interior_point", topology, affordable)
-        return first if _gap(topology, affordable, first) < SURE else _second(topology, affordable, first)
+        if _gap(topology, affordable, first) < SURE:
+            return first
+        return _second(topology, affordable, first)
     dense = m > max(SMALL, DENSE * n)
     if not dense and m <= PAIRS:
         return _by("interior_point", topology, affordable)
@@ -133,14 +141,22 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
     equal rates are removed together, and a maximum spanning tree is always kept. The returned rates `[m]` are 0 for
     removed edges, and the certified lower bound is that for the remaining edges.
     """
-    kept, rates, share = np.arange(topology.m), answer.rates, 0.15
+    kept = np.arange(topology.m)
+    rates = answer.rates
+    share = 0.15
     value = required(topology, affordable, rates)
     while share * len(kept) >= 1:
         fewer = _drop(topology, kept, rates[kept], share)
         smaller = _restrict(topology, fewer)
         its_set = rate_set(smaller, affordable.kind, affordable.caps)
-        found = _best(smaller, its_set, solver) if len(fewer) < len(kept) else None
-        new_value = np.inf if found is None else required(smaller, its_set, found.rates)
+        if len(fewer) < len(kept):
+            found = _best(smaller, its_set, solver)
+        else:
+            found = None
+        if found is None:
+            new_value = np.inf
+        else:
+            new_value = required(smaller, its_set, found.rates)
         if found is None or new_value >= value * (1 - 1e-6):
             share /= 2
             continue

@@ -41,7 +41,8 @@ def minimise(
     """
     from scipy.optimize import minimize
 
-    arcs, bound = np.ones(rates.arcs), 0.0
+    arcs = np.ones(rates.arcs)
+    bound = 0.0
     for power in powers:
         found = minimize(
             _value_and_slope,
@@ -53,7 +54,8 @@ def minimise(
             options={"maxiter": steps, "maxcor": 20, "ftol": 1e-11, "gtol": 1e-9},
         )
         arcs = np.maximum(found.x / found.x.mean(), FLOOR)
-        bound = max(bound, certified(topology, rates, arcs, power)) if certify else bound
+        if certify:
+            bound = max(bound, certified(topology, rates, arcs, power))
     return arcs / ((rates.cover @ arcs) / rates.caps).max(), bound
 
 
@@ -75,7 +77,8 @@ def decompose(topology: Topology, weights: Vector) -> tuple[Vector, NDArray[np.f
     from scipy.linalg import eigh
 
     values, vectors = eigh(weighted_laplacian(weights, topology), driver="evd", check_finite=False)
-    values, vectors = np.maximum(values[1:], 1e-300), vectors[:, 1:]
+    values = np.maximum(values[1:], 1e-300)
+    vectors = vectors[:, 1:]
     return values, vectors, (vectors / values) @ vectors.T
 
 

@@ -45,7 +45,9 @@ class RatesTable:
         """
         if self.set != "total":
             return "load sqrt(2 chi1 chi2)"
-        return "communications" if self.topology.costs is None else "cost"
+        if self.topology.costs is not None:
+            return "cost"
+        return "communications"
 
     @property
     def best(self) -> str:
@@ -91,12 +93,14 @@ class RatesTable:
 
     def saved(self, against: str, scheme: str | None = None) -> float:
         """Return the share, from 0 to 1, that a scheme (default: the best one) saves compared with `against`."""
-        needed, wanted = self.schemes[scheme or self.best], self.schemes[against]
+        needed = self.schemes[scheme or self.best]
+        wanted = self.schemes[against]
         return 1 - needed.chi.communications / wanted.chi.communications
 
     def summary(self) -> str:
         """Return a sentence on the savings of the best scheme."""
-        best, other = self.best, self.best_other()
+        best = self.best
+        other = self.best_other()
         if best == "uniform":
             return f"uniform needs the least {self.measure} of these"
         said = f"{best} saves {percent(self.saved('uniform'))} of the {self.measure} against uniform"

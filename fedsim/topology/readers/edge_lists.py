@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.text import ERRORS, Row, decoded, refuse_surplus, rows, whole_names
 from fedsim.errors import InputError
+from fedsim.formats.text import ERRORS, Row, decoded, refuse_surplus, rows, whole_names
 from fedsim.topology.readers import matrices
 from fedsim.topology.readers.listed import ListedGraph, of_names, refuse_count
 from fedsim.topology.readers.whole_numbers import NumberTable, distinct, places, read, with_others
@@ -53,7 +53,10 @@ class _Header:
 
 def of_bytes(file: str, data: bytes, header: bool | None = None, matrix: bool | None = None) -> ListedGraph:
     """Read a text table, as `edge_list` does. Large lists of whole numbers are read with a faster method."""
-    table = None if matrix or BIPARTITE.match(data[:20].decode("latin-1")) else read(data)
+    if matrix or BIPARTITE.match(data[:20].decode("latin-1")):
+        table = None
+    else:
+        table = read(data)
     found = table and _of_numbers(file, table, header, data.startswith(b"%"))
     return found or edge_list(file, decoded(data, file), header, matrix)
 
@@ -154,7 +157,8 @@ def _matrix(
     found = matrices.find(file, cells, header, always=bool(wanted))
     if found and not wanted and not found.certain:
         # The columns of a matrix can have such names, too: V1, V2, V3 (as in R), or the letters from a to z.
-        clear, columns = matrices.is_adjacency(found.values), [name.lower() for name in table[0][1]]
+        clear = matrices.is_adjacency(found.values)
+        columns = [name.lower() for name in table[0][1]]
         if not (clear and len(found.values) > matrices.SMALL) and _known_ends(columns, twins=not clear) is not None:
             return None
     if wanted and found is None:
@@ -165,12 +169,17 @@ def _matrix(
         )
     if wanted or found is None or found.certain:
         return found
-    rest = table[1:] if found.names and len(table) > len(found.values) else table
+    if found.names and len(table) > len(found.values):
+        rest = table[1:]
+    else:
+        rest = table
     n = len(found.values)
     first = 1 if len(table) > n and len(table[0][1]) > n else 0
     listed = _may_be_list([fields for _, fields in rest], (first, first + 1))
     if not listed:
-        return found if n > 3 or matrices.is_typical(found.values) else None
+        if n > 3 or matrices.is_typical(found.values):
+            return found
+        return None
     # If the first two columns have no fractions, those in other columns are attributes of edges.
     attributes = not (found.values[:, :2] % 1).any() and (found.values % 1 > 0).any()
     if header is False or ((n < 4 or attributes) and not matrices.is_typical(found.values)):
@@ -244,7 +253,8 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect:
     if head.columns or any(fields[-1].startswith("{") for _, fields in table):
         return
     widths = Counter(len(fields) for _, fields in table)
-    nodes, cells = {fields[0] for _, fields in table}, {cell for _, fields in table for cell in fields}
+    nodes = {fields[0] for _, fields in table}
+    cells = {cell for _, fields in table for cell in fields}
     if widths.keys() == {2, 3} and not cells <= nodes and _numbers(fields[2] for _, fields in table if fields[2:]):
         # Some edges have a weight. If all numbers were nodes, it could be a list of neighbours.
         return
@@ -320,7 +330,10 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
     # The first column may contain the numbers of the edges.
     labels = [fields[0] for fields in lists]
     numbered = len({*labels}) == len(labels) and all(map(str.isdecimal, labels))
-    first = 1 if len(columns) > 2 and columns[0] in INDEX and numbered else 0
+    if len(columns) > 2 and columns[0] in INDEX and numbered:
+        first = 1
+    else:
+        first = 0
     pairs = [fields[first : first + 2] for fields in lists]
     if width > first + 1 and header is None and not _may_be_ends(pairs) and (columns or _fractions(chain(*pairs))):
         shown = f"{pairs[0][0]!r} and {pairs[0][1]!r}"
@@ -357,7 +370,12 @@ def _attributes(file: str, table: list[Row], columns: Sequence[str], ends: tuple
     found = {}
     for place in range(max((len(fields) for _, fields in table), default=0)):
         if place not in ends:
-            name = columns[place] if place < len(columns) else "weight" if place == 2 else f"column {place + 1}"
+            if place < len(columns):
+                name = columns[place]
+            elif place == 2:
+                name = "weight"
+            else:
+                name = f"column {place + 1}"
             found[name] = [fields[place] or None if place < len(fields) else None for _, fields in table]
     return found
 
@@ -383,12 +401,17 @@ def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
     title = len(list(takewhile(lambda row: sum(map(bool, row[1])) == 1, table)))
     if title:
         below = _header(file, table[title:], wanted)
-        return replace(below, rows=title + below.rows) if below.columns else _Header()
-    first, rest = table[0][1], [fields for _, fields in table[1:]]
+        if not below.columns:
+            return _Header()
+        return replace(below, rows=title + below.rows)
+    first = table[0][1]
+    rest = [fields for _, fields in table[1:]]
     if len(first) > 1 and all(field.isdecimal() for field in first):
         counts = wanted or (len(first) == 2 and _counts(file, first, rest))
         return _Header(1, nodes=int(first[0])) if counts else _Header()
-    return _Header(1, columns=first) if wanted or _names_columns(first, rest) else _Header()
+    if wanted or _names_columns(first, rest):
+        return _Header(1, columns=first)
+    return _Header()
 
 
 def _names_columns(first: list[str], rest: list[list[str]]) -> bool:
@@ -467,8 +490,12 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
 
     The result is None in unclear cases, which `of_table` must decide.
     """
-    columns, counts = table.columns, [cells for cells in table.above if len(cells) == 1 and cells[0].isdecimal()]
-    names = table.above[0] if len(table.above) == 1 and not counts else ()
+    columns = table.columns
+    counts = [cells for cells in table.above if len(cells) == 1 and cells[0].isdecimal()]
+    if len(table.above) == 1 and not counts:
+        names = table.above[0]
+    else:
+        names = ()
     lower = [name.lower() for name in names]
     known = _known_ends(lower)
     strange = len(counts) + bool(names) < len(table.above) or len(counts) > 2 or (header is False and table.above)
@@ -476,11 +503,17 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
         return None
     if len(columns) > 2 and ((names and known is None) or len(np.unique(columns[0])) == len(columns[0])):
         return None
-    nodes, said, first_line = int(counts[0][0]) if counts else None, [*table.above], table.line
+    nodes = int(counts[0][0]) if counts else None
+    said = [*table.above]
+    first_line = table.line
     if not table.above and header is not False:
-        first, rest = (int(columns[0][0]), int(columns[1][0])), [column[1:] for column in columns]
+        first = (int(columns[0][0]), int(columns[1][0]))
+        rest = [column[1:] for column in columns]
         if header or (len(columns) == 2 and _first_counts(file, first, rest)):
-            said, nodes, columns, first_line = [[str(column[0]) for column in columns]], first[0], rest, first_line + 1
+            said = [[str(column[0]) for column in columns]]
+            nodes = first[0]
+            columns = rest
+            first_line = first_line + 1
     source, target = known or (0, 1)
     ends = columns[source], columns[target]
     ids = distinct(ends)
@@ -521,11 +554,14 @@ def _first_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.i
 
 def _header_note(file: str, rows: Sequence[Sequence[str]]) -> tuple[str, ...]:
     said = " ".join(" ".join(cells) for cells in rows)
-    return (
-        (f"{file}: its first line ({said}) is read as a header. If it is an edge, set header: false",) if rows else ()
-    )
+    if not rows:
+        return ()
+    return (f"{file}: its first line ({said}) is read as a header. If it is an edge, set header: false",)
 
 
 def _form(columns: Sequence[str], source: int, target: int) -> str:
-    between = f" between the columns {columns[source]!r} and {columns[target]!r}" if columns else ""
+    if columns:
+        between = f" between the columns {columns[source]!r} and {columns[target]!r}"
+    else:
+        between = ""
     return f"a list of edges{between}"

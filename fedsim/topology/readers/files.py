@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.components.compressed import ENDINGS, decompressed
 from fedsim.components.parse import read_yaml
-from fedsim.components.text import UTF16, Row, decoded, utf8
 from fedsim.errors import InputError, did_you_mean
+from fedsim.formats.compressed import ENDINGS, decompressed
+from fedsim.formats.text import UTF16, Row, decoded, utf8
 from fedsim.topology.generators import generate
 from fedsim.topology.readers import edge_lists, formats, markup, text_formats
 from fedsim.topology.readers.listed import ListedGraph, as_topology
@@ -77,7 +77,10 @@ def read(options: GraphFile, base: Path) -> Topology:
 def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
     ending = PurePath(file).suffix.lower()
     start = data[:10_000]
-    start = start.decode("utf-16", "ignore").encode() if data.startswith(UTF16) else utf8(start).lstrip()
+    if data.startswith(UTF16):
+        start = start.decode("utf-16", "ignore").encode()
+    else:
+        start = utf8(start).lstrip()
     signed = next((reader for sign, reader in SIGNS if sign.match(start)), None)
     reader = signed or READERS.get(ending, _table)
     if reader in TABLES and b"\0" in start:
@@ -112,7 +115,9 @@ def load_yaml(place: Path) -> dict[str, Any]:
 def quoted(name: Hashable) -> str:
     """Return a node's name as written in a text table, with quotes if necessary."""
     text = str(name)
-    return text if re.fullmatch(r'[^\s,;#%"{][^\s,;#"]*', text) else '"' + text.replace('"', '""') + '"'
+    if re.fullmatch(r'[^\s,;#%"{][^\s,;#"]*', text):
+        return text
+    return '"' + text.replace('"', '""') + '"'
 
 
 def _near(file: str, base: Path) -> str:
@@ -144,7 +149,8 @@ def _yaml(place: Path, name: str, order: Order) -> Topology:
 
 def listed_edges(place: Path, content: dict[str, Any]) -> tuple[list[Hashable], list[tuple[int, int]]]:
     """Return the nodes of a YAML file, and its edges as pairs of indices in the list of nodes."""
-    nodes, edges = content.get("nodes"), content.get("edges")
+    nodes = content.get("nodes")
+    edges = content.get("edges")
     if nodes is None and isinstance(content.get("n"), int):
         nodes = list(range(content["n"]))
     if not isinstance(nodes, list) or not isinstance(edges, list):
@@ -153,7 +159,10 @@ def listed_edges(place: Path, content: dict[str, Any]) -> tuple[list[Hashable], 
     number = {label: i for i, label in enumerate(labels)}
     pairs = []
     for edge in edges:
-        ends = [number.get(formats.hashable(end)) for end in edge] if isinstance(edge, list) else []
+        if isinstance(edge, list):
+            ends = [number.get(formats.hashable(end)) for end in edge]
+        else:
+            ends = []
         if len(ends) != 2 or None in ends:
             raise InputError(f"{place}: edge {edge!r} must be a pair of known nodes")
         pairs.append((ends[0], ends[1]))
@@ -210,7 +219,9 @@ def _cells(reader: Callable[[str, bytes], list[Row]]) -> Reader:
 
 _xml = _bytes(markup.xml, as_utf8=False)  # XML files specify their encoding
 _matrix = _bytes(formats.matrix, as_utf8=False)
-_pajek, _gml, _json = _text(text_formats.pajek), _bytes(formats.gml), _bytes(formats.json_graph)
+_pajek = _text(text_formats.pajek)
+_gml = _bytes(formats.gml)
+_json = _bytes(formats.json_graph)
 _dimacs, _gdf, _vna, _dl = map(_text, (text_formats.dimacs, text_formats.gdf, text_formats.vna, text_formats.dl))
 TABLES = (_table, _metis := _text_or_table(text_formats.metis), _sif := _text_or_table(text_formats.sif))
 READERS: dict[str, Reader] = {

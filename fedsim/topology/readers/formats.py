@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.components.spreadsheets import first_sheet
-from fedsim.components.text import Row, decoded, separator
 from fedsim.errors import InputError, quoted
+from fedsim.formats.spreadsheets import first_sheet
+from fedsim.formats.text import Row, decoded, separator
 from fedsim.topology.readers.edge_lists import of_table
 from fedsim.topology.readers.listed import ListedGraph
 from fedsim.topology.readers.matrices import of_matrix
@@ -65,7 +65,9 @@ def listed_graph(
 
 def _titles(nodes: list[dict[str, Any]]) -> list[Any] | None:
     key = next((key for key in ("label", "name") if any(data.get(key) not in (None, "") for data in nodes)), None)
-    return None if key is None else [data.get(key) for data in nodes]
+    if key is None:
+        return None
+    return [data.get(key) for data in nodes]
 
 
 def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
@@ -184,7 +186,8 @@ def _of_neighbours(file: str, content: dict[str, Any]) -> ListedGraph:
     """Return the graph of `{node: [neighbour, ...]}` or `{node: {neighbour: weight or attributes}}`."""
     if not all(isinstance(others, list | dict) for others in content.values()):
         raise InputError(f"topology {file!r}: not a JSON node-link graph. {JSON_HELP}")
-    nodes, edges = dict.fromkeys(content), list[tuple[Any, Any, dict[str, Any]]]()
+    nodes = dict.fromkeys(content)
+    edges = list[tuple[Any, Any, dict[str, Any]]]()
     for node, others in content.items():
         for other in others:
             if isinstance(other, list | dict):
@@ -237,7 +240,10 @@ def _end(file: str, link: Any, *names: str) -> Any:
     """Return the node at one end of a link. After drawing, D3 replaces the identifier by the node itself."""
     if isinstance(link, list) and len(link) > 1:
         return hashable(link[0 if names[0] == "source" else 1])
-    end = next((link[name] for name in names if name in link), None) if isinstance(link, dict) else None
+    if isinstance(link, dict):
+        end = next((link[name] for name in names if name in link), None)
+    else:
+        end = None
     if end is None:
         raise InputError(f"topology {file!r}: the link {json.dumps(link)[:80]} has no {names[0]!r}. Complete it")
     return hashable(end.get("id", end.get("index")) if isinstance(end, dict) else end)
@@ -247,7 +253,9 @@ def hashable(name: Any) -> Hashable:
     """Return a node's name from a file. Lists become tuples, because networkx saves tuples as lists."""
     if isinstance(name, dict | set):
         raise InputError(f"topology: got {quoted(name)} as the name of a node. Use a number or a text")
-    return tuple(map(hashable, name)) if isinstance(name, list) else name
+    if not isinstance(name, list):
+        return name
+    return tuple(map(hashable, name))
 
 
 def matrix(file: str, data: bytes) -> ListedGraph:
@@ -256,7 +264,10 @@ def matrix(file: str, data: bytes) -> ListedGraph:
     The entries are weights. An array of whole numbers with two columns or two rows is read as a list of edges.
     """
     given = array(file, data)
-    shape = given.shape if isinstance(given, np.ndarray) and given.dtype.kind in "iu" else ()
+    if isinstance(given, np.ndarray) and given.dtype.kind in "iu":
+        shape = given.shape
+    else:
+        shape = ()
     if len(shape) == 2 and shape[0] != shape[1] and 2 in shape:
         ends = given if shape[1] == 2 else given.T
         names, edges = np.unique(ends, return_inverse=True)
@@ -298,7 +309,10 @@ def array(file: str, data: bytes) -> Any:
             return content[content.files[0]]
         return np.load(io.BytesIO(data), allow_pickle=False)
     except (ValueError, OSError, KeyError, EOFError, NotImplementedError) as error:
-        reason = "it holds Python objects; save numbers" if "allow_pickle" in str(error) else error
+        if "allow_pickle" in str(error):
+            reason = "it holds Python objects; save numbers"
+        else:
+            reason = error
         raise InputError(f"topology {file!r}: not an adjacency matrix (an array of numbers): {reason}") from None
 
 

@@ -78,7 +78,10 @@ def _data(element: Element, names: dict[str | None, str]) -> dict[str, Any]:
             )
             place = next(data.iter("Geometry"), None)
             found |= {"label": label} if label else {}
-            found |= {side: place.get(side) for side in "xy"} if place is not None else {}
+            if place is not None:
+                found |= {side: place.get(side) for side in "xy"}
+            else:
+                found |= {}
         elif _text(data) not in MISSING:
             found[name] = _text(data)
     return found
@@ -92,7 +95,8 @@ def _gexf(file: str, root: Element) -> ListedGraph:
     graph = root.find("graph")
     if graph is None:
         raise InputError(f"topology {file!r}: no <graph> in this GEXF file")
-    names, defaults = dict[str | None, str](), dict[str, dict[str, Any]]()
+    names = dict[str | None, str]()
+    defaults = dict[str, dict[str, Any]]()
     for attributes in graph.iter("attributes"):
         kind = attributes.get("class", "node")
         for one in attributes.findall("attribute"):
@@ -100,18 +104,28 @@ def _gexf(file: str, root: Element) -> ListedGraph:
             default = one.find("default")
             if default is not None and _text(default) not in MISSING:
                 defaults.setdefault(kind, {})[names[kind + (one.get("id") or "")]] = _text(default)
-    nodes, groups = dict[str, Node](), set[str | None]()
+    nodes = dict[str, Node]()
+    groups = set[str | None]()
     for node in graph.iter("node"):
         place = node.find("position")
-        drawn = {side: place.get(side) for side in "xy"} if place is not None else {}
-        label = {"label": node.get("label")} if node.get("label") else {}
+        if place is not None:
+            drawn = {side: place.get(side) for side in "xy"}
+        else:
+            drawn = {}
+        if node.get("label"):
+            label = {"label": node.get("label")}
+        else:
+            label = {}
         nodes[_named(file, node, "id")] = {**defaults.get("node", {}), **drawn, **_values(node, "node", names), **label}
         if node.find("nodes") is not None:
             groups.add(node.get("id"))
     edges, two_way = list[Edge](), list[bool]()
     for edge in graph.iter("edge"):
         ends = (_named(file, edge, "source"), _named(file, edge, "target"))
-        weight = {"weight": edge.get("weight")} if edge.get("weight") else {}
+        if edge.get("weight"):
+            weight = {"weight": edge.get("weight")}
+        else:
+            weight = {}
         edges.append((*ends, {**defaults.get("edge", {}), **_values(edge, "edge", names), **weight}))
         two_way.append(edge.get("type", graph.get("defaultedgetype", "undirected")) in ("undirected", "mutual"))
     return _without_groups(file, nodes, edges, two_way, groups, "GEXF")
@@ -136,13 +150,17 @@ def _without_groups(
     empty = [group for group in groups if group in nodes and group not in used]
     for group in empty:
         del nodes[str(group)]
-    notes = (f"{file}: {len(empty)} groups of nodes are no nodes themselves; the nodes in them are",) if empty else ()
+    if empty:
+        notes = (f"{file}: {len(empty)} groups of nodes are no nodes themselves; the nodes in them are",)
+    else:
+        notes = ()
     return listed_graph(file, nodes, edges, two_way, form=form, notes=notes)
 
 
 def _xgmml(file: str, root: Element) -> ListedGraph:
     """Read a graph of Cytoscape: `<node id label>` and `<edge source target>` with attributes `<att name value>`."""
-    nodes, groups = dict[str, Node](), set[str | None]()
+    nodes = dict[str, Node]()
+    groups = set[str | None]()
     for node in root.iter("node"):
         # Groups contain references to their nodes, which have no id.
         if node.get("id") is not None:

@@ -70,11 +70,14 @@ def _trimmed(cells: Cells) -> Cells:
     width = max(map(len, rows), default=0)
     used = max((place + 1 for row in rows for place, cell in enumerate(row) if cell), default=0)
     # If only half of the matrix is filled, its last column can also be empty. Keep it if it makes the table square.
-    return rows if width <= len(rows) else [row[: max(used, len(rows))] for row in rows]
+    if width <= len(rows):
+        return rows
+    return [row[: max(used, len(rows))] for row in rows]
 
 
 def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> TextMatrix | None:
-    first, width = cells[0], len(cells[-1])
+    first = cells[0]
+    width = len(cells[-1])
     if len(first) == width - 1 > 1:
         # In files from R, the first row has no cell above the row names.
         cells = [["", *first], *cells[1:]]
@@ -85,28 +88,41 @@ def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> Tex
         return named
     if n == width and header is not True and (values := _values(cells)) is not None:
         # Two lines with two whole numbers each are read as edges.
-        return TextMatrix(values) if always or n > 2 or (values % 1 > 0).any() else None
+        if always or n > 2 or (values % 1 > 0).any():
+            return TextMatrix(values)
+        return None
     if n == width + 1 and n > 3 and header is not False and _are_names(cells[0]):
         values = _values(cells[1:])
-        return None if values is None else TextMatrix(values, tuple(cells[0]))
+        if values is None:
+            return None
+        return TextMatrix(values, tuple(cells[0]))
     row_names = [row[0] for row in cells]
     if n + 1 == width and n > 2 and header is not True and _are_names(row_names):
         values = _values([row[1:] for row in cells])
-        return None if values is None else TextMatrix(values, tuple(row_names))
+        if values is None:
+            return None
+        return TextMatrix(values, tuple(row_names))
     if (
         n == width > 3
         and header is not False
         and row_names[1:] in ([str(k + first) for k in range(n - 1)] for first in (0, 1))
     ):
         # If only the columns have names, R and pandas write row numbers into the first column.
-        values = _values([row[1:] for row in cells[1:]]) if _are_names(cells[0][1:]) else None
-        return None if values is None or not is_adjacency(values) else TextMatrix(values, tuple(row_names[1:]))
+        if _are_names(cells[0][1:]):
+            values = _values([row[1:] for row in cells[1:]])
+        else:
+            values = None
+        if values is None or not is_adjacency(values):
+            return None
+        return TextMatrix(values, tuple(row_names[1:]))
     return None
 
 
 def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
     """Return a matrix whose rows and columns have the same names, in any order."""
-    corner, columns, rows = cells[0][0], [*cells[0][1:]], [row[0] for row in cells[1:]]
+    corner = cells[0][0]
+    columns = [*cells[0][1:]]
+    rows = [row[0] for row in cells[1:]]
     if columns == rows and columns.count("") == 1 and len(columns) > 2 and not _are_numbers([*filter(None, columns)]):
         # One node may have no name.
         columns = rows = [name or "(no name)" for name in columns]
@@ -122,7 +138,10 @@ def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
         return None
     body = [row[1:] for row in cells[1:]]
     values = _values(body)
-    strange = [] if values is not None else [cell for row in body for cell in row if _values([[cell, "0"]]) is None]
+    if values is not None:
+        strange = []
+    else:
+        strange = [cell for row in body for cell in row if _values([[cell, "0"]]) is None]
     if 2 * len(strange) > len(columns) * len(rows):
         # The table is a list of edges between names that occur in the first row and column.
         return None
@@ -137,7 +156,10 @@ def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
             " names in the first row and in the first column"
         )
     if values is None:
-        problem = f"with the cell {strange[0]!r}" if strange else "without a number"
+        if strange:
+            problem = f"with the cell {strange[0]!r}"
+        else:
+            problem = "without a number"
         raise InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
     if header is None and corner.lower() in NO_LINK and columns == rows and _may_be_weights(columns, values):
         raise InputError(
@@ -156,7 +178,8 @@ def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
 
 
 def _refuse_totals(file: str, matrix: TextMatrix) -> None:
-    names, values = matrix.names or (), np.nan_to_num(matrix.values)
+    names = matrix.names or ()
+    values = np.nan_to_num(matrix.values)
     if len(names) > 2 and names[-1].lower() in TOTALS and np.allclose(values[-1, :-1], values[:-1, :-1].sum(axis=0)):
         raise InputError(f"{file}: the row {names[-1]!r} holds sums, and is no node. Delete this row and its column")
 
@@ -222,7 +245,9 @@ def of_text(file: str, matrix: TextMatrix) -> ListedGraph:
     """Return the graph of a matrix in a text table."""
     listed = of_matrix(file, matrix.values)
     ordinary = matrix.names == tuple(str(place) for place in range(len(matrix.values)))
-    return listed if ordinary or matrix.names is None else replace(listed, titles=matrix.names)
+    if ordinary or matrix.names is None:
+        return listed
+    return replace(listed, titles=matrix.names)
 
 
 def of_matrix(file: str, matrix: Any) -> ListedGraph:
@@ -240,12 +265,18 @@ def of_matrix(file: str, matrix: Any) -> ListedGraph:
         raise InputError(f"topology {file!r}: a square matrix of numbers is needed, got {matrix.dtype} {matrix.shape}")
     entries: Any = coo_array(matrix)
     linked = np.isfinite(entries.data) & (entries.data != 0)
-    row, column, weights = entries.row[linked], entries.col[linked], entries.data[linked]
-    upper, lower = row < column, row > column
+    row = entries.row[linked]
+    column = entries.col[linked]
+    weights = entries.data[linked]
+    upper = row < column
+    lower = row > column
     mirrored = upper.any() and lower.any() and _is_symmetric(entries.shape, row, column, weights)
     once = ~lower if mirrored else np.ones(len(row), bool)
     undirected = bool(mirrored or not (upper.any() and lower.any()))
-    weighted = {} if (weights == 1).all() else {"weight": weights[once].tolist()}
+    if (weights == 1).all():
+        weighted = {}
+    else:
+        weighted = {"weight": weights[once].tolist()}
     edges = np.column_stack([row[once], column[once]]).astype(np.int64)
     return ListedGraph(
         file, range(matrix.shape[0]), edges, directed=not undirected, attributes=weighted, form="an adjacency matrix"

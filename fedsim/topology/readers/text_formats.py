@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.components.text import split_row
 from fedsim.errors import InputError
+from fedsim.formats.text import split_row
 from fedsim.topology.readers.listed import ListedGraph, of_names
 from fedsim.topology.readers.matrices import NO_LINK, of_matrix
 
@@ -19,7 +19,10 @@ Lines = Iterator[tuple[int, list[str]]]
 
 def dimacs(file: str, text: str) -> ListedGraph:
     """Read DIMACS: a line `p KIND nodes edges`, and edges in lines with `e` or `a`. Other lines are ignored."""
-    ends, weights, lines, nodes = list[tuple[str, str]](), list[str | None](), list[int](), 0
+    ends = list[tuple[str, str]]()
+    weights = list[str | None]()
+    lines = list[int]()
+    nodes = 0
     for number, line in enumerate(text.split("\n"), start=1):
         kind, *fields = line.split() or [""]
         if kind == "p" and len(fields) > 2 and fields[1].isdecimal():
@@ -52,7 +55,10 @@ def metis(file: str, text: str) -> ListedGraph | None:
         del lines[0]
     while lines and not lines[-1]:
         lines.pop()
-    head = [int(field) for field in lines[0] if field.isdecimal()] if lines else []
+    if lines:
+        head = [int(field) for field in lines[0] if field.isdecimal()]
+    else:
+        head = []
     if not 2 <= len(head) <= 4 or len(head) < len(lines[0]) or not 0 < len(lines) - 1 <= head[0]:
         return None
     nodes, edges, flags, count = [*head, *(0, 1)[len(head) - 2 :]]
@@ -61,7 +67,10 @@ def metis(file: str, text: str) -> ListedGraph | None:
     if any((len(fields) - skip) % step for fields in lines[1:] if fields) or flags > 111:
         return None
     ends = [(node, end) for node, fields in enumerate(lines[1:], start=1) for end in fields[skip::step]]
-    weights = [weight for fields in lines[1:] for weight in fields[skip + 1 :: step]] if step == 2 else []
+    if step == 2:
+        weights = [weight for fields in lines[1:] for weight in fields[skip + 1 :: step]]
+    else:
+        weights = []
     if not all(end.isdecimal() and 1 <= int(end) <= nodes for _, end in ends):
         return None
     pairs = [(node, int(end)) for node, end in ends]
@@ -70,10 +79,16 @@ def metis(file: str, text: str) -> ListedGraph | None:
         if len(head) < 3 and (len(lines) - 1 < nodes or not mutual):
             return None
         found = len({(min(pair), max(pair)) for pair in pairs})
-        why = "METIS counts each edge once" if mutual else "Each edge must be on the lines of both ends"
+        if mutual:
+            why = "METIS counts each edge once"
+        else:
+            why = "Each edge must be on the lines of both ends"
         raise InputError(f"{file}: its lines list {found} edges, and the header says {edges}. {why}")
     once = [place for place, (u, v) in enumerate(pairs) if u <= v]
-    weighted = {"weight": [weights[place] for place in once]} if weights else {}
+    if weights:
+        weighted = {"weight": [weights[place] for place in once]}
+    else:
+        weighted = {}
     named = [(str(pairs[place][0]), str(pairs[place][1])) for place in once]
     return of_names(file, named, nodes, attributes=weighted, directed=False, form="METIS")
 
@@ -87,12 +102,22 @@ def pajek(file: str, text: str) -> ListedGraph:
     Raises:
         InputError: the file contains no network, or several ones.
     """
-    section, nodes, first, networks = "", 0, 0, 0
-    titles, ends, weights, both, row = dict[str, str](), list[tuple[str, str]](), list[str | None](), list[bool](), 0
+    section = ""
+    nodes = 0
+    first = 0
+    networks = 0
+    titles = dict[str, str]()
+    ends = list[tuple[str, str]]()
+    weights = list[str | None]()
+    both = list[bool]()
+    row = 0
     of_network = True
     for number, line in enumerate(text.split("\n"), start=1):
         bare = line.strip()
-        fields = split_row(f"{file}:{number}", bare, None) if bare and bare[0] != "%" else []
+        if bare and bare[0] != "%":
+            fields = split_row(f"{file}:{number}", bare, None)
+        else:
+            fields = []
         if fields and fields[0].startswith("*"):
             section = fields[0].lower()
             if section in ("*partition", "*vector", "*permutation", "*cluster", "*hierarchy"):
@@ -102,7 +127,8 @@ def pajek(file: str, text: str) -> ListedGraph:
             elif section == "*vertices" and of_network:
                 networks += 1
                 sizes = [int(field) for field in fields[1:] if field.isdecimal()]
-                nodes, first = sizes[0] if sizes else 0, sizes[1] if len(sizes) > 1 else 0
+                nodes = sizes[0] if sizes else 0
+                first = sizes[1] if len(sizes) > 1 else 0
             elif section == "*matrix":
                 row = 0
             if networks > 1:
@@ -152,7 +178,8 @@ def tgf(file: str, text: str) -> ListedGraph:
     nodes = [line.split(maxsplit=1) for line in above.split("\n") if line.strip()]
     edges = [line.split(maxsplit=2) for line in below.split("\n")[1:] if line.strip()]
     if text.startswith("#"):
-        nodes, edges = [], [line.split(maxsplit=2) for line in text.split("\n")[1:] if line.strip()]
+        nodes = []
+        edges = [line.split(maxsplit=2) for line in text.split("\n")[1:] if line.strip()]
     if not edges or any(len(edge) < 2 for edge in edges):
         raise InputError(f"{file}: two nodes are needed on each line below the line '#'")
     titles = {node[0]: " ".join(node[1:]) or node[0] for node in nodes}
@@ -183,13 +210,17 @@ def sif(file: str, text: str) -> ListedGraph | None:
 
 def gdf(file: str, text: str) -> ListedGraph:
     """Read GDF, the tables of nodes and edges that GUESS and Gephi write."""
-    nodes, edges, columns, part = dict[str, str](), list[dict[str, str]](), list[str](), ""
+    nodes = dict[str, str]()
+    edges = list[dict[str, str]]()
+    columns = list[str]()
+    part = ""
     for row in csv.reader(text.split("\n"), quotechar='"', skipinitialspace=True):
         cells = [cell.strip().strip("'") for cell in row]
         if not any(cells):
             continue
         if mark := re.match(r"(nodedef|edgedef)>\s*", cells[0]):
-            part, cells[0] = mark[1], cells[0][mark.end() :]
+            part = mark[1]
+            cells[0] = cells[0][mark.end() :]
             columns = [cell.split()[0].lower() if cell else "" for cell in cells]
             continue
         record = dict(zip(columns, cells, strict=False))
@@ -211,7 +242,8 @@ def gdf(file: str, text: str) -> ListedGraph:
 
 def vna(file: str, text: str) -> ListedGraph:
     """Read VNA of NetDraw: below `*tie data`, a line of column names, and lines with two nodes and tie strengths."""
-    part, tables = "", dict[str, list[list[str]]]()
+    part = ""
+    tables = dict[str, list[list[str]]]()
     for number, line in enumerate(text.split("\n"), start=1):
         if line.strip().startswith("*"):
             part = " ".join(line.lower().split())
@@ -235,14 +267,19 @@ def dl(file: str, text: str) -> ListedGraph:
     head, *after = re.split(r"\bdata\s*:", text, maxsplit=1, flags=re.IGNORECASE)
     data = "".join(after)
     said = {key.lower(): value.lower() for key, value in re.findall(r"(\w+)\s*=\s*(\w+)", head)}
-    form, n = said.get("format", "fullmatrix"), int(said.get("n", "0"))
+    form = said.get("format", "fullmatrix")
+    n = int(said.get("n", "0"))
     embedded = re.search(r"\blabels\s+embedded\b", head, flags=re.IGNORECASE) is not None
     labels = re.search(r"\blabels\s*:(.*)", head, flags=re.IGNORECASE | re.DOTALL)
-    names = [] if embedded or not labels else [one.strip('"') for one in re.findall(r'"[^"]*"|[^\s,"]+', labels[1])]
+    if embedded or not labels:
+        names = []
+    else:
+        names = [one.strip('"') for one in re.findall(r'"[^"]*"|[^\s,"]+', labels[1])]
     lines = [split_row(file, line.strip(), None) for line in data.split("\n") if line.strip()]
     if form == "fullmatrix":
         if embedded:
-            names, lines = lines[0], [cells[1:] for cells in lines[1:]]
+            names = lines[0]
+            lines = [cells[1:] for cells in lines[1:]]
         cells = [cell for line in lines for cell in line]
         if not n or len(cells) != n * n:
             raise InputError(f"{file}: {len(cells)} numbers follow 'data:', and {n} x {n} are needed")
@@ -253,7 +290,10 @@ def dl(file: str, text: str) -> ListedGraph:
         raise InputError(f"{file}: format={form} of UCINET is not supported. Save the matrix as CSV")
     ends = [(cells[0], other) for cells in lines for other in (cells[1:2] if form == "edgelist1" else cells[1:])]
     called: Mapping[str, str] = {str(place): name for place, name in enumerate(names, start=1)}
-    weights = [cells[2] if len(cells) > 2 else None for cells in lines] if form == "edgelist1" else []
+    if form == "edgelist1":
+        weights = [cells[2] if len(cells) > 2 else None for cells in lines]
+    else:
+        weights = []
     weighted = {"weight": weights} if any(weights) else {}
     if names and not {end for pair in ends for end in pair} <= called.keys():
         called = {name: name for name in names}
@@ -262,7 +302,9 @@ def dl(file: str, text: str) -> ListedGraph:
 
 def lgl(file: str, text: str) -> ListedGraph:
     """Read LGL of igraph: a line `# node`, and below it the neighbours of this node, optionally with weights."""
-    node, ends, weights = "", list[tuple[str, str]](), list[str | None]()
+    node = ""
+    ends = list[tuple[str, str]]()
+    weights = list[str | None]()
     for number, line in enumerate(text.split("\n"), start=1):
         fields = line.split()
         if fields and fields[0] == "#" and len(fields) == 2:
@@ -290,7 +332,10 @@ def tntp(file: str, text: str) -> ListedGraph:
     ):
         raise InputError(f"{file}: no line '~ init_node term_node'. Give the file of the network, NAME_net.tntp")
     # If column names contain blanks, there are more names than columns. Then only the first two are used.
-    fitting = names if all(len(link) == len(names) for link in links) else names[:2]
+    if all(len(link) == len(names) for link in links):
+        fitting = names
+    else:
+        fitting = names[:2]
     attributes = {name: [link[place] for link in links] for place, name in enumerate(fitting) if place > 1}
     return of_names(file, [(link[0], link[1]) for link in links], attributes=attributes, form="TNTP")
 

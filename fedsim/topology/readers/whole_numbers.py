@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.components.text import split_row
+from fedsim.formats.text import split_row
 
 SHORTEST = 1 << 18
 """Smallest file size in bytes for this reader. The general reader is fast enough for smaller files.
@@ -62,9 +62,14 @@ def read(data: bytes) -> NumberTable | None:
     else:
         return None
     # The last line may have no line break.
-    body = data[start:] if data.endswith(b"\n") else data[start:] + b"\n"
+    if data.endswith(b"\n"):
+        body = data[start:]
+    else:
+        body = data[start:] + b"\n"
     columns = _columns(body, separator or " ", len(cells))
-    return None if columns is None else NumberTable(above, data.count(b"\n", 0, start) + 1, columns)
+    if columns is None:
+        return None
+    return NumberTable(above, data.count(b"\n", 0, start) + 1, columns)
 
 
 def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]] | None:
@@ -85,7 +90,9 @@ def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]]
             ),
         )
     except pa.ArrowInvalid:
-        return _between_blanks(body, width) if separator in " \t" else None
+        if separator not in " \t":
+            return None
+        return _between_blanks(body, width)
     # Read the numbers from Arrow's buffers, because `to_numpy` would import pandas.
     columns = [
         np.concatenate(
@@ -97,7 +104,9 @@ def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]]
     # Leading zeros, signs, blanks and empty lines need the general reader. They make the text longer than the numbers.
     line_ends = rows * (2 if body.find(b"\r\n", 0, 1000) >= 0 else 1)
     length = sum(map(_digits, columns)) + rows * (width - 1) + line_ends
-    return columns if min(int(column.min()) for column in columns) >= 0 and length == len(body) else None
+    if min(int(column.min()) for column in columns) >= 0 and length == len(body):
+        return columns
+    return None
 
 
 def _between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
@@ -113,7 +122,9 @@ def _between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
         return None
     columns = [np.ascontiguousarray(frame[name].to_numpy()) for name in frame]
     whole = len(columns) == width and between.count(b"\n") == len(frame)
-    return columns if whole and sum(map(_digits, columns)) == len(body) - len(between) else None
+    if whole and sum(map(_digits, columns)) == len(body) - len(between):
+        return columns
+    return None
 
 
 def _digits(column: NDArray[np.int64]) -> int:

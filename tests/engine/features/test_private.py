@@ -20,7 +20,7 @@ from fedsim.privacy.ledger import FILE, read
 from fedsim.problems.analytic.shared_curvature import SharedCurvature
 from fedsim.problems.dense_per_record import DenseRecords, Layer, cross_entropy_slope
 from fedsim.results.folder import from_json, to_json
-from fedsim.tools.canaries import Canaries
+from fedsim.tools.audit.canaries import Canaries
 
 GD = {"kind": "diff2_gd", "eta": 0.25, "restart_period": 5}
 CLIPPED = {**GD, "clip_grad": 0.5, "clip_diff": 0.3}

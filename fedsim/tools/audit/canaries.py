@@ -42,9 +42,13 @@ class Canaries(Problem):
         owners: NDArray[np.int64],
         at_end: bool = False,
     ) -> None:
-        self.n, self.dim, self.records = len(records), len(side), records
+        self.n = len(records)
+        self.dim = len(side)
+        self.records = records
         self.scale = shares * self.n
-        self.side, self.owners, self.at_end = torch.from_numpy(side), owners, at_end
+        self.side = torch.from_numpy(side)
+        self.owners = owners
+        self.at_end = at_end
         self.sign = torch.ones(self.dim, dtype=torch.float64)
 
     def raw(self, x: torch.Tensor) -> torch.Tensor:
@@ -92,7 +96,10 @@ class OneCoordinateEach(Gradients):
     """Gradients with one entry each: `values [m]` at `places [m]`, taken at the point `x [dim]`."""
 
     def __init__(self, values: torch.Tensor, places: torch.Tensor, problem: Canaries, x: torch.Tensor) -> None:
-        self._values, self._places, self._problem, self._x = values, places, problem, x
+        self._values = values
+        self._places = places
+        self._problem = problem
+        self._x = x
 
     def squared_norms(self) -> torch.Tensor:
         return self._values.square()[:, None]

@@ -27,8 +27,8 @@ from fedsim.errors import InputError
 from fedsim.privacy.bounds import certified_epsilon, separation, simulated_delta
 from fedsim.privacy.ledger import FILE, Ledger, read
 from fedsim.privacy.noise_multipliers import multipliers
-from fedsim.tools.observer import Noises, Play, Tally
-from fedsim.tools.record_influence import reach_of_own_records
+from fedsim.tools.audit.observer import Noises, Play, Tally
+from fedsim.tools.audit.record_influence import reach_of_own_records
 
 if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
@@ -129,13 +129,15 @@ def _of_ledger(p: Prepared, ledger: Ledger, reported: float) -> str | None:
     """Return the first error in the ledger, or None."""
     from fedsim.runtime.run_features import guard_of
 
-    guard, plan = guard_of(p), {kind.name: kind for kind in _plan(p)}
+    guard = guard_of(p)
+    plan = {kind.name: kind for kind in _plan(p)}
     assert guard is not None
     assert guard.ledger is not None
     for entry in ledger.entries:
         if entry.release not in plan:
             return f"round {entry.round}: the ledger has a release {entry.release!r}, which the mechanism does not make"
-        z, rate = guard.multipliers[entry.release], plan[entry.release].rate
+        z = guard.multipliers[entry.release]
+        rate = plan[entry.release].rate
         if abs(entry.z / z - 1) > 1e-9 or entry.rate != rate:
             return (
                 f"round {entry.round}: the ledger contains noise {entry.z:g} at rate {entry.rate:g}, but the mechanism"
@@ -158,17 +160,25 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
     The first and the last records of every worker are attacked separately, because code that works in chunks may treat
     them differently. The worse result counts.
     """
-    privacy, rounds = p.setting.privacy, p.setting.rounds if rounds is None else rounds
+    privacy = p.setting.privacy
+    rounds = p.setting.rounds if rounds is None else rounds
     if privacy is None or not rounds:
         raise InputError("audit: the run released nothing under a privacy section, so there is no guarantee to test")
     z = multipliers(privacy, _plan(p))
-    groups = ("all",) if privacy.unit == "user" else ("first", "last")
+    if privacy.unit == "user":
+        groups = ("all",)
+    else:
+        groups = ("first", "last")
     found = [_attacked(p, z, group, trials // len(groups), seed, rounds) for group in groups]
-    claimed, error = found[0].ledger.epsilon(), ERROR / len(groups)
+    claimed = found[0].ledger.epsilon()
+    error = ERROR / len(groups)
     certified = max(certified_epsilon(f.statistic, f.upper, privacy.delta, error) for f in found)
     mu, shift = (max((_distance(f, kind) for f in found), key=lambda d: d.measured) for kind in ("plain", "sampled"))
     reach = {kind: max(f.reach[kind] for f in found) for kind in found[0].reach}
-    own = {} if privacy.unit == "user" else reach_of_own_records(p, z, rounds, seed)
+    if privacy.unit == "user":
+        own = {}
+    else:
+        own = reach_of_own_records(p, z, rounds, seed)
     noises = Noises()
     for f in found:
         noises += f.noises
@@ -218,7 +228,8 @@ def _too_cheap(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
     releases = [(entry.z, entry.rate) for entry in own if entry.rate < 1] + ([(plain**-0.5, 1.0)] if plain else [])
     another = Ledger(DELTA, ledger.relation, ledger.exposure.tolist())
     another.write(ledger.entries)
-    said, draws = another.epsilon(), int(min(1e6, DRAWS / max(1, len(releases))))
+    said = another.epsilon()
+    draws = int(min(1e6, DRAWS / max(1, len(releases))))
     delta, error = simulated_delta(releases, said, draws, np.random.default_rng(seed))
     if delta - 5 * error <= 1.02 * DELTA:
         return []
@@ -256,14 +267,18 @@ class _Distance:
 
 def _distance(found: _Found, kind: str) -> _Distance:
     """Measure the distance on releases without sampling (`plain`) or with it. Left-out canaries then show the noise."""
-    tally, upper = found.tallies[kind], found.upper
+    tally = found.tallies[kind]
+    upper = found.upper
     heard = tally.square > 0
     if not heard.any():
         return _Distance(math.nan, math.nan, math.nan)
-    statistic, mu, upper = tally.sum[heard] / np.sqrt(tally.square[heard]), np.sqrt(tally.square[heard]), upper[heard]
+    statistic = tally.sum[heard] / np.sqrt(tally.square[heard])
+    mu = np.sqrt(tally.square[heard])
+    upper = upper[heard]
     if kind == "plain":
         return _Distance(float(mu.mean()), separation(statistic, upper), 2 / math.sqrt(len(upper)))
-    moved, noise = statistic / mu * mu.mean(), float(statistic[~upper].std(ddof=1))
+    moved = statistic / mu * mu.mean()
+    noise = float(statistic[~upper].std(ddof=1))
     shift = (moved[upper].mean() - moved[~upper].mean()) / noise
     error = math.sqrt(moved[upper].var() / upper.sum() + moved[~upper].var() / (~upper).sum()) / noise
     return _Distance(float(mu.mean()), float(shift), error + shift / math.sqrt(2 * (~upper).sum()))

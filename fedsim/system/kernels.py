@@ -118,7 +118,8 @@ class _Cache(caching.FunctionCache):
             super().save_overload(sig, data)
         except OSError as error:
             if not _Cache.has_warned:
-                _Cache.has_warned, reason = True, f"{self.cache_path}: {error.strerror}"
+                _Cache.has_warned = True
+                reason = f"{self.cache_path}: {error.strerror}"
                 advice = "Set NUMBA_CACHE_DIR to another folder"
                 print(f"fedsim: cannot save compiled kernels ({reason}). {advice}", file=sys.stderr)
 
@@ -138,7 +139,10 @@ def _origins(function: Callable[..., Any]) -> tuple[str, ...]:
 
     These are global constants, and the files of all functions that it calls, directly or indirectly.
     """
-    files, constants, seen, queue = set[str](), set[tuple[str, str, bytes]](), {function}, [function]
+    files = set[str]()
+    constants = set[tuple[str, str, bytes]]()
+    seen = {function}
+    queue = [function]
     while queue:
         caller = queue.pop()
         for name, value in inspect.getclosurevars(caller).globals.items():

@@ -18,7 +18,7 @@ from fedsim.runtime.start import start_rows
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
     from fedsim.runtime.build import Prepared
-    from fedsim.runtime.metrics import Observer
+    from fedsim.runtime.observing.metrics import Observer
 
 WORSE = 2.0  # If the nodes' own loss exceeds this multiple of the initial one, training has failed.
 
@@ -40,7 +40,8 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
         return []
     x = runner.outputs()
     mean = observer.mean_of(x)
-    apart, size = observer.mean_square(x, mean), float((mean[:, : p.problem.dim] ** 2).sum())
+    apart = observer.mean_square(x, mean)
+    size = float((mean[:, : p.problem.dim] ** 2).sum())
     if apart <= size:
         return []
     first = start_rows(p.scenario, p.problem, p.layout)
@@ -48,7 +49,8 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     if apart <= before:
         return []
     start = torch.cat([first, x[:, p.problem.dim :]], dim=1)
-    own, at_start = observer.own_loss(x), observer.own_loss(start)
+    own = observer.own_loss(x)
+    at_start = observer.own_loss(start)
     if math.isfinite(own) and own <= at_start + (WORSE - 1) * abs(at_start):
         return []
     return [

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedsim.engine.runner import Runner
-    from fedsim.runtime.metrics import Observer
+    from fedsim.runtime.observing.metrics import Observer
     from fedsim.runtime.prepared import Prepared
 
 MOST = 64  # frames of a run
@@ -35,7 +35,10 @@ def most_frames(p: Prepared) -> int:
     """
     is_wanted = p.scenario.engine.get("frames", True) and not p.scenario.is_tuning and p.setting.privacy is None
     has_graph = p.kind.has_models and not p.topology.is_server and p.topology.m > 0 and not p.algorithm.pools_records
-    most = min(MOST, VALUES // (p.topology.n + p.topology.m)) if is_wanted and has_graph else 0
+    if is_wanted and has_graph:
+        most = min(MOST, VALUES // (p.topology.n + p.topology.m))
+    else:
+        most = 0
     return most if most > 2 else 0
 
 
@@ -64,12 +67,19 @@ class Framer:
     def __init__(
         self, p: Prepared, observer: Observer, runner: Runner, folder: Path, done: int, traffic: NDArray | None
     ) -> None:
-        self._p, self._observer, self._runner, self._folder = p, observer, runner, folder
+        self._p = p
+        self._observer = observer
+        self._runner = runner
+        self._folder = folder
         self._most = 0 if done and traffic is None else most_frames(p)
         every = float(p.scenario.record.get("every", 1.0))
-        self._count, self._clock, self._stride, self._written = done, (done - 1) * every, 1, time.monotonic()
+        self._count = done
+        self._clock = (done - 1) * every
+        self._stride = 1
+        self._written = time.monotonic()
         self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
-        self._offset, self._kept_stride = np.zeros(1), 0
+        self._offset = np.zeros(1)
+        self._kept_stride = 0
         rows = float(p.scenario.schedule["horizon"]) // every
         self._planned = rows if p.scenario.cell and not p.scenario.stop else 0
         if self._most and traffic is not None:
@@ -83,10 +93,14 @@ class Framer:
         # If a budget allows no further step, the last observation is repeated, but not recorded again.
         if clock == self._clock:
             return None
-        row, self._count, self._clock = self._count, self._count + 1, clock
+        row = self._count
+        self._count = self._count + 1
+        self._clock = clock
         while self._most and max(row, self._planned) // self._stride >= self._most - 1:
             self._stride *= 2
-        return self._frame_of(x) if self._most and row % self._stride == 0 else None
+        if self._most and row % self._stride == 0:
+            return self._frame_of(x)
+        return None
 
     def keep(self, frame: Frame | None) -> None:
         """Add the frame of an observation that has been recorded."""
@@ -94,7 +108,8 @@ class Framer:
             return
         if frame.stride != self._kept_stride:
             self._frames = {row: kept for row, kept in self._frames.items() if row % frame.stride == 0}
-        self._frames[frame.row], self._kept_stride = (frame.clock, frame.log_error, frame.traffic), frame.stride
+        self._frames[frame.row] = (frame.clock, frame.log_error, frame.traffic)
+        self._kept_stride = frame.stride
         if time.monotonic() - self._written > PAUSE:
             self.write()
 
@@ -115,7 +130,8 @@ class Framer:
         return sum((part.view(np.float64) for part in parts), self._offset)
 
     def _frame_of(self, x: torch.Tensor) -> Frame | None:
-        errors, traffic = gather_rows(self._observer.errors(x), self._p.layout), self._traffic()
+        errors = gather_rows(self._observer.errors(x), self._p.layout)
+        traffic = self._traffic()
         if errors is None:
             return None
         with np.errstate(all="ignore"):
@@ -124,7 +140,9 @@ class Framer:
 
     def write(self) -> None:
         """Replace the file. This needs no other rank. A full disk is left to the files that matter."""
-        self._written, topology, attack = time.monotonic(), self._p.topology, self._p.setting.adversary
+        self._written = time.monotonic()
+        topology = self._p.topology
+        attack = self._p.setting.adversary
         if not self._frames:
             return
         clock, log_error, traffic = map(np.array, zip(*self._frames.values(), strict=True))

@@ -38,8 +38,13 @@ class Growth:
     def __init__(self, p: Prepared, names: Sequence[str]) -> None:
         errors = [name for name in names if not column_of(name).higher_is_better]
         # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
-        self._p, self._metric = p, min(errors, key=lambda name: name == "consensus", default="")
-        self._first, self._lowest, self._lowest_at, self._last_at, self._place = math.nan, math.inf, 0.0, 0.0, ""
+        self._p = p
+        self._metric = min(errors, key=lambda name: name == "consensus", default="")
+        self._first = math.nan
+        self._lowest = math.inf
+        self._lowest_at = 0.0
+        self._last_at = 0.0
+        self._place = ""
 
     def observed(self, x: torch.Tensor, row: Mapping[str, Any]) -> None:
         """Take note of an observation, and of the place of the growth if this is its first clear sign."""
@@ -51,12 +56,14 @@ class Growth:
         if value <= self._first:
             self._place = ""
         if value < self._lowest:
-            self._lowest, self._lowest_at = value, self._last_at
+            self._lowest = value
+            self._lowest_at = self._last_at
         elif not self._place and not value <= max(self._first, self._lowest + (GROWN - 1) * abs(self._lowest)):
             self._place = self._locate(x, value)
 
     def _locate(self, x: torch.Tensor, value: float) -> str:
-        p, words = self._p, f"At {self._p.kind.clock} {self._last_at:g}, it was {value:.3g}"
+        p = self._p
+        words = f"At {self._p.kind.clock} {self._last_at:g}, it was {value:.3g}"
         # The guarantee of a private run does not cover single nodes.
         if p.setting.privacy is not None or not p.kind.has_models or not math.isfinite(value):
             return f"{words}."
@@ -68,8 +75,13 @@ class Growth:
         _, node, index = max(tuple(part.view(np.float64)) for part in p.layout.transport.all_gather(as_bytes(mine)))
         layers = [one["name"] for one in p.problem.tensors()[0] if one.get("begin", 0) <= index < one.get("end", 0)]
         places = [f"in {name}" for name in layers[:1]]
-        places += [] if p.topology.is_server else [f"on node {p.topology.label(int(-node))}"]
-        return f"{words}, and the largest parameter was {' '.join(places)}." if places else f"{words}."
+        if p.topology.is_server:
+            places += []
+        else:
+            places += [f"on node {p.topology.label(int(-node))}"]
+        if not places:
+            return f"{words}."
+        return f"{words}, and the largest parameter was {' '.join(places)}."
 
     def explanation(self) -> str:
         """Return sentences for the message of `Diverged`."""
@@ -85,15 +97,22 @@ class Growth:
 def _advice(p: Prepared) -> str:
     """Return a step size to try: the algorithm's default from theory, or else 1/L, or else a tenth."""
     chosen = p.scenario.provided.algorithm or p.scenario.make_algorithm()
-    keys = {one.name: one.default for one in fields(chosen)} if is_dataclass(chosen) else {}
+    if is_dataclass(chosen):
+        keys = {one.name: one.default for one in fields(chosen)}
+    else:
+        keys = {}
     for key in (key for key in ("eta", "gamma") if keys.get(key) == "auto" and vars(chosen)[key] != "auto"):
         with suppress(InputError):
             automatic = chosen.derived(**{key: "auto"})
             step = vars(automatic.scheduled(math.ceil(p.scenario.schedule["horizon"]), p.setting))[key]
             if isinstance(step, float) and step < vars(p.algorithm)[key]:
                 return f"The step size is probably too large. Try algorithm.{key}=auto, which theory sets to {step:.3g}"
-    eta, L = vars(p.algorithm).get("eta"), p.setting.L
+    eta = vars(p.algorithm).get("eta")
+    L = p.setting.L
     if isinstance(eta, int | float) and L and eta > 1 / L:
         return f"The step size {eta:.3g} is probably too large. Try algorithm.eta={1 / L:.3g}, which is 1/L"
-    rates = "" if p.rates is None else ", or the gossip rates are below those that theory needs (see `fedsim check`)"
+    if p.rates is None:
+        rates = ""
+    else:
+        rates = ", or the gossip rates are below those that theory needs (see `fedsim check`)"
     return f"The step size is probably too large{rates}. Try a tenth of it"

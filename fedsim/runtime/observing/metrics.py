@@ -29,20 +29,20 @@ from numpy.typing import NDArray
 from fedsim.api.problem import goal_of, private_dim, refuse_step
 from fedsim.api.rows import alike, repeated, squared_distances, squares
 from fedsim.columns import OVER_NODES, TABLE, column_of, direction_note, on_test_records, score_in
-from fedsim.components.generators import seeded
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.sums import total, total_of_array, total_of_equal
 from fedsim.errors import InputError, did_you_mean, few
 from fedsim.parallel.transport import as_bytes
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.minimiser import minimiser
-from fedsim.runtime.metric_times import MetricTimes
+from fedsim.runtime.observing.metric_times import MetricTimes
+from fedsim.system.generators import seeded
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
     from fedsim.api.problem import Problem
     from fedsim.parallel.layout import Layout
-    from fedsim.results.scores import Cache, Scores
+    from fedsim.runtime.observing.scores import Cache, Scores
 
 BUILT_IN = tuple(c.name for c in TABLE if c.of)
 
@@ -107,18 +107,26 @@ class Observer:
     ) -> None:
         self._models, self._scores, tuned_on = evaluation or Evaluation()
         self.named: Callable[[str], torch.Tensor] | None = None
-        self._problem, self._layout, self._is_builtin = problem, layout, comes_with_fedsim(problem)
+        self._problem = problem
+        self._layout = layout
+        self._is_builtin = comes_with_fedsim(problem)
         # The optimum of a large problem can take longer than the run. Frames also work without it.
         needs_optimum = names is None or any(name.rpartition(".")[2] in OF_OPTIMUM for name in (*names, tuned_on))
         is_small = problem.dim * int(problem.records.sum()) <= SMALL
-        self.optimum, self._count, self._bad = problem.optimum() if needs_optimum or is_small else None, layout.n, None
-        self._goal, self._private = goal_of(problem), private_dim(problem)
+        self.optimum = problem.optimum() if needs_optimum or is_small else None
+        self._count = layout.n
+        self._bad = None
+        self._goal = goal_of(problem)
+        self._private = private_dim(problem)
         if self.optimum is not None and self._private:
             self.optimum = self.optimum[layout.nodes]
         self.notes: list[str] = []  # for readers of the results
         self._left_out = np.arange(layout.n) >= layout.n - problem.unseen_clients
         # The weights of the other clients must have the mean 1.
-        self._mean_scale = float(problem.scale[~self._left_out].mean()) if problem.unseen_clients else 1.0
+        if problem.unseen_clients:
+            self._mean_scale = float(problem.scale[~self._left_out].mean())
+        else:
+            self._mean_scale = 1.0
         if attack is not None or problem.unseen_clients:
             self._left_out |= attack is not None and attack.bad(layout.n)
             self._leave_out(self._left_out)
@@ -130,14 +138,23 @@ class Observer:
         kept = {} if own is not None else problem.own_metrics()
         self.client_metrics = kept
         self._local |= {name: partial(_of_nodes, metric, layout.nodes) for name, metric in kept.items()}
-        default = ["consensus"] if self.optimum is None else ["distance", "consensus"]
-        default += [] if problem.only_ranks else ["stationarity" if self._goal == "equilibrium" else "loss"]
+        if self.optimum is None:
+            default = ["consensus"]
+        else:
+            default = ["distance", "consensus"]
+        if problem.only_ranks:
+            default += []
+        else:
+            default += ["stationarity" if self._goal == "equilibrium" else "loss"]
         default = default if own is None else []
         default += [f"{name}{of}" for name in kept for of in ("", *(f".{of}" for of in OVER_NODES))]
         families = [name for name in extra if "." not in name]  # Metrics such as `load.3` are only recorded on request.
         possible = [*extra, *(f"{name}.{node}" for name in self._local for node in range(layout.n))]
         families += self._default_scores() if own is None else []
-        chosen = (*default, *families) if names is None else tuple(_expanded(names, possible))
+        if names is None:
+            chosen = (*default, *families)
+        else:
+            chosen = tuple(_expanded(names, possible))
         self.names = tuple(dict.fromkeys((*chosen, *self._needed_for(tuned_on, with_worst=names is None))))
         recorded = {score["score"] for score in map(score_in, self.names) if score}
         self.notes += [
@@ -151,15 +168,22 @@ class Observer:
                 "record.step: only the metric stationarity uses it. Add stationarity to record.metrics, "
                 "or remove the step"
             )
-        self._step = _default_step(problem) if step is None and needs_step else step
+        if step is None and needs_step:
+            self._step = _default_step(problem)
+        else:
+            self._step = step
         self._least: float | None = None  # objective at the optimum
         self._refuse_unknown()
         self.times = MetricTimes(self.names, {}, 1.0)
 
     def _default_scores(self) -> list[str]:
         """Return the scores that are recorded by default if the run has their records."""
-        problem, custom = self._problem, () if self._scores is None else self._scores.custom
-        usual = ["accuracy", "loss"] if "accuracy" in self._extra or "test_accuracy" in self._extra else ["loss"]
+        problem = self._problem
+        custom = () if self._scores is None else self._scores.custom
+        if "accuracy" in self._extra or "test_accuracy" in self._extra:
+            usual = ["accuracy", "loss"]
+        else:
+            usual = ["loss"]
         names = []
         for records, scores in (("test", custom), ("validation", (*usual, *custom))):
             scopes = [scope for scope in ("own_", "") if problem.has_records(records, own=bool(scope))]
@@ -169,7 +193,8 @@ class Observer:
 
     def _needed_for(self, tuned_on: str, with_worst: bool) -> list[str]:
         """Return the score that a study is tuned for, and the same one on the test records."""
-        score, name = score_in(tuned_on), self._split(tuned_on)[1]
+        score = score_in(tuned_on)
+        name = self._split(tuned_on)[1]
         if score is None or name in (*BUILT_IN, *self._extra) or not self._problem.answer_kinds():
             return []
         if not self._problem.has_records("test", own=score["scope"] in ("own_", "pooled_")):
@@ -180,14 +205,20 @@ class Observer:
 
     def _leave_out(self, bad: NDArray[np.bool_]) -> None:
         """Leave the Byzantine nodes out of metrics and optimum."""
-        self._count, self._bad = int((~bad).sum()), torch.from_numpy(bad[self._layout.nodes])[:, None]
+        self._count = int((~bad).sum())
+        self._bad = torch.from_numpy(bad[self._layout.nodes])[:, None]
         if self.optimum is not None:
-            self.optimum = minimiser(self._problem, np.flatnonzero(~bad)) if self._goal == "minimum" else None
+            if self._goal == "minimum":
+                self.optimum = minimiser(self._problem, np.flatnonzero(~bad))
+            else:
+                self.optimum = None
 
     @property
     def facts(self) -> dict[str, Any]:
         """Facts for interpreting the metrics: the step size in `stationarity`."""
-        return {"stationarity_step": self._step} if "stationarity" in self.names and self._step is not None else {}
+        if "stationarity" in self.names and self._step is not None:
+            return {"stationarity_step": self._step}
+        return {}
 
     def __call__(self, x: torch.Tensor, skipped: Collection[str] = ()) -> dict[str, float | None]:
         """Return the metrics by name, in the requested order. A metric without a value, or a skipped one, is None.
@@ -218,7 +249,10 @@ class Observer:
         values are those of single observations, bit for bit.
         """
         first = xs[0]
-        stack = repeated(torch.stack([x[:1] for x in xs], 1), len(first)) if alike(first) else torch.stack([*xs], 1)
+        if alike(first):
+            stack = repeated(torch.stack([x[:1] for x in xs], 1), len(first))
+        else:
+            stack = torch.stack([*xs], 1)
         means = self.mean_of(stack.flatten(1)).reshape(len(xs), -1)
         together = {
             "distance": (self._mean_squares, stack, self.optimum),
@@ -242,9 +276,9 @@ class Observer:
     def _split(self, name: str) -> tuple[str, str]:
         """Return the name of the model, which is empty for the one that the nodes use, and the name of the metric."""
         model, _, metric = name.partition(".")
-        return (
-            (model, metric) if metric and model in ("server", *self._models) and name not in self._extra else ("", name)
-        )
+        if metric and model in ("server", *self._models) and name not in self._extra:
+            return (model, metric)
+        return ("", name)
 
     def _chosen(self, model: str, models: dict[str, _Models]) -> _Models:
         """Return a model by its name, and compute it only once for an observation."""
@@ -312,11 +346,16 @@ class Observer:
             return self._over_nodes(values, node, column_of(name).higher_is_better)
         if node:
             values = torch.where(torch.from_numpy(self._layout.nodes) == int(node), values, 0.0)
-        return float(total(values[:, None], self._layout)[0]) if node else float(self.mean_of(values[:, None])[0, 0])
+        if not node:
+            return float(self.mean_of(values[:, None])[0, 0])
+        return float(total(values[:, None], self._layout)[0])
 
     def _over_nodes(self, values: torch.Tensor, of: str, higher_is_better: bool) -> float:
         """Return the mean of the worst tenth of all honest nodes' `values [rows]`, or their standard deviation."""
-        honest = values if self._bad is None else values[~self._bad[:, 0]]
+        if self._bad is None:
+            honest = values
+        else:
+            honest = values[~self._bad[:, 0]]
         every = self._layout.transport.all_gather(as_bytes(np.ascontiguousarray(honest.numpy())))
         ranked = np.sort(np.concatenate([part.view(np.float64) for part in every]))
         if of == "spread":
@@ -334,11 +373,17 @@ class Observer:
 
     def _objectives(self, points: torch.Tensor) -> NDArray:
         """Return the objective at each of the `points [count, dim]`."""
-        problem, nodes, count = self._problem, self._layout.nodes, len(points)
-        at = points if count == 1 else torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
+        problem = self._problem
+        nodes = self._layout.nodes
+        count = len(points)
+        if count == 1:
+            at = points
+        else:
+            at = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
         losses = problem.loss(at, nodes if count == 1 else nodes.repeat(count))
         smooth = self._mean_row(losses.numpy(force=True).reshape(-1, count))
-        smooth = smooth / self._mean_scale if problem.unseen_clients else smooth
+        if problem.unseen_clients:
+            smooth = smooth / self._mean_scale
         if self._is_builtin and not problem.has_composite:
             return smooth
         return smooth + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
@@ -389,7 +434,10 @@ class Observer:
 
     def _mean_row(self, values: NDArray) -> NDArray:
         """Return the mean over honest nodes `[d]`. For small arrays, NumPy needs a fraction of the time of torch."""
-        honest = values if self._bad is None else np.where(self._bad.numpy(), values.dtype.type(0), values)
+        if self._bad is None:
+            honest = values
+        else:
+            honest = np.where(self._bad.numpy(), values.dtype.type(0), values)
         return total_of_array(honest, self._layout) / self._count
 
     def mean_square(self, x: torch.Tensor, point: torch.Tensor) -> float:
@@ -401,7 +449,8 @@ class Observer:
 
     def _mean_squares(self, stack: torch.Tensor, points: torch.Tensor) -> NDArray[np.float64]:
         """Return `mean_square` for each observation in `stack [rows, count, .]`, with its own point or a common one."""
-        rows, width = stack.numpy(force=True), stack.shape[2]
+        rows = stack.numpy(force=True)
+        width = stack.shape[2]
         centres = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]
         if alike(stack):
             return squared_distances(rows[0], centres)
@@ -409,7 +458,10 @@ class Observer:
 
     def errors(self, x: torch.Tensor) -> NDArray[np.float64]:
         """Return the terms of `distance` for each row, or without an optimum those of `consensus`."""
-        point = self._with_private(self.mean_of(x), x) if self.optimum is None else self.optimum
+        if self.optimum is None:
+            point = self._with_private(self.mean_of(x), x)
+        else:
+            point = self.optimum
         points = point.numpy(force=True).reshape(-1, point.shape[-1])[:, : self._problem.dim]
         if self._private:
             return squares(x[:, : self._problem.dim] - torch.from_numpy(points)).numpy(force=True)
@@ -420,9 +472,15 @@ class Observer:
         return family in self._local and (node in OVER_NODES or (node.isdigit() and int(node) < self._layout.n))
 
     def _refuse_unknown(self) -> None:
-        missing = () if {"test_loss", "test_accuracy"} <= self._extra.keys() else ("test_perplexity",)
+        if {"test_loss", "test_accuracy"} <= self._extra.keys():
+            missing = ()
+        else:
+            missing = ("test_perplexity",)
         meaningless = MEANINGLESS[self._goal] + (("relative_error",) if self._private else ())
-        meaningless += ("loss", "suboptimality", "stationarity") if self._problem.only_ranks else ()
+        if self._problem.only_ranks:
+            meaningless += ("loss", "suboptimality", "stationarity")
+        else:
+            meaningless += ()
         meaningless += () if self._problem.has_gradient else ("stationarity",)
         allowed = [name for name in (*BUILT_IN, *self._extra, *self._local) if name not in (*missing, *meaningless)]
         metrics = [self._split(name)[1] for name in self.names]
@@ -441,7 +499,10 @@ class Observer:
             if name not in allowed and not self._is_of_a_node(name):
                 hint = did_you_mean(name, allowed)
                 if "test_" in name:
-                    needs = "partition.held_out" if name.startswith("own_") else "data.held_out or partition.held_out"
+                    if name.startswith("own_"):
+                        needs = "partition.held_out"
+                    else:
+                        needs = "data.held_out or partition.held_out"
                     hint = (
                         f" (metrics of held-out records need {needs}, and accuracy needs classes, as does perplexity)"
                     )

@@ -51,7 +51,9 @@ def _rebound(function: Any, parts: dict[int, Any]) -> Any:
 
     def new(value: Any) -> Any:
         is_bound = isinstance(value, MethodType) and id(value.__self__) in parts
-        return MethodType(value.__func__, parts[id(value.__self__)]) if is_bound else parts.get(id(value), value)
+        if not is_bound:
+            return parts.get(id(value), value)
+        return MethodType(value.__func__, parts[id(value.__self__)])
 
     if isinstance(function, partial):
         keywords = {name: new(value) for name, value in function.keywords.items()}
@@ -72,7 +74,10 @@ def _rebound(function: Any, parts: dict[int, Any]) -> Any:
     defaults = function.__defaults__ or ()
     if not names and all(new(value) is value for value in (*map(_content, cells), *defaults)):
         return function
-    scope = function.__globals__ | names if names else function.__globals__
+    if names:
+        scope = function.__globals__ | names
+    else:
+        scope = function.__globals__
     twin = FunctionType(function.__code__, scope, function.__name__, tuple(map(new, defaults)), closure)
     twin.__kwdefaults__ = function.__kwdefaults__
     return twin

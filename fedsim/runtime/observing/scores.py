@@ -20,11 +20,11 @@ from numpy.typing import NDArray
 from fedsim.api.problem import Predictions
 from fedsim.columns import SCORED, column_of
 from fedsim.components import registry
-from fedsim.components.generators import seeded
 from fedsim.data.table import IGNORED
 from fedsim.errors import InputError, RunError, did_you_mean, own_line
 from fedsim.parallel.transport import as_bytes
 from fedsim.scenario.provided_objects import OF_SCRIPT
+from fedsim.system.generators import seeded
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -68,7 +68,8 @@ def _auc(p: Predictions) -> float:
     if _has_several_labels(p):
         pairs = [(p.labels[own, k] == 1, p.scores[own, k, 1]) for k, own in enumerate(counts.T)]
     else:
-        labels, scores = p.labels[counts].long(), p.scores[counts]
+        labels = p.labels[counts].long()
+        scores = p.scores[counts]
         pairs = [(labels == k, scores[:, k]) for k in labels.unique().tolist()]
     values = [_of_sklearn("roc_auc_score", *pair) for pair in pairs if pair[0].any() and not pair[0].all()]
     return float(np.mean(values)) if values else math.nan
@@ -104,7 +105,9 @@ class Scores:
     """
 
     def __init__(self, problem: Problem, layout: Layout, custom: Mapping[str, Any], base: Path) -> None:
-        self._problem, self._layout, kinds = problem, layout, ("", *problem.answer_kinds())
+        self._problem = problem
+        self._layout = layout
+        kinds = ("", *problem.answer_kinds())
         self._functions = {name: function for name, (needs, function) in BUILT_IN.items() if needs in kinds}
         for name, function in custom.items():
             if str(function).startswith(OF_SCRIPT):
@@ -112,14 +115,16 @@ class Scores:
                     f"record.scores.{name}: it was a function of a script, which the folder does not contain. Run the "
                     "script again, or name such functions as file.py:function"
                 )
-            function = registry.find("model", function, base) if isinstance(function, str) else function
+            if isinstance(function, str):
+                function = registry.find("model", function, base)
             if name in BUILT_IN or not name.isidentifier() or not callable(function):
                 raise InputError(
                     f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
                     f"other than {', '.join(BUILT_IN)}"
                 )
             self._functions[name] = partial(_of_user, name, function)
-        self.custom, self._needs_outputs = tuple(custom), False
+        self.custom = tuple(custom)
+        self._needs_outputs = False
 
     def knows(self, name: str) -> bool:
         """Return whether this is the name of a score, and prepare to compute it.
@@ -127,23 +132,26 @@ class Scores:
         Raises:
             InputError: it is one, but the run does not have its records, its clients or its kind of labels.
         """
-        match, problem = SCORED.fullmatch(name), self._problem
+        match = SCORED.fullmatch(name)
+        problem = self._problem
         if not match or not problem.answer_kinds():
             return False
         scope, records, score, over = match.groups()
         if score not in self._functions:
-            why = (
-                "does not fit these labels"
-                if score in BUILT_IN
-                else f"is unknown{did_you_mean(score, self._functions)}"
-            )
+            if score in BUILT_IN:
+                why = "does not fit these labels"
+            else:
+                why = f"is unknown{did_you_mean(score, self._functions)}"
             raise InputError(
                 f"record.metrics: the score {score} in {name!r} {why}. Use one of {', '.join(self._functions)}, or "
                 "define it in record.scores"
             )
         if not problem.has_records(records, own=scope in ("own_", "pooled_")):
             key = "held_out" if records == "test" else "validation"
-            common = "data.held_out or problem." if records == "test" and scope not in ("own_", "pooled_") else ""
+            if records == "test" and scope not in ("own_", "pooled_"):
+                common = "data.held_out or problem."
+            else:
+                common = ""
             raise InputError(
                 f"record.metrics: {name!r} has no {records} records. Set problem.{common}partition.{key}: 0.2"
             )
@@ -164,7 +172,10 @@ class Scores:
         """
         scope, records, score, over = _parts(name)
         numbers = np.arange(self._layout.n)
-        counted = numbers >= len(numbers) - self._problem.unseen_clients if over == "unseen" else ~left_out
+        if over == "unseen":
+            counted = numbers >= len(numbers) - self._problem.unseen_clients
+        else:
+            counted = ~left_out
         if not scope:
             values = [self._score(score, self._predictions("", records, common, cache)[0])]
         elif scope == "pooled_":
@@ -189,7 +200,10 @@ class Scores:
 
     def _predictions(self, scope: str, records: str, x: torch.Tensor, cache: Cache) -> list[Predictions]:
         if (scope, records) not in cache:
-            nodes = self._layout.nodes.tolist() if scope == "own_" else [None] * len(x)
+            if scope == "own_":
+                nodes = self._layout.nodes.tolist()
+            else:
+                nodes = [None] * len(x)
             pairs = zip(x, nodes, strict=True)
             cache[scope, records] = [
                 self._problem.predictions(row, records, i, self._needs_outputs) for row, i in pairs
@@ -200,9 +214,13 @@ class Scores:
         outputs = predictions.outputs
         # scikit-learn rejects the outputs of a model that has diverged.
         if outputs is not None and not outputs.isfinite().all() and score not in ("loss", "accuracy"):
-            return -math.inf if column_of(f"test_{score}").higher_is_better else math.inf
+            if not column_of(f"test_{score}").higher_is_better:
+                return math.inf
+            return -math.inf
         is_defined = (predictions.labels != IGNORED).any() and (outputs is None or outputs.isfinite().all())
-        return self._functions[score](predictions) if is_defined or score in ("loss", "accuracy") else math.nan
+        if is_defined or score in ("loss", "accuracy"):
+            return self._functions[score](predictions)
+        return math.nan
 
     def _pooled(self, own: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:
         """Return the predictions of all nodes in the mask `counted`."""
@@ -218,7 +236,8 @@ class Scores:
             parts = self._layout.transport.all_gather(as_bytes(array))
             return np.concatenate(parts).view(array.dtype).reshape(-1, *array.shape[1:])
 
-        every, values = of_all(owners), of_all(rows.numpy())
+        every = of_all(owners)
+        values = of_all(rows.numpy())
         order = np.argsort(every, kind="stable")
         return torch.from_numpy(values[order[counted[every[order]]]])
 

@@ -141,7 +141,8 @@ def split_row(where: str, line: str, between: str | None) -> list[str]:
         return [cell.strip() for cell in next(csv.reader([line], delimiter=between, skipinitialspace=True))]
     if not re.search(r'["{(]', line):
         return [cell for part in line.split() if (cell := part.strip(","))]
-    found, rest = [], line
+    found = []
+    rest = line
     while rest:
         field = FIELD.match(rest)
         if field is None:
@@ -158,7 +159,8 @@ def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
     Raises:
         InputError: a number such as 1,250 may be 1250 or 1.25, and the other numbers do not decide.
     """
-    certain, doubtful = set[str](), dict[str, str]()
+    certain = set[str]()
+    doubtful = dict[str, str]()
     for cell in cells:
         if ("," in cell or "." in cell) and NUMBER.fullmatch(cell):
             last = max(",.", key=cell.rfind)

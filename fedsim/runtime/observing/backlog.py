@@ -15,8 +15,8 @@ import torch
 from fedsim.api.rows import alike, repeated
 
 if TYPE_CHECKING:
-    from fedsim.runtime.framing import Frame
-    from fedsim.runtime.metrics import Observer
+    from fedsim.runtime.observing.framing import Frame
+    from fedsim.runtime.observing.metrics import Observer
 
 DELAY = 0.05  # seconds for which an observation may wait
 NUMBERS = 1 << 16  # parameters in the models of all waiting observations, which then stay in a cache
@@ -41,16 +41,24 @@ class Backlog:
     """
 
     def __init__(self, observer: Observer, names: Sequence[str], size: int) -> None:
-        self._observer, self._most = observer, NUMBERS // max(size, 1)
+        self._observer = observer
+        self._most = NUMBERS // max(size, 1)
         self.names = tuple(names) if self._most > 1 else ()
         self._waiting: list[tuple[Observation, Sequence[str]]] = []
-        self._group, self._since = 1, time.perf_counter()
+        self._group = 1
+        self._since = time.perf_counter()
 
     def add(self, observation: Observation, skipped: Collection[str]) -> None:
         """Keep an observation with a copy of its models, which later rounds may overwrite."""
         target, row, models, frame = observation
-        copy = repeated(models[:1].clone(), len(models)) if alike(models) else torch.from_numpy(models.numpy().copy())
-        names = [name for name in self.names if name not in skipped] if skipped else self.names
+        if alike(models):
+            copy = repeated(models[:1].clone(), len(models))
+        else:
+            copy = torch.from_numpy(models.numpy().copy())
+        if skipped:
+            names = [name for name in self.names if name not in skipped]
+        else:
+            names = self.names
         self._waiting.append((Observation(target, row, copy, frame), names))
 
     @property
@@ -60,7 +68,8 @@ class Backlog:
 
     def take(self) -> list[Observation]:
         """Remove the waiting observations, and return them with all their metrics."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         if not waiting:
             return []
         for (_, names), similar in groupby(waiting, lambda pair: (alike(pair[0].models), pair[1])):
@@ -70,5 +79,6 @@ class Backlog:
         # The next group should take about as long as the delay, including its metrics.
         now = time.perf_counter()
         fitting = int(len(waiting) * DELAY / max(now - self._since, 1e-6))
-        self._group, self._since = max(1, min(fitting, self._most)), now
+        self._group = max(1, min(fitting, self._most))
+        self._since = now
         return [observation for observation, _ in waiting]

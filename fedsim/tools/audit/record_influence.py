@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from fedsim.api.per_record import Gradients, RecordGradients
 from fedsim.api.privacy import Perturb, Release
 from fedsim.engine.features.guard import Guard
-from fedsim.tools.observer import Silent
+from fedsim.tools.audit.observer import Silent
 
 if TYPE_CHECKING:
     from fedsim.engine.feature import PassOn
@@ -35,7 +35,10 @@ class Magnified:
 
     def __init__(self, records: RecordGradients, worker: int, record: int, times: float) -> None:
         self.chunk = records.chunk
-        self._records, self._worker, self._record, self._times = records, worker, record, times
+        self._records = records
+        self._worker = worker
+        self._record = record
+        self._times = times
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Gradients:
         """Return the gradients of these records."""
@@ -66,7 +69,9 @@ class Repeating(Guard):
         if not isinstance(requests[0], Release | Perturb):
             return found
         self.answers.append(found)
-        return self.given[len(self.answers) - 1] if self.given else found
+        if not self.given:
+            return found
+        return self.given[len(self.answers) - 1]
 
 
 Heard = list[tuple[Release | Perturb, NDArray[np.float64], NDArray[np.float64]]]
@@ -80,7 +85,10 @@ def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: in
     """
     privacy = p.setting.privacy
     assert privacy is not None
-    weights = np.ones(p.problem.n) if privacy.trust == "local" else p.problem.shares
+    if privacy.trust == "local":
+        weights = np.ones(p.problem.n)
+    else:
+        weights = p.problem.shares
     worker = int(np.argmax(weights / p.problem.records))
     found: dict[str, float] = {}
     for record in sorted({0, int(p.problem.records[worker]) - 1}):
@@ -107,12 +115,16 @@ def _played(
     from fedsim.parallel.layout import Layout
     from fedsim.runtime.start import start_rows
 
-    own, layout, heard = copy(p.problem), Layout(p.topology), []
+    own = copy(p.problem)
+    layout = Layout(p.topology)
+    heard = []
     records = p.problem.per_record()
     assert records is not None
     own.per_record = lambda: Magnified(records, *magnified)  # type: ignore[method-assign]
     guard = Repeating(p.setting.privacy, z, own, layout, seed)
-    guard.noise, guard.given, guard.answers = EverybodySilent(layout, seed), given, []
+    guard.noise = EverybodySilent(layout, seed)
+    guard.given = given
+    guard.answers = []
 
     def listen(request: Release | Perturb, seen: NDArray[np.float64]) -> None:
         heard.append((request, seen, guard.deviations(request) / z[request.charge.name]))

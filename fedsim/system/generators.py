@@ -41,7 +41,10 @@ def seeded(seed: int | None = None, *, with_torch: bool = True) -> Iterator[None
         with_torch: whether to include torch's generators.
     """
     python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002
-    of_torch = [(generator, generator.get_state()) for generator in _of_torch()] if with_torch else []
+    if with_torch:
+        of_torch = [(generator, generator.get_state()) for generator in _of_torch()]
+    else:
+        of_torch = []
     if seed is not None:
         follow(seed, with_torch=with_torch)
     try:

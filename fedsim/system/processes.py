@@ -43,7 +43,8 @@ def send(to: IO[bytes], message: object) -> None:
 
 def pipes_to_parent() -> tuple[IO[bytes], IO[bytes]]:
     """Return the pipes for questions and answers in a `Child`. Custom code then gets an empty standard input."""
-    answers, questions = answers_alone(), os.fdopen(os.dup(0), "rb")
+    answers = answers_alone()
+    questions = os.fdopen(os.dup(0), "rb")
     with open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)
     return questions, answers

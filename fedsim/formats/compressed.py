@@ -22,7 +22,9 @@ from fedsim.errors import InputError, few
 PACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ\x00": lzma.open}
 """The first bytes of compressed files, and the function that opens them."""
 
-LARGEST, RATIO, LAYERS = 1 << 30, 200, 4
+LARGEST = 1 << 30
+RATIO = 200
+LAYERS = 4
 PIECE = 1 << 24  # bytes that are unpacked at a time
 DAMAGED = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)
 
@@ -95,12 +97,16 @@ def _one_layer(file: str, data: bytes, size: int, where: str) -> tuple[str, byte
         raise InputError(f"{where}: {packer} has compressed this file. Unpack it, and name the file inside")
     if data[257:262] == b"ustar":
         raise InputError(f"{where}: this is an archive. Unpack it, and name the file inside")
-    return _of_zip(data, size, where) if data.startswith(ZIP) else None
+    if not data.startswith(ZIP):
+        return None
+    return _of_zip(data, size, where)
 
 
 def _read(open_file: Callable[[], IO[bytes]], size: int, where: str) -> bytes:
     """Return the content of a compressed file. If it grows unusually, its size is checked before it takes memory."""
-    content, unpacked, usual = io.BytesIO(), 0, max(4 * PIECE, 20 * size)
+    content = io.BytesIO()
+    unpacked = 0
+    usual = max(4 * PIECE, 20 * size)
     with open_file() as file:
         while piece := file.read(PIECE):
             unpacked += len(piece)

@@ -20,7 +20,8 @@ def first_sheet(data: bytes, where: str, **options: Any) -> Any:
 
     try:
         with pd.ExcelFile(io.BytesIO(data)) as book:
-            names, is_excel = [str(name) for name in book.sheet_names], book.engine == "openpyxl"
+            names = [str(name) for name in book.sheet_names]
+            is_excel = book.engine == "openpyxl"
             frame: Any = pd.read_excel(book, 0, header=None, keep_default_na=False, **options)
         uncomputed = _uncomputed(data) if is_excel else None
     except (ImportError, MemoryError):

@@ -22,7 +22,7 @@ from fedsim.runtime.run_json import has_personal_models
 
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
-    from fedsim.runtime.metrics import Observer
+    from fedsim.runtime.observing.metrics import Observer
     from fedsim.runtime.prepared import Prepared
 
 LARGE = 1 << 30  # largest total size in bytes for which the models of all nodes are saved
@@ -39,11 +39,19 @@ class Keeper:
     """
 
     def __init__(self, prepared: Prepared, observer: Observer, folder: Path, observed: int) -> None:
-        self._prepared, self._observer, self._folder = prepared, observer, folder
+        self._prepared = prepared
+        self._observer = observer
+        self._folder = folder
         self._metric = (prepared.scenario.keep or {}).get("best")
-        self._sign = 1.0 if column_of(str(self._metric)).higher_is_better else -1.0
+        if column_of(str(self._metric)).higher_is_better:
+            self._sign = 1.0
+        else:
+            self._sign = -1.0
         again = self._metric and observed and prepared.layout.rank == 0
-        known = read_metrics(folder)[self._metric].to_pylist()[:observed] if again else []
+        if again:
+            known = read_metrics(folder)[self._metric].to_pylist()[:observed]
+        else:
+            known = []
         # No value is worse than nan, so the first model is saved even if it violates a constraint (infinite loss).
         best = max((self._sign * value for value in known if value is not None), default=math.nan)
         # All ranks compute the mean of a better model together.
@@ -54,7 +62,8 @@ class Keeper:
         value = None if self._metric is None else row.get(self._metric)
         if value is None or self._sign * value <= self._best:
             return
-        self._best, mean = self._sign * value, self._observer.common(x)
+        self._best = self._sign * value
+        mean = self._observer.common(x)
         if self._prepared.layout.rank == 0:
             write_rows(self._folder / BEST, self._common(mean[0].numpy()))
 
@@ -62,8 +71,10 @@ class Keeper:
         """Write the final models, unless only an app knows them."""
         if not self._prepared.kind.has_models:
             return
-        p, models = self._prepared, runner.outputs()
-        mean, are_equal = self._observer.common(models)[0].numpy(), self._are_equal(models)
+        p = self._prepared
+        models = runner.outputs()
+        mean = self._observer.common(models)[0].numpy()
+        are_equal = self._are_equal(models)
         tensors, fixed = p.problem.tensors()
         # Under a launcher, every process runs the user's script, which may use the model at its end.
         remember(self._folder, p.problem.module)
@@ -84,13 +95,20 @@ class Keeper:
 
     def _are_equal(self, models: torch.Tensor) -> bool:
         """Return whether all nodes of all ranks use the server's model, or the same model if there is no such name."""
-        p, named = self._prepared, self._observer.named
+        p = self._prepared
+        named = self._observer.named
         if not p.topology.is_server or private_dim(p.problem):
             return False
-        first = models[:1] if named is None or "server" not in p.algorithm.models() else named("server")[:1]
+        if named is None or "server" not in p.algorithm.models():
+            first = models[:1]
+        else:
+            first = named("server")[:1]
         rows = models[:1] if alike(models) else models
         is_equal = torch.equal(rows, first.expand_as(rows))
-        mark = hashlib.sha256(first.contiguous().numpy().data).digest() if is_equal else b"-"
+        if is_equal:
+            mark = hashlib.sha256(first.contiguous().numpy().data).digest()
+        else:
+            mark = b"-"
         marks = p.layout.transport.all_gather(np.frombuffer(mark, np.uint8).copy())
         return is_equal and all(other.tobytes() == mark for other in marks)
 

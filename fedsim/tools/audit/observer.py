@@ -15,7 +15,7 @@ from fedsim.api.frozen import field_values
 from fedsim.api.privacy import Perturb, Release
 from fedsim.engine.features.guard import Guard
 from fedsim.engine.features.noise import Noise
-from fedsim.tools.canaries import Canaries
+from fedsim.tools.audit.canaries import Canaries
 
 if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
@@ -139,8 +139,11 @@ class Play:
 
         privacy = p.setting.privacy
         assert privacy is not None
-        self._owners, self._local, self._z = _owners(p, privacy), privacy.trust == "local", z
-        self._m, self._factor = len(self._owners), privacy.factor
+        self._owners = _owners(p, privacy)
+        self._local = privacy.trust == "local"
+        self._z = z
+        self._m = len(self._owners)
+        self._factor = privacy.factor
         self.upper = np.random.default_rng(seed).random(self._m) < (1.0 if silent else 0.5)
         side = np.where(self.upper, 1.0, -1.0 if privacy.relation == "replace_one" else 0.0)
         owners = np.concatenate([self._owners, np.full(UNUSED, -1)])
@@ -156,7 +159,8 @@ class Play:
         self.tallies = {kind: Tally(np.zeros(self._m), np.zeros(self._m)) for kind in ("plain", "sampled")}
         self.reach: dict[str, float] = {}
         # Sums of the server, and of every worker.
-        self.noises, self._sums = Noises(), np.zeros((1 + p.topology.n, UNUSED))
+        self.noises = Noises()
+        self._sums = np.zeros((1 + p.topology.n, UNUSED))
         self._terms = np.zeros(1 + p.topology.n, np.int64)
         x0 = torch.zeros(layout.rows, self._problem.dim, dtype=torch.float64)
         algorithm: Any = p.algorithm
@@ -169,10 +173,14 @@ class Play:
 
     def _listen(self, request: Release | Perturb, seen: NDArray[np.float64]) -> None:
         """Add one release: the value along every canary's sign, divided by the noise."""
-        charge, noise = request.charge, self._guard.deviations(request)
-        rows, canaries, heard_rows = self._rows, np.ones(self._m, bool), np.arange(len(seen))
+        charge = request.charge
+        noise = self._guard.deviations(request)
+        rows = self._rows
+        canaries = np.ones(self._m, bool)
+        heard_rows = np.arange(len(seen))
         if isinstance(request, Perturb) and charge.worker is not None:
-            canaries, heard_rows = self._owners == charge.worker, np.flatnonzero(noise)
+            canaries = self._owners == charge.worker
+            heard_rows = np.flatnonzero(noise)
         elif not self._local:
             rows = np.zeros_like(self._rows)
         unit = np.where(noise > 0, noise, 1.0)
@@ -188,7 +196,10 @@ class Play:
         if noise.any():
             quiet = seen[heard_rows, self._m :] / unit[heard_rows, None]
             self.noises.add(charge.name, quiet)
-            whose = 1 + heard_rows if isinstance(request, Perturb) or self._local else heard_rows
+            if isinstance(request, Perturb) or self._local:
+                whose = 1 + heard_rows
+            else:
+                whose = heard_rows
             self._sums[whose] += quiet
             self._terms[whose] += 1
 
@@ -200,5 +211,8 @@ def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:
     if privacy.trust == "local" and not by_user:
         weights = np.ones(p.problem.n)
     worst = np.flatnonzero(weights >= weights.max() * (1 - 1e-9))
-    each = 1 if by_user else np.minimum(np.maximum(p.problem.records[worst] // 2, 1), PER_WORKER)
+    if by_user:
+        each = 1
+    else:
+        each = np.minimum(np.maximum(p.problem.records[worst] // 2, 1), PER_WORKER)
     return np.repeat(worst, each)

@@ -1,0 +1,1 @@
+"""Observes a run: metrics, scores, frames, saved models, and signs of divergence or drift."""

@@ -1,0 +1,1 @@
+"""Services of the machine and of libraries: compiled kernels, threads, processes, memory, generators and modules."""

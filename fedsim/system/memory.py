@@ -1,0 +1,76 @@
+"""The memory limit of this process, and the options of its allocator."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+# Options of glibc's mallopt.
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+M_MMAP_MAX = -4
+
+LARGE_MODEL = 16 << 20  # bytes of a model above which its memory is returned to the system when it is free
+
+
+def fit_memory_to(model_bytes: int) -> None:
+    """Return the freed memory of large models to the system, but keep that of small ones in the process.
+
+    Large blocks leave gaps that are too small for the next ones. A process would otherwise take several times the
+    memory that it uses. The time for new pages is short compared with a gradient of a large model.
+    """
+    if model_bytes < LARGE_MODEL:
+        set_allocator({M_MMAP_MAX: 0})
+    else:
+        set_allocator({M_MMAP_MAX: 1 << 16, M_MMAP_THRESHOLD: LARGE_MODEL})
+        with suppress(OSError, AttributeError):
+            ctypes.CDLL("libc.so.6").malloc_trim(0)
+
+
+def set_allocator(options: dict[int, int]) -> bool:
+    """Set options of glibc's memory allocator. Return whether this has succeeded."""
+    if not sys.platform.startswith("linux"):
+        return False
+    try:
+        libc = ctypes.CDLL("libc.so.6")
+        return all(bool(libc.mallopt(option, value)) for option, value in options.items())
+    except (OSError, AttributeError):
+        return False
+
+
+def memory() -> int:
+    """Return the memory limit of this process in bytes, from the machine, the container or `ulimit`."""
+    if sys.platform == "win32":
+        kilobytes = ctypes.c_ulonglong()
+        ctypes.windll.kernel32.GetPhysicallyInstalledSystemMemory(ctypes.byref(kilobytes))
+        return kilobytes.value << 10 or 1 << 33
+    import resource
+
+    if "SC_PHYS_PAGES" in os.sysconf_names:
+        found = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    else:
+        found = []
+    found += group_limits()
+    limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
+    found += [limit for limit in limits if limit != resource.RLIM_INFINITY]
+    return min(found, default=1 << 33)
+
+
+def group_limits(root: Path = Path("/")) -> list[int]:
+    """Return the memory limits in bytes of this process's control group and its parents, as of a container or a job."""
+    listing = root / "proc/self/cgroup"
+    if listing.is_file():
+        entries = [line.split(":", 2) for line in listing.read_text(encoding="utf-8").splitlines()]
+    else:
+        entries = []
+    limits = []
+    # The second version of control groups has one tree for all resources, and the first one has one for memory.
+    for controller, name in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
+        group = Path(next((path for _, names, path in entries if controller in names.split(",")), "/").lstrip("/"))
+        for folder in (group, *group.parents):
+            with suppress(OSError, ValueError):
+                limits.append(int((root / "sys/fs/cgroup" / controller / folder / name).read_text(encoding="utf-8")))
+    return limits

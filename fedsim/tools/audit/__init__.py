@@ -1,0 +1,1 @@
+"""The privacy audit, which tests the guarantee of a private run with an attack."""
