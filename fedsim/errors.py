@@ -53,6 +53,10 @@ class RunError(FedsimError):
     """The run has started and then failed (exit code 1)."""
 
 
+class BrokenRule(RunError):
+    """A custom algorithm has broken a rule, so that its result would depend on the blocks or on the processes."""
+
+
 class Diverged(RunError):
     """The run diverges: its state is infinite, nan or extremely large. The message says when and where that began.
 

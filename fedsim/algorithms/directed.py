@@ -66,8 +66,7 @@ class SGP(GradientMethod):
     async def round(self, s: PushState, k: int, f: Oracle, rng: Draws) -> PushState:
         """Run one round: one gradient, one mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
-        both = await Mix(torch.cat([s.u - self.step * g, s.v], dim=1), "column")
-        u, v = (part.contiguous() for part in both.split([s.u.shape[1], 1], dim=1))
+        u, v = await Mix((s.u - self.step * g, s.v), "column", models=(True, False))
         return PushState(u / v, u, v, memory)
 
 
@@ -123,8 +122,7 @@ class PushDIGing(GradientMethod):
         """Run one round: one gradient, one mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         h = s.y + g - s.g
-        pushed = await Mix(torch.cat([s.u - self.step * h, h, s.v], dim=1), "column")
-        u, y, v = (part.contiguous() for part in pushed.split([h.shape[1], h.shape[1], 1], dim=1))
+        u, y, v = await Mix((s.u - self.step * h, h, s.v), "column", models=(True, True, False))
         return TrackedPushState(u / v, u, v, y, g, memory)
 
 

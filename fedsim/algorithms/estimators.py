@@ -83,8 +83,8 @@ class FiniteDifferences:
         if self.directions is None:
             return self.resolve(dim).along(rng, purpose, dim)
         if self.kind == "coordinate":
-            return self._coordinates(rng.uniform(purpose, dim))
-        u = rng.normal(purpose, self.directions * dim).view(-1, self.directions, dim)
+            return self._coordinates(rng.uniform(purpose, dim, dtype=torch.float64))
+        u = rng.normal(purpose, self.directions * dim, dtype=torch.float64).view(-1, self.directions, dim)
         if self.kind == "sphere":
             return u / u.norm(dim=2, keepdim=True)
         if self.kind == "orthonormal":

@@ -219,7 +219,7 @@ class FZooS(Federated):
         asks = self.initial + (not self.repeat_query)
         clients = Clients(f, *empty, np.zeros(f.n, np.int64), asks, None, self._history)
         centre = x.double().expand(rows, -1)
-        design = self._around(centre, self.radius, rng.uniform("initial", self.initial * dim), f)
+        design = self._around(centre, self.radius, rng.uniform("initial", self.initial * dim, dtype=torch.float64), f)
         clients.ask(design if self.repeat_query else torch.cat([centre[:, None], design], dim=1))
         scale = torch.ones(rows, dtype=torch.float64)
         if self.length_scale == "fit":
@@ -348,8 +348,8 @@ class FZooS(Federated):
         All values are sent in one exchange.
         """
         likelihoods = self._likelihoods(clients, x)
-        mean = await self.mean(torch.cat([x, additional, likelihoods], dim=1).to(s.x.dtype), f)
-        to, others, joint = mean.split([part.shape[1] for part in (x, additional, likelihoods)], dim=1)
+        parts = tuple(part.to(s.x.dtype) for part in (x, additional, likelihoods))
+        to, others, joint = await Mean(parts, self.weight(f), models=(True, False, False))
         if self.length_scale == "fit":
             scale = torch.full_like(s.scale, best(joint[0].double(), x.shape[1]))
         else:
@@ -383,7 +383,7 @@ class FZooS(Federated):
             many = self.candidates
             keep = self.active
         many = many if self.selection == "trace" else keep
-        drawn = self._around(centre, radius, rng.uniform(purpose, many * centre.shape[1]), f)
+        drawn = self._around(centre, radius, rng.uniform(purpose, many * centre.shape[1], dtype=torch.float64), f)
         if self.selection == "trace":
             return clients.most_uncertain(centre, drawn, keep)
         return drawn

@@ -81,13 +81,11 @@ class OwnClient(WithServer):
     async def round(self, s: OwnState, k: int, f: Oracle, rng: Draws) -> OwnState:
         """Call the function for each client, then average the models."""
         done = f.delegate(self._work, s.x, self.report)
-        mean = await Mean(torch.cat([done.rows, done.metrics.to(done.rows)], dim=1), done.samples)
-        dim = s.x.shape[1]
-        to = mean[:, :dim].clone()
+        to, metrics = await Mean((done.rows, done.metrics.to(done.rows)), done.samples, models=(True, False))
         moments = s.moments
         if self.server is not None:
             to, moments = moved_towards(self.server, s.x, to, moments, k)
-        return OwnState(to, moments, mean[:, dim:].double())
+        return OwnState(to, moments, metrics.double())
 
     def state_metrics(self, s: OwnState, f: Oracle) -> Mapping[str, torch.Tensor | None]:
         """Return the metrics that the clients reported in the last round."""

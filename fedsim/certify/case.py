@@ -152,7 +152,7 @@ class RoundCase(Case):
         rests = rests_at_optimum(mean, rest, intervals, changing)
         if not rests and any(o.kind == "error" for o in later.operators):
             raise Unsupported(
-                f"certify: {p.algorithm.kind} does not converge to the minimiser, so the error of a "
+                f"certify: {p.algorithm.called} does not converge to the minimiser, so the error of a "
                 "compressor is unbounded. Use compress: identity"
             )
         claim = Claim(*_curvature(p), intervals, changing, rests)
@@ -247,14 +247,16 @@ class EventCase(Case):
         """
         assert isinstance(p.algorithm, DynamicsAlgorithm)
         if p.algorithm.declared_batch is not None:
-            raise Unsupported(f"certify: {p.algorithm.kind}: certificates need full gradients. Remove batch")
+            raise Unsupported(f"certify: {p.algorithm.called}: certificates need full gradients. Remove batch")
         L, mu = _curvature(p)
         try:
             mean, rest = events.split(p.algorithm.dynamics(p.setting), p.setting.common_start)
         except Unsupported as error:
-            raise Unsupported(f"certify: {p.algorithm.kind}: {error}") from None
+            raise Unsupported(f"certify: {p.algorithm.called}: {error}") from None
         except OverflowError:
-            raise Unsupported(f"certify: {p.algorithm.kind}: its coefficients are too large to compute with") from None
+            raise Unsupported(
+                f"certify: {p.algorithm.called}: its coefficients are too large to compute with"
+            ) from None
         # The inequalities divide by L - mu. With a smaller mu, they also hold for the original functions.
         mu = min(mu, L * Fraction(999, 1000))
         busiest = 2 * float(laplacian(p.topology, p.setting.rates).diagonal().max())
@@ -306,7 +308,7 @@ def read(p: Prepared, changing: bool = False) -> Case:
     if isinstance(p.algorithm, DynamicsAlgorithm):
         return EventCase.of(p)
     raise Unsupported(
-        f"certify: {p.algorithm.kind}: only asynchronous methods with a table of coefficients "
+        f"certify: {p.algorithm.called}: only asynchronous methods with a table of coefficients "
         "(DynamicsAlgorithm) can be certified"
     )
 

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from fedsim.api.algorithm import Sampling, SyncAlgorithm
 from fedsim.api.frozen import field_values
 from fedsim.api.problem import Pass, Problem
-from fedsim.api.requests import Mean, Mix, Request, Sum
+from fedsim.api.requests import Mean, Mix, Sum
 from fedsim.compression.compressors import Compressor, Quality
 from fedsim.compression.packets import Body, DensePacket
 from fedsim.engine.states import parts_of
@@ -183,6 +183,9 @@ class _NoDraws:
     def __init__(self, tape: _Tape) -> None:
         self.tape = tape
 
+    def new_name(self) -> str:
+        return "certified"
+
     def __getattr__(self, name: str) -> Any:
         raise Unsupported("it uses random numbers. Certificates need deterministic methods")
 
@@ -309,8 +312,10 @@ class _Tape:
         except StopIteration as end:
             return end.value
 
-    def answer(self, request: Request) -> torch.Tensor:
+    def answer(self, request: Any) -> Any:
         """Return new vectors as the result of a communication request."""
+        if isinstance(request, Mix | Sum | Mean) and isinstance(request.v, tuple):
+            return tuple(self.answer(dataclasses.replace(request, v=part)) for part in request.v)
         if isinstance(request, Mix):
             v = request.v if request.copies is None else request.copies
             v = v if isinstance(v, torch.Tensor) else v.dense

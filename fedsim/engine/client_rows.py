@@ -202,6 +202,8 @@ class Store:
         """Write the rows that blocks returned. If they are longer than before, zeros extend all others."""
         if parts and tuple(parts[0].shape[1:]) != self._shape:
             self._reshape(tuple(parts[0].shape[1:]))
+        if parts:
+            self._widen(parts[0][:0].detach().cpu().numpy().dtype)
         begin = 0
         self._space.reserve(rows)
         for part in parts:
@@ -238,6 +240,17 @@ class Store:
     @property
     def _inside(self) -> tuple[slice, ...]:
         return tuple(slice(0, size) for size in self._shape)
+
+    def _widen(self, dtype: np.dtype) -> None:
+        """Store all rows in a type that also holds numbers of this type, such as floats after integers."""
+        if np.can_cast(dtype, self._first.dtype, "same_kind") and dtype.itemsize <= self._first.dtype.itemsize:
+            return
+        before = self._space.array
+        self._first = self._first.astype(dtype)
+        self._space = Space(before.shape, dtype)
+        rows = np.flatnonzero(self._written)
+        self._space.reserve(rows)
+        self._space.array[rows] = before[rows]
 
     def _reshape(self, shape: tuple[int, ...]) -> None:
         """Allocate longer rows, at least twice as long as before, so that growing rows are not copied every time."""

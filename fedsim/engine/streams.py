@@ -9,12 +9,16 @@ from __future__ import annotations
 
 import math
 import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
 from numba import uint32, uint64
 from numpy.typing import NDArray
 
+from fedsim.api.algorithm import name_and_numbers
 from fedsim.system.kernels import njit
 
 _M0 = np.uint64(0xD2511F53)
@@ -142,28 +146,95 @@ class Streams:
 
 
 class RoundDraws:
-    """Random numbers for a block of nodes in one round. See `fedsim.api.algorithm.Draws`."""
+    """Random numbers for a block of nodes in one round. See `fedsim.api.algorithm.Draws`.
+
+    Calls without a name are numbered. The numbers start again after every request, because a server function uses the
+    draws of the first block only, and the other blocks do not see its calls.
+
+    Args:
+        scope: distinguishes the calls without a name from those of other objects for the same round.
+
+    Attributes:
+        on_repeat: is called with every name that is used a second time.
+    """
+
+    on_repeat: Callable[[str], None] | None = None
 
     def __init__(
-        self, streams: Streams, nodes: NDArray[np.int64], step: int, device: torch.device | None = None
+        self,
+        streams: Streams,
+        nodes: NDArray[np.int64],
+        step: int,
+        device: torch.device | None = None,
+        dtype: torch.dtype = torch.float64,
+        scope: str = "round",
     ) -> None:
         self.streams = streams
         self.nodes = nodes
         self.step = step
         self._device = device
+        self._dtype = dtype
+        self._scope = scope
+        self._requests = 0
+        self._calls: dict[tuple[Any, ...], int] = {}
+        self._names: set[tuple[str, bool]] = set()
 
-    def uniform(self, purpose: str, count: int) -> torch.Tensor:
-        return self._there(self.streams.uniform(purpose, self.nodes, self.step, count))
+    def uniform(self, purpose: Any = None, count: Any = None, *, dtype: torch.dtype | None = None) -> torch.Tensor:
+        name, count = self._name_and(purpose, count)
+        drawn = self._there(self.streams.uniform(name, self.nodes, self.step, count), dtype or self._dtype)
+        if drawn.dtype is torch.float64:
+            return drawn
+        # Rounding to a shorter type could give 1.
+        return drawn.clamp(max=1 - torch.finfo(drawn.dtype).eps / 2)
 
-    def normal(self, purpose: str, count: int) -> torch.Tensor:
-        return self._there(self.streams.normal(purpose, self.nodes, self.step, count))
+    def normal(self, purpose: Any = None, count: Any = None, *, dtype: torch.dtype | None = None) -> torch.Tensor:
+        name, count = self._name_and(purpose, count)
+        return self._there(self.streams.normal(name, self.nodes, self.step, count), dtype or self._dtype)
 
-    def integers(self, purpose: str, count: int, high: NDArray[np.int64] | int) -> torch.Tensor:
-        return self._there(self.streams.integers(purpose, self.nodes, self.step, count, high))
+    def integers(self, purpose: Any = None, count: Any = None, high: Any = None) -> torch.Tensor:
+        name, count, high = self._name_and(purpose, count, high)
+        return self._there(self.streams.integers(name, self.nodes, self.step, count, high), torch.int64)
 
-    def shared(self, purpose: str) -> np.random.Generator:
-        return self.streams.shared(purpose, self.step)
+    def shared(self, purpose: str | None = None) -> np.random.Generator:
+        name = self.new_name(is_shared=True) if purpose is None else purpose
+        self._use(name, is_shared=True)
+        return self.streams.shared(name, self.step)
 
-    def _there(self, drawn: NDArray) -> torch.Tensor:
+    def new_name(self, is_shared: bool = False) -> str:
+        # A block without rows may skip calls for rows, so shared ones are counted separately.
+        return self._numbered("shared" if is_shared else "rows")
+
+    @contextmanager
+    def section(self) -> Iterator[None]:
+        outer = self._scope
+        self._scope = self._numbered("section")
+        try:
+            yield
+        finally:
+            self._scope = outer
+
+    def after_request(self) -> None:
+        """Start the numbers of the calls again. The engine calls this when the block gets an answer."""
+        self._requests += 1
+
+    def _numbered(self, kind: str) -> str:
+        key = self._scope, self._requests, kind
+        self._calls[key] = self._calls.get(key, 0) + 1
+        return f"{self._scope}, request {self._requests}, {kind} {self._calls[key]}"
+
+    def _name_and(self, purpose: Any, *numbers: Any) -> tuple[Any, ...]:
+        """Return the name of a call, followed by its other arguments."""
+        name, *arguments = name_and_numbers(purpose, *numbers)
+        name = self.new_name() if name is None else name
+        self._use(name, is_shared=False)
+        return name, *arguments
+
+    def _use(self, name: str, is_shared: bool) -> None:
+        if self.on_repeat is not None:
+            if (name, is_shared) in self._names:
+                self.on_repeat(name)
+            self._names.add((name, is_shared))
+
+    def _there(self, drawn: NDArray, dtype: torch.dtype) -> torch.Tensor:
         """Move numbers to the device of the rows. They come from the CPU, so they are the same for every device."""
-        return torch.from_numpy(drawn).to(self._device)
+        return torch.from_numpy(drawn).to(dtype).to(self._device)

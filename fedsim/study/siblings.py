@@ -57,10 +57,8 @@ class Family:
         self._siblings = Siblings(self._algorithms)
 
     def _algorithms(self) -> list[Any]:
-        runs = {name: read_run_of_study(Path(name)) for name in self.folders}
-        # A cell with a custom file reads it again, so that the stack cannot change the variables of that file.
-        self._scenarios = {name: run for name, run in runs.items() if not run.sources}
-        return [prepare(run, self._shared).algorithm for run in runs.values()]
+        self._scenarios = {name: read_run_of_study(Path(name)) for name in self.folders}
+        return [prepare(run, self._shared).algorithm for run in self._scenarios.values()]
 
     @property
     def has_stack(self) -> bool:

@@ -1,7 +1,6 @@
 """Cells of a sweep that share their rounds have the results of separate runs."""
 
 import contextlib
-import random
 from dataclasses import dataclass, fields, replace
 
 import numpy as np
@@ -10,9 +9,10 @@ import torch
 from golden.cases import CASES, LOGISTIC, RING, SERVER
 
 import fedsim
-from fedsim import Mix, Rows, Shared, StepSize, SyncAlgorithm
+from fedsim import Mix, Rows, StepSize, SyncAlgorithm
+from fedsim.compression import Identity
 from fedsim.engine.rounds import stack
-from fedsim.engine.rounds.per_cell import PerCell
+from fedsim.engine.rounds.per_cell import PerCell, is_built_in
 from fedsim.engine.rounds.stack import Siblings
 from fedsim.errors import Diverged
 from fedsim.results.frames import read_frames
@@ -97,51 +97,36 @@ def test_schedules_and_diverging_cells_leave_the_others_alone(tmp_path):
 @dataclass
 class State:
     x: Rows
-    step: Shared
 
 
 @dataclass(frozen=True)
 class Custom(SyncAlgorithm):
-    """From round 6 on, it does something that a stack may get wrong."""
-
     eta: StepSize
-    later: str = ""
 
     async def start(self, x0, f, rng):
-        return State(x0, self.eta)
+        return State(x0)
 
     async def round(self, s, k, f, rng):
-        g, later = f.gradient(s.x) + 0.01 * rng.normal("noise", f.dim), self.later if k > 5 else ""
-        if later == "in place":
-            s.x.mul_(0.5)
-        elif later == "generator":
-            g = g + torch.randn_like(g) + random.random()
-        elif later == "branch" and self.eta > 0.15:
-            g = 2 * g
-        elif later == "equality" and self.eta == 0.1:
-            g = 3 * g
-        elif later == "function":
-            g = g * float(np.sqrt(self.eta))
-        elif later == "mean":
-            g = await fedsim.Mean(g)
-        return State(await Mix(s.x - g * s.step), self.eta * (3 / (self.eta + k)) ** 0.7 / 10)
-
-
-@pytest.mark.parametrize("later", ["", "in place", "generator", "branch", "equality", "function", "mean"])
-def test_a_custom_method_continues_alone_where_the_stack_ends(tmp_path, later):
-    """It is stacked as it is written, and has its own results whatever it does later."""
-    assert stacked_cells([prepared(Custom(eta, later)) for eta in (0.1, 0.2)], tmp_path) == [2, 2]
+        assert type(self.eta) is float
+        return State(await Mix(s.x - self.eta * f.gradient(s.x)))
 
 
 @dataclass(frozen=True)
-class Unaware(Custom):
-    async def round(self, s, k, f, rng):
-        return State(s.x - s.x.mean(dim=0) - self.eta * f.gradient(s.x), s.step)
+class Scaled(Identity):
+    factor: float
+
+    def compress(self, v, rng, purpose, sizes):
+        assert type(self.factor) is float
+        return super().compress(self.factor * v, rng, purpose, sizes)
 
 
-def test_a_method_that_combines_rows_itself_is_not_stacked(tmp_path):
-    """The first rounds of each cell show that the stack has other numbers."""
-    assert stacked_cells([prepared(Unaware(eta)) for eta in (0.1, 0.2)], tmp_path) == [None, None]
+def test_the_code_of_users_is_never_stacked(tmp_path):
+    """Neither a custom method nor a custom part of a built-in one gets a stand-in for a number."""
+    cells = [prepared(Custom(eta)) for eta in (0.1, 0.2)]
+    assert stacked_cells(cells, tmp_path / "method") == [None, None]
+    built_in = prepared({"kind": "choco_sgd", "eta": 0.1, "compress": {"kind": "identity"}}).algorithm
+    assert is_built_in(built_in)
+    assert not is_built_in(built_in.derived(compress=Scaled(0.5)))
 
 
 def test_a_full_stack_ends(tmp_path, monkeypatch):
@@ -199,7 +184,7 @@ def test_workers_stack_the_cells_of_a_sweep_unless_their_time_counts(tmp_path, m
     variants = {"built in": {"algorithm.kind": "extra"}, "custom": {"algorithm.kind": f"{tmp_path}/mine.py:Descent"}}
     study = {**BASE, "variants": variants, "sweep": {"algorithm.eta": [0.1, 0.2, 0.3]}, "seeds": 2}
     runs = fedsim.sweep(study, folder=tmp_path / "sweep").runs
-    assert [run.facts.get("stacked_cells") for run in runs] == [3] * 12
+    assert [run.facts.get("stacked_cells") for run in runs] == [3] * 6 + [None] * 6
     assert all(run.metrics["wall_seconds"].diff().iloc[1:].gt(0).all() for run in runs)
     timed = fedsim.sweep(study | {"stop": {"seconds": 1000}}, folder=tmp_path / "timed").runs
     assert [(run.digest, run.facts.get("stacked_cells")) for run in timed] == [(run.digest, None) for run in runs]

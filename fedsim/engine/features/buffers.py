@@ -3,13 +3,16 @@
 Training changes these buffers independently of the algorithm. They are sent with the last exchange of a round, and
 averaged in the same way: over the neighbours, or over the clients of a sum. So every algorithm supports them without
 additional code, and their bytes are counted. Local buffers (`problem.local`) stay with their node.
+
+`Serve` and `Route` may pass a model from node to node several times in a round, so the buffers go with each of them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -19,7 +22,8 @@ from fedsim.api.requests import Collect, Mean, Mix, OfRows, Route, Serve, Sum
 from fedsim.api.rows import alike, repeated
 from fedsim.engine.client_rows import ClientRows, Kept, zeros
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.errors import Unsupported
+from fedsim.engine.network.request_rows import dense
+from fedsim.engine.streams import START
 
 if TYPE_CHECKING:
     from fedsim.engine.cohort import Cohort
@@ -28,6 +32,18 @@ if TYPE_CHECKING:
 
 BUFFERS = "model buffers"  # their name in a saved state
 NOTHING = torch.empty(0, 0)
+
+
+class _Offer(NamedTuple):
+    """The buffers of each block before and after a `Serve`. Only later steps show whether clients needed new ones."""
+
+    before: list[torch.Tensor]
+    given: list[torch.Tensor]
+
+
+def _median(rows: torch.Tensor) -> torch.Tensor:
+    """Return the median of every buffer. Unlike some robust rules, it cannot make a variance negative."""
+    return rows.median(dim=0).values
 
 
 class _Averaged(Feature):
@@ -40,41 +56,118 @@ class _Averaged(Feature):
             self._sent = run.problem.buffers - run.problem.local_buffers
         else:
             self._sent = 0
-        self._last: list[Any] = []
-        self._extends = True
+        self._oracles = run.oracles
         self._pass_on: PassOn = run.network.respond
+        self._is_training = False
+        self._begin(())
 
     def begin_round(self, k: int) -> None:
-        self._last = []
+        self._begin(self._oracles)
+
+    def _begin(self, oracles: Sequence[BlockOracle]) -> None:
+        """Forget the exchanges of the last round."""
+        self._last: list[Any] = []
+        self._is_served = False
+        self._received = [oracle.buffers for oracle in oracles]
+        self._offer: _Offer | None = None
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Remember which nodes take part in an exchange, and with which weights, but not what they send."""
         first = requests[0]
-        if self._sent and isinstance(first, Route):
-            raise Unsupported("problem.model: Route cannot average running statistics. Use group or layer norm")
-        if self._sent and isinstance(first, OfRows):
-            self._pass_on = pass_on
-            # `Serve` may have no message in one direction, so the clock cannot make its messages longer.
-            self._extends = not isinstance(first, Serve)
-            if isinstance(first, Sum | Mean):
-                self._last = [Mean(NOTHING, request.weight, request.rows) for request in requests]
-            else:
-                mixing = Mix(NOTHING, "row", rows=first.rows)
-                self._last = [Mean(NOTHING) if isinstance(first, Collect | Serve) else mixing for _ in requests]
-        return pass_on(requests)
+        if not self._sent or not isinstance(first, OfRows | Route):
+            return pass_on(requests)
+        self._pass_on = pass_on
+        self._settle_offer()
+        answers = pass_on(requests)
+        if isinstance(first, Route):
+            self._route(requests)
+            return answers
+        self._is_served = isinstance(first, Serve)
+        if isinstance(first, Collect | Serve) and self._run.algorithm.aggregates_robustly:
+            self._last = [Collect(NOTHING, _median) for _ in requests]
+        elif isinstance(first, Serve) and self._is_training:
+            self._make_offer()
+        elif isinstance(first, Collect | Serve):
+            self._last = [Mean(NOTHING) for _ in requests]
+        elif isinstance(first, Sum | Mean):
+            self._last = [Mean(NOTHING, request.weight, request.rows) for request in requests]
+        else:
+            self._last = [Mix(NOTHING, "row", rows=first.rows) for _ in requests]
+        return answers
 
-    def _average(self, oracles: Sequence[BlockOracle]) -> list[torch.Tensor] | None:
-        """Return the averages of the buffers that are sent; None if the round had no exchange.
+    @contextmanager
+    def playing(self, step: int) -> Iterator[None]:
+        self._is_training = step != START
+        try:
+            yield
+        finally:
+            self._is_training = False
+
+    def _make_offer(self) -> None:
+        """Give all clients the mean buffers of those that have trained since they last received any."""
+        network = self._run.network
+        own = [oracle.buffers for oracle in self._oracles]
+        weights = [(now != before).any(dim=1).to(now) for now, before in zip(own, self._received, strict=True)]
+        trained, clients = self._run.total(np.array([sum(int(w.sum()) for w in weights), len(network.nodes)]))
+        is_plain = trained in (0, clients) or network.here is not None
+        self._last = [Mean(NOTHING, None if is_plain else weight) for weight in weights]
+        if trained:
+            mean = network.total(torch.cat(own)[:, : self._sent] * torch.cat(weights)[:, None]) / int(trained)
+            self._receive([mean[None]] * len(own))
+            self._offer = _Offer(own, [oracle.buffers for oracle in self._oracles])
+
+    def _settle_offer(self) -> None:
+        """Count the offered buffers if a client has trained with them. Otherwise, take them back."""
+        offer = self._offer
+        self._offer = None
+        if offer is None:
+            return
+        has_trained = any(f.buffers is not given for f, given in zip(self._oracles, offer.given, strict=True))
+        if self._run.total(np.array([int(has_trained)]))[0]:
+            self._send(self._last, offer.before)
+            self._received = offer.given
+            self._last = [Mean(NOTHING) for _ in self._last]
+        else:
+            for oracle, buffers in zip(self._oracles, offer.before, strict=True):
+                oracle.buffers = buffers
+
+    def _route(self, requests: list[Route]) -> None:
+        """Send the buffers with items that are long enough for a model. A node takes the mean of those that it gets."""
+        problem = self._run.problem
+        if not self._is_training or dense(requests[0].v).shape[1:].numel() < problem.dim - problem.local_dim:
+            return
+        items = [f.buffers[request.source] for f, request in zip(self._oracles, requests, strict=True)]
+        self._is_served = False
+        means = []
+        for oracle, received in zip(self._oracles, self._send(requests, items), strict=True):
+            pairs = zip(oracle.buffers[:, : self._sent], received.by_row(), strict=True)
+            means.append(torch.stack([sum(rows) / len(rows) if len(rows) else own for own, rows in pairs]))
+        self._receive(means)
+
+    def _receive(self, means: Sequence[torch.Tensor]) -> None:
+        """Replace the buffers that are sent, block by block."""
+        for oracle, mean in zip(self._oracles, means, strict=True):
+            mean = mean.expand(len(oracle.nodes), -1)
+            oracle.buffers = torch.cat([mean, oracle.buffers[:, self._sent :]], dim=1)
+
+    def _average(self) -> list[torch.Tensor] | None:
+        """Return the averages of the buffers that are sent; None if the round had no exchange."""
+        self._settle_offer()
+        if not self._last:
+            return None
+        return self._send(self._last, [oracle.buffers for oracle in self._oracles])
+
+    def _send(self, like: Sequence[Any], buffers: Sequence[torch.Tensor]) -> list[Any]:
+        """Return the answers to requests with the buffers of each block.
 
         They extend messages that have been counted before. So they cost their bytes, and no further message.
         """
-        if not self._last:
-            return None
-        sent = [oracle.buffers[:, : self._sent].contiguous() for oracle in oracles]
-        requests = [replace(request, v=v) for request, v in zip(self._last, sent, strict=True)]
+        sent = [rows[:, : self._sent].contiguous() for rows in buffers]
+        requests = [replace(request, v=v) for request, v in zip(like, sent, strict=True)]
         counts = self._run.counts
         before = counts.as_dict()
-        self._run.extends_messages = self._extends
+        # `Serve` may have no message in one direction, so the clock cannot make its messages longer.
+        self._run.extends_messages = not self._is_served
         answers = self._pass_on(requests)
         self._run.extends_messages = False
         bytes_sent = {name: count for name, count in counts.as_dict().items() if name.startswith("bytes")}
@@ -90,7 +183,6 @@ class Buffers(_Averaged):
 
     def join(self, run: Run) -> None:
         super().join(run)
-        self._oracles = run.oracles
         if run.problem.initial_buffers is not None:
             for oracle in run.oracles:
                 oracle.buffers = run.problem.initial_buffers.to(run.start.device).expand(len(oracle.nodes), -1)
@@ -108,9 +200,8 @@ class Buffers(_Averaged):
             oracle.buffers = rows
 
     def end_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort | None) -> None:
-        for oracle, mean in zip(oracles, self._average(oracles) or (), strict=False):
-            mean = mean.expand(len(oracle.nodes), -1)
-            oracle.buffers = torch.cat([mean, oracle.buffers[:, self._sent :]], dim=1)
+        if means := self._average():
+            self._receive(means)
 
     def complete(self, x: torch.Tensor) -> torch.Tensor:
         return torch.cat([x, self._rows()], dim=1)
@@ -178,12 +269,14 @@ class ClientBuffers(_Averaged):
                 rows = rows[len(oracle.nodes) :]
                 oracle.buffers = torch.cat([oracle.buffers, block[:, self._layers :]], dim=1)
                 oracle.layers = block[:, : self._layers] if self._layers else None
+        self._oracles = oracles
+        self._begin(oracles)
         self._handed_out = [(oracle.buffers, oracle.layers) for oracle in oracles]
 
     def end_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort | None) -> None:
         """Average the buffers that are sent, and keep the others for the clients' next rounds."""
         assert cohort is not None
-        averages = self._average(oracles)
+        averages = self._average()
         self._server = self._server if averages is None else averages[0]
         pairs = zip(oracles, self._handed_out, strict=True)
         has_changed = any(f.buffers is not buffers or f.layers is not layers for f, (buffers, layers) in pairs)

@@ -1,33 +1,84 @@
 """Layers that stay with their node: they are trained like the others, but never sent.
 
-These numbers are the last ones of a model. A feature removes them from every request that contains models or gradients,
-and adds them to the answer again. Only the remaining numbers are sent and counted. In the answer, a node finds its own
-local numbers, as if it had no neighbours. So algorithms train local layers with a node's own gradients, without
-additional code.
+These numbers are the last ones of a model. A feature removes them from every part of a message that is a model or a
+gradient, and adds them to the answer again. Only the remaining numbers are sent and counted. In the answer, a node
+finds its own local numbers, as if it had no neighbours. So algorithms train local layers with a node's own gradients,
+without additional code.
+
+A part is a model if it has the shape of one, unless the request declares otherwise (`models`). Programs for versions up
+to 0.3.0 join their parts with `torch.cat`. The width of the result does not say where its models are, so the feature
+records the parts of these calls.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
+import numpy as np
 import torch
+from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakTensorKeyDictionary
 
-from fedsim.api.requests import Collect, Mean, Mix, OfRows, Route, Serve
+from fedsim.api.requests import Collect, Gather, Mix, OfRows, Route, Serve, Sum
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.compression.packets import WrappedPacket
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.engine.network.request_rows import dense, visible
-from fedsim.errors import Unsupported
+from fedsim.engine.network.parts import answered_together
+from fedsim.engine.network.request_rows import dense
+from fedsim.errors import RunError, Unsupported
+
+
+class _Piece(NamedTuple):
+    """Some columns of a part, of which the first `sent` are sent."""
+
+    width: int
+    sent: int
+
+
+Pieces = Sequence[_Piece]  # empty for a part that is sent as it is
+
+
+class _Concatenations(TorchFunctionMode):
+    """Records the widths of the tensors that `torch.cat` puts next to each other, by the result."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.widths = WeakTensorKeyDictionary()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if func in (torch.cat, torch.concat, torch.hstack) and args and result.dim() == 2:
+            widths = [part.shape[-1] for part in args[0]]
+            if sum(widths) == result.shape[1]:
+                self.widths[result] = widths
+        return result
 
 
 class LocalLayers(Feature):
-    """Local layers of nodes that mix with their neighbours."""
+    """Local layers of nodes that keep their own models."""
 
     name: ClassVar[str] = "local_layers"
 
     def join(self, run: Run) -> None:
-        self._dim = run.problem.dim
-        self._sent_dim = run.problem.dim - run.problem.local_dim
+        self._run = run
+        self._model = _Piece(run.problem.dim, run.problem.dim - run.problem.local_dim)
+        self._concatenations = _Concatenations()
+        self._has_guessed = False
+        run.network.joins_parts = False
+
+    def playing(self, step: int) -> AbstractContextManager[Any]:
+        return nullcontext() if comes_with_fedsim(self._run.algorithm) else self._concatenations
+
+    def notes(self) -> Sequence[str]:
+        if not self._has_guessed:
+            return ()
+        return (
+            "problem.local: a message is as long as several models, and fedsim has taken it for these. To declare its"
+            " parts, send a tuple, as in `await Mean((x, u))`",
+        )
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Return the answers for the numbers that are sent, completed by the local ones.
@@ -36,102 +87,193 @@ class LocalLayers(Feature):
             Unsupported: the request does not support local layers.
         """
         first = requests[0]
-        v = first.v if isinstance(first, OfRows | Route) else None
-        # Short rows, such as weights or losses, are neither models nor gradients.
-        if v is not None and not isinstance(v, WrappedPacket) and dense(v).shape[1] < self._dim:
+        if not isinstance(first, OfRows | Route):
             return pass_on(requests)
-        if isinstance(first, Serve):
-            return self._served(requests, pass_on)
-        if not self._is_supported(first):
-            is_laplacian = isinstance(first, Mix) and first.matrix == "laplacian"
-            if is_laplacian:
-                what = "uses the graph's Laplacian"
-            else:
-                what = f"makes a {type(first).__name__} request"
+        pieces = self._pieces(first)
+        if not any(pieces):
+            return _passed_on(requests, pass_on)
+        self._refuse_unsupported(first)
+        shortened = [self._shortened(request, pieces) for request in requests]
+        if isinstance(first, Serve | Collect):
+            return self._through_server(requests, shortened, pieces, pass_on)
+        pairs = zip(_passed_on(shortened, pass_on), requests, strict=True)
+        if isinstance(first, Gather | Route):
+            return [self._received(answer, request, pieces) for answer, request in pairs]
+        return [self._completed(answer, pieces, _own(request)) for answer, request in pairs]
+
+    def _refuse_unsupported(self, request: Any) -> None:
+        if isinstance(request, Sum):
             raise Unsupported(
-                f"problem.local: this algorithm {what}, which does not support local layers. Use decentralized_sgd,"
-                " gradient_tracking or another algorithm that mixes whole models"
+                "problem.local: this algorithm adds up models, and personal layers have no sum. Remove problem.local,"
+                " or use a method that averages them, such as fedavg. In a custom method, await Mean instead of Sum"
             )
-        answers = pass_on([self._shortened(request) for request in requests])
-        return [self._completed(answer, visible(request)) for answer, request in zip(answers, requests, strict=True)]
+        if isinstance(request, Mix) and request.matrix == "laplacian":
+            raise Unsupported(
+                "problem.local: this algorithm uses the graph's Laplacian, which does not support local layers. Use"
+                " decentralized_sgd, gradient_tracking or another algorithm that mixes whole models"
+            )
 
-    def _served(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        """Answer `Serve`. The server sees zeros in the places of the local numbers, and does not send these."""
-        first = requests[0]
-        widths = []
+    def _pieces(self, request: Any) -> list[Pieces]:
+        """Return the pieces of each part of a request."""
+        parts = _parts(request.v)
+        dim = self._model.width
+        has_its_shape = [dense(part).shape[1:] == (dim,) for part in parts]
+        if request.models is not None:
+            if any(declared and not fits for declared, fits in zip(request.models, has_its_shape, strict=True)):
+                raise RunError(f"{type(request).__name__}: models names a part that does not have {dim} columns")
+            return [[self._model] * is_model for is_model in request.models]
+        if isinstance(request.v, tuple) or dense(request.v).shape[1:].numel() <= dim:
+            return [[self._model] * is_model for is_model in has_its_shape]
+        return [self._joined_pieces(request)]
 
-        def server(uploads: torch.Tensor, nodes: Any) -> tuple[torch.Tensor | None, Any]:
-            replies, memory = first.of(self._padded(uploads, first.v), nodes)
-            if replies is None:
-                return None, memory
-            widths.append(_uncompressed(replies).shape[1])
-            return self._cut(replies) if widths == [first.v.shape[1]] else replies, memory
+    def _joined_pieces(self, request: Any) -> Pieces:
+        """Return the pieces of a single tensor that is longer than a model."""
+        dim = self._model.width
+        widths = self._concatenations.widths.get(dense(request.v), [])
+        if dim in widths:
+            return [self._model if width == dim else _Piece(width, width) for width in widths]
+        count, rest = divmod(dense(request.v).shape[1], dim)
+        if rest or not count:
+            what = type(request).__name__
+            raise Unsupported(
+                f"problem.local: {what} got {dense(request.v).shape[1]} numbers for each node, and it is not known"
+                f" which of them are models of {dim} parameters. Send a tuple of parts, as in `await {what}((x, u))`"
+            )
+        self._has_guessed = True
+        return [self._model] * count
 
-        answers = pass_on([replace(r, v=self._cut(_uncompressed(r.v)), of=server) for r in requests])
-        if widths != [first.v.shape[1]]:
-            return answers
-        return [(self._completed(reply, r.v), memory) for (reply, memory), r in zip(answers, requests, strict=True)]
-
-    def _padded(self, answer: torch.Tensor, v: torch.Tensor) -> torch.Tensor:
-        """Return the answer with zeros in the places of the local numbers."""
-        widths = [part.shape[1] for part in self._vectors(v)]
-        answers = answer.split([min(width, self._sent_dim) for width in widths], dim=1)
-        pairs = zip(answers, widths, strict=True)
-        return torch.cat([torch.nn.functional.pad(part, (0, width - part.shape[1])) for part, width in pairs], dim=1)
-
-    def _is_supported(self, request: Any) -> bool:
-        return isinstance(request, Mean) or (isinstance(request, Mix) and request.matrix != "laplacian")
-
-    def _shortened(self, request: Any) -> Any:
+    def _shortened(self, request: Any, pieces: Sequence[Pieces]) -> Any:
         """Return the request without the local numbers."""
-        if isinstance(request.v, torch.Tensor):
-            return replace(request, v=self._cut(request.v))
-        # The packet only contains numbers that are sent, so it is already short.
-        if not isinstance(request.v, WrappedPacket):
-            _uncompressed(request.v)
-        copies = request.copies
-        return replace(request, v=request.v.packet, **({} if copies is None else {"copies": self._cut(copies)}))
+        copies = {} if request.copies is None else {"copies": _cut(request.copies, pieces[0])}
+        parts = [_cut(part, own) for part, own in zip(_parts(request.v), pieces, strict=True)]
+        return replace(request, v=_like(request.v, parts), **copies)
 
-    def _vectors(self, v: torch.Tensor) -> list[torch.Tensor]:
-        """Return the models or gradients in the rows, of which there may be several, and the rest of the rows."""
-        return list(v.split(self._dim, dim=1))
+    def _completed(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
+        """Return the answer with the local numbers of the parts `own` in their places."""
+        return _like(answer, [_filled(*part) for part in zip(_parts(answer), pieces, own, strict=True)])
 
-    def _cut(self, v: torch.Tensor) -> torch.Tensor:
-        return torch.cat([part[:, : self._sent_dim] for part in self._vectors(v)], dim=1)
+    def _received(self, answer: Any, request: Any, pieces: Sequence[Pieces]) -> Any:
+        """Return the answer to `Gather` or `Route`. Every item gets the local numbers of the node that receives it."""
+        completed = []
+        offsets = _parts(answer)[0].offsets
+        receivers = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
+        own = _own_of_receivers(request, receivers)
+        for received, of_part, rows in zip(_parts(answer), pieces, own, strict=True):
+            completed.append(replace(received, values=_filled(received.values, of_part, rows)))
+        return _like(answer, completed)
 
-    def _completed(self, answer: torch.Tensor, v: torch.Tensor) -> torch.Tensor:
-        """Return the answer with each node's local numbers of `v` in their places."""
-        vectors = self._vectors(v)
-        widths = [min(part.shape[1], self._sent_dim) for part in vectors]
-        answers = answer.expand(len(v), -1).split(widths, dim=1)
-        pairs = zip(answers, vectors, strict=True)
-        return torch.cat([part for sent, own in pairs for part in (sent, own[:, self._sent_dim :])], dim=1)
+    def _through_server(
+        self, requests: list[Any], shortened: list[Any], pieces: Sequence[Pieces], pass_on: PassOn
+    ) -> list[Any]:
+        """Answer `Serve` or `Collect`. The server sees zeros for the local numbers, and does not send these.
+
+        A part of its result is treated like the uploaded part of the same length, preferably at the same place.
+        """
+        first = requests[0]
+        uploaded = [dense(part).shape[1:] for part in _parts(first.v)]
+        places: list[int | None] = []
+
+        def cut(result: Any, is_vector: bool) -> Any:
+            parts = [part[None] if is_vector else part for part in _parts(result)]
+            for number, part in enumerate(parts):
+                candidates = [place for place, shape in enumerate(uploaded) if shape == dense(part).shape[1:]]
+                places.append(number if number in candidates else next(iter(candidates), None))
+            parts = [part if at is None else _cut(part, pieces[at]) for part, at in zip(parts, places, strict=True)]
+            return _like(result, [part[0] if is_vector else part for part in parts])
+
+        def server(uploads: Any, *nodes: Any) -> Any:
+            padded = [_filled(part, own, None) for part, own in zip(_parts(uploads), pieces, strict=True)]
+            result = first.of(_like(uploads, padded), *nodes)
+            if isinstance(first, Collect):
+                return cut(result, is_vector=True)
+            replies, memory = result
+            return None if replies is None else cut(replies, is_vector=False), memory
+
+        def completed(result: Any, request: Any) -> Any:
+            if result is None:
+                return None
+            own = [None if at is None else _own(request)[at] for at in places]
+            return self._completed(result, [() if at is None else pieces[at] for at in places], own)
+
+        answers = _passed_on([replace(request, of=server) for request in shortened], pass_on)
+        if isinstance(first, Collect):
+            return [completed(answer, request) for answer, request in zip(answers, requests, strict=True)]
+        return [(completed(reply, request), memory) for (reply, memory), request in zip(answers, requests, strict=True)]
 
 
 class ServerLayers(LocalLayers):
-    """Local layers of a server's clients. The server has zeros in their places."""
+    """Local layers of a server's clients. The server has zeros in their places, and so have its answers."""
 
     name: ClassVar[str] = "server_layers"
 
-    def _is_supported(self, request: Any) -> bool:
-        return isinstance(request, Mean | Collect)
+    def _refuse_unsupported(self, request: Any) -> None:
+        """Accept every request that clients can make."""
 
-    def _shortened(self, request: Any) -> Any:
-        shortened = super()._shortened(request)
-        if not isinstance(request, Collect):
-            return shortened
-        v = dense(request.v)
-        return replace(shortened, of=lambda rows: self._cut(request.of(self._completed(rows, v))[None])[0])
-
-    def _completed(self, answer: torch.Tensor, v: torch.Tensor) -> torch.Tensor:
-        return self._padded(answer, v)
+    def _completed(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
+        return super()._completed(answer, pieces, [None] * len(own))
 
 
-def _uncompressed(v: Any) -> torch.Tensor:
-    """Return the rows of a message, or raise `Unsupported` if it is a packet, from which nothing can be removed."""
-    if not isinstance(v, torch.Tensor):
+def _passed_on(requests: list[Any], pass_on: PassOn) -> list[Any]:
+    """Pass the requests on, with their parts joined."""
+    if isinstance(requests[0].v, tuple) or isinstance(requests[0], Serve | Collect):
+        return answered_together(requests, pass_on)
+    return pass_on(requests)
+
+
+def _parts(v: Any) -> tuple[Any, ...]:
+    return v if isinstance(v, tuple) else (v,)
+
+
+def _like(v: Any, parts: Sequence[Any]) -> Any:
+    """Return the parts as a tuple if v is one, and otherwise the only part."""
+    return tuple(parts) if isinstance(v, tuple) else parts[0]
+
+
+def _own(request: Any) -> list[torch.Tensor]:
+    """Return the rows from which each part of the answer gets its local numbers."""
+    return [dense(part) for part in _parts(request.v)] if request.copies is None else [request.copies]
+
+
+def _own_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
+    """Return the same for the items that these rows receive."""
+    if isinstance(request, Gather):
+        return [rows[receivers] for rows in _own(request)]
+    if request.own is not None:
+        return [rows[receivers] for rows in _parts(request.own)]
+    senders, first_items = np.unique(request.source, return_index=True)
+    if not np.isin(receivers, senders).all():
+        raise Unsupported(
+            "problem.local: a node receives a model by Route and sends none, so its own personal layers are not known."
+            " Pass the rows that have them, as in Route(v, to, source, own=x)"
+        )
+    return [items[first_items[senders.searchsorted(receivers)]] for items in _own(request)]
+
+
+def _cut(part: Any, pieces: Pieces) -> Any:
+    """Return a part without its local numbers.
+
+    Raises:
+        Unsupported: it is a packet that contains them.
+    """
+    if not pieces:
+        return part
+    if isinstance(part, torch.Tensor):
+        columns = part.split([piece.width for piece in pieces], dim=1)
+        return torch.cat([one[:, : piece.sent] for one, piece in zip(columns, pieces, strict=True)], dim=1)
+    if not isinstance(part, WrappedPacket) or part.packet.dense.shape[1] != sum(piece.sent for piece in pieces):
         raise Unsupported(
             "problem.local: this algorithm encodes whole models, which would send the local layers. Remove them, or"
-            " encode only the numbers before them"
+            " pass setting.tensor_sizes to `compressed` in a custom method"
         )
-    return v
+    return WrappedPacket(part.dense[:, : pieces[0].sent], part.packet) if not part.dense.is_cpu else part.packet
+
+
+def _filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> torch.Tensor:
+    """Return a part of an answer with the local numbers of the rows `own` in their places, or with zeros."""
+    if not pieces:
+        return answer
+    widths = [piece.width for piece in pieces]
+    own = answer.new_zeros(len(answer), sum(widths)) if own is None else own
+    received = answer.expand(len(own), -1).split([piece.sent for piece in pieces], dim=1)
+    pairs = zip(received, own.split(widths, dim=1), strict=True)
+    return torch.cat([columns for sent, whole in pairs for columns in (sent, whole[:, sent.shape[1] :])], dim=1)

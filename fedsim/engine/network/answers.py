@@ -23,6 +23,7 @@ from fedsim.engine.feature_calls import NO_HOOKS, FeatureCalls
 from fedsim.engine.network.exchange_plans import Plan, Plans
 from fedsim.engine.network.halo import Underway
 from fedsim.engine.network.mixing import mix_rows
+from fedsim.engine.network.parts import answered_together
 from fedsim.engine.network.request_rows import (
     NUMPY,
     dense,
@@ -66,6 +67,8 @@ class LocalNetwork:
         here: bool `[n]` by node number, nodes that participate in this round; None: all of them.
         hooks: the features that receive requests or messages.
         routes_anywhere: whether `Route` may connect nodes that have no edge.
+        joins_parts: whether the parts of a message are joined before the features see it. Otherwise, one of them does.
+        dtype: the type of the models.
     """
 
     def __init__(self, layout: Layout, blocks: Sequence[slice], matrices: dict[str, Any], counts: Counts) -> None:
@@ -81,6 +84,8 @@ class LocalNetwork:
         self.here: NDArray[np.bool_] | None = None
         self.hooks: FeatureCalls = NO_HOOKS
         self.routes_anywhere = True
+        self.joins_parts = True
+        self.dtype = torch.float64
         # Ranks compare the numbers of their requests, which start from 1 in every run.
         layout.transport.request = 0, ""
 
@@ -112,15 +117,20 @@ class LocalNetwork:
         Raises:
             RunError: blocks make different requests, or a request does not fit its block.
         """
+        first = requests[0]
+        answer = self.hooks.answer or self.respond
         # Features act on the messages of nodes, and a download has none.
-        if isinstance(requests[0], Serve) and requests[0].v is None:
-            return self.respond(requests)
-        if isinstance(requests[0], OfRows):
-            for request, rows in zip(requests, self._blocks, strict=True):
-                refuse_misfit(request, rows.stop - rows.start, self._layout.n)
-        if self.hooks.answer is not None:
-            return self.hooks.answer(requests)
-        return self.respond(requests)
+        if isinstance(first, Serve) and first.v is None:
+            return answered_together(requests, self.respond)
+        if not isinstance(first, OfRows | Route):
+            return answer(requests)
+        for request, rows in zip(requests, self._blocks, strict=True):
+            refuse_misfit(request, rows.stop - rows.start, self._layout.n)
+        if len(requests) > 1 and len({(type(r), isinstance(getattr(r, "v", None), tuple)) for r in requests}) > 1:
+            refuse_disagreement(requests)
+        if self.joins_parts and (isinstance(first.v, tuple) or isinstance(first, Serve | Collect)):
+            return answered_together(requests, answer)
+        return answer(requests)
 
     def respond(self, requests: list[Any]) -> list[Any]:
         """Return the network's own answers, after all features have seen the requests."""
@@ -233,7 +243,7 @@ class LocalNetwork:
             end = offsets[rows.stop]
             chosen = columns[begin:end]
             own = offsets[rows.start : rows.stop + 1] - begin
-            answers.append(Gathered(rows_of(chosen), own, nodes[chosen], weights[begin:end]))
+            answers.append(Gathered(rows_of(chosen), own, nodes[chosen], weights[begin:end].astype(NUMPY[self.dtype])))
         return answers
 
     def _sum(self, requests: list[Any], mean: bool) -> list[torch.Tensor]:

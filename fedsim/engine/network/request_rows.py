@@ -29,17 +29,26 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
     Raises:
         RunError: the request does not fit. The message contains the actual and the expected shape or type.
     """
-    v = request.v
+    what = type(request).__name__
+    if not isinstance(request, OfRows | Route):
+        return  # `refuse_disagreement` explains this error.
+    is_tuple = isinstance(request.v, tuple)
+    parts: Any = request.v if is_tuple else (request.v,)
+    if not parts or (request.models is not None and len(request.models) != len(parts)):
+        raise RunError(f"{what} got {len(parts)} parts, and models={request.models}. Give one truth value for each")
+    for part in parts:
+        values = part if isinstance(part, torch.Tensor) else getattr(part, "dense", None)
+        if values is None:
+            raise RunError(f"{what} got {type(part).__name__}. Give it a torch tensor, a packet, or a tuple of them")
+        if not isinstance(request, Route):
+            _refuse_misfit_rows(request, values, is_tuple, rows, n)
+
+
+def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_part: bool, rows: int, n: int) -> None:
+    what = type(request).__name__
     weight = request.weight
     mask = request.rows
-    if isinstance(v, torch.Tensor):
-        values = v
-    else:
-        values = getattr(v, "dense", None)
-    what = type(request).__name__
-    if values is None:
-        raise RunError(f"{what} got {type(v).__name__}. Give it a torch tensor or a packet")
-    if values.ndim != 2 or values.shape[0] != rows:
+    if values.shape[:1] != (rows,) or not (is_part or values.ndim == 2):
         raise RunError(
             f"{what} got the shape {tuple(values.shape)}. Give it [rows, dim], with the {rows} rows of this block"
         )
@@ -108,7 +117,9 @@ def describe(request: Request) -> str:
         v = None
     matrix = request.matrix
     parts = [f"{type(request).__name__}{f'[{matrix}]' if matrix else ''}"]
-    if v is not None:
+    if isinstance(v, tuple):
+        parts.append(f"of {len(v)} parts")
+    elif v is not None:
         packed = "" if isinstance(v, torch.Tensor) else " packed"
         parts.append(f"of {tuple(dense(v).shape[1:])} {str(dense(v).dtype).removeprefix('torch.')}{packed}")
     if request.copies is not None:

@@ -8,23 +8,24 @@ the data of the clients between their rounds.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from inspect import signature
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.api.rows import alike
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.bounds import TooFewClients
 from fedsim.engine.cohort import Cohort, checked_members
-from fedsim.engine.rounds.coroutines import Block, drive, drive_one
-from fedsim.engine.states import blocks_of, merged, share, taken
+from fedsim.engine.rounds.coroutines import Begin, Player, drive_one
+from fedsim.engine.states import blocks_of, copies, merged, share, shared_fields, taken
 from fedsim.engine.streams import RoundDraws, Streams
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import SyncAlgorithm
-    from fedsim.engine.network.answers import LocalNetwork
-    from fedsim.engine.oracle import BlockOracle
-    from fedsim.parallel.layout import Layout
+    from fedsim.engine.feature import Run
 
 # Bytes of one variable in a block. Blocks are larger than those of decentralised methods, because clients take many
 # steps between requests.
@@ -38,8 +39,9 @@ class Clients:
     """Asks an algorithm for the participating clients of a round, and runs it on their rows.
 
     Args:
-        everybody: the view of all nodes of this rank, from which the blocks of clients get theirs.
-        x0: `[rows, dim]`, initial models.
+        run: the run. The blocks of clients get their views from its only oracle, and `start` has the initial models.
+        player: runs the blocks.
+        streams: the random numbers of the run.
         block: rows per block, or "auto".
 
     Attributes:
@@ -47,20 +49,14 @@ class Clients:
         idle: whether no client has taken part since the run was started or resumed; None before the first round.
     """
 
-    def __init__(
-        self,
-        layout: Layout,
-        network: LocalNetwork,
-        everybody: BlockOracle,
-        streams: Streams,
-        x0: torch.Tensor,
-        block: int | Literal["auto"],
-    ) -> None:
-        self._layout = layout
-        self._network = network
-        self._everybody = everybody
+    def __init__(self, run: Run, player: Player, streams: Streams, block: int | Literal["auto"]) -> None:
+        self._layout = run.layout
+        self._network = run.network
+        self._everybody = run.oracles[0]
+        self._player = player
         self._streams = streams
-        self._x0 = x0
+        self._x0 = run.start
+        self._cohort_needs_state = "s" in signature(run.algorithm.cohort).parameters
         self._block: int | Literal["auto"] = block
         self.idle: bool | None = None
         self.played: tuple[Sequence[Any], Sequence[NDArray[np.int64]]] = (), ()
@@ -82,17 +78,19 @@ class Clients:
         state: Any,
         k: int,
         here: NDArray[np.bool_] | None = None,
-        may_overwrite: bool = False,
+        needs_old: bool = True,
     ) -> Any:
         """Return the state of all nodes after round k. Only nodes of the mask `here [n]` participate (None: all).
 
         Args:
-            may_overwrite: whether clients can reuse the memory of their state, because nothing will need `state` again.
+            needs_old: whether `state` may be needed again. Otherwise, clients can reuse its memory.
         """
         layout = self._layout
         no_nodes = np.empty(0, np.int64)
         n = layout.n - self._everybody.problem.unseen_clients
-        chosen = drive_one(algorithm.cohort(k, n, RoundDraws(self._streams, no_nodes, k)), self._network)
+        draws = RoundDraws(self._streams, no_nodes, k, scope="cohort")
+        shared = {"s": shared_fields(state)} if self._cohort_needs_state else {}
+        chosen = drive_one(algorithm.cohort(k, n, draws, **shared), self._network)
         if chosen is None:
             members = np.arange(n)
         else:
@@ -105,10 +103,15 @@ class Clients:
         cohort = Cohort(layout, members, work, shared=True)
 
         def states_of(blocks: Sequence[slice]) -> list[Any]:
-            return taken(state, cohort, blocks)
+            return copies(taken(state, cohort, blocks), safe)
+
+        def safe(tensor: torch.Tensor) -> torch.Tensor:
+            # Clients that have never taken part share one row.
+            is_needed = needs_old or (tensor.dim() > 0 and alike(tensor))
+            return self._player.kept_safe(tensor) if is_needed else tensor
 
         try:
-            self._everybody.may_overwrite = may_overwrite and len(members) == layout.n
+            self._everybody.may_overwrite = not needs_old and len(members) == layout.n and comes_with_fedsim(algorithm)
             return self._play(cohort, state, k, states_of, lambda s, f, rng: algorithm.round(s, k, f, rng))
         except TooFewClients:
             return state
@@ -122,7 +125,7 @@ class Clients:
         before: Any,
         step: int,
         arguments: Callable[[Sequence[slice]], list[Any]],
-        begin: Callable[..., Block],
+        begin: Begin,
     ) -> Any:
         """Run the clients of a cohort, and return the state of all nodes.
 
@@ -152,9 +155,7 @@ class Clients:
             prepare(oracles, cohort)
         try:
             with network.serving(cohort, blocks):
-                draws = [RoundDraws(self._streams, f.nodes, step, self._x0.device) for f in oracles]
-                coroutines = list(map(begin, arguments(blocks), oracles, draws))
-                states = drive(coroutines, network)
+                states = self._player.play(step, begin, arguments(blocks), oracles)
                 for finish in network.hooks.end_blocks:
                     finish(oracles, cohort)
         finally:

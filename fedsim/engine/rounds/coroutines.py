@@ -7,22 +7,74 @@ rows at once.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
 from fedsim.engine.bounds import Spent
+from fedsim.engine.streams import RoundDraws, Streams
 from fedsim.errors import InputError, RunError
 
 if TYPE_CHECKING:
+    from fedsim.engine.feature import Run
     from fedsim.engine.network.answers import LocalNetwork
+    from fedsim.engine.oracle import BlockOracle
 
 Block = Coroutine[Any, Any, Any]
+Begin = Callable[..., Block]  # returns the coroutine of a block, given its state or x0, its oracle and its draws
 # The concrete type comes first, because it is the fastest to test.
 AWAITING = CoroutineType, Coroutine, Generator
 
 
-def drive(blocks: Sequence[Block], network: LocalNetwork) -> list[Any]:
+class Player:
+    """Runs the start or a round on all blocks. `rules.py` has a subclass that checks custom algorithms."""
+
+    def __init__(self, run: Run, streams: Streams) -> None:
+        self._run = run
+        self._streams = streams
+        self._active: Sequence[RoundDraws] = ()
+
+    def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
+        """Return the new state of each block. The list `given` is emptied, so that the old states can be freed."""
+        self._active = [self._draws(f.nodes, step) for f in oracles]
+        blocks = list(map(begin, given, oracles, self._active))
+        given.clear()
+        return drive(blocks, self)
+
+    def answer(self, requests: list[Any]) -> list[Any]:
+        """Return the answer of the network to each block."""
+        answers = self._run.network.answer(requests)
+        for draws in self._active:
+            draws.after_request()
+        return answers
+
+    def _draws(self, nodes: NDArray[np.int64], step: int) -> RoundDraws:
+        return RoundDraws(self._streams, nodes, step, self._run.start.device, self._run.problem.dtype)
+
+    def kept_safe(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return what the algorithm gets of a tensor that is needed again. Built-in methods never change one."""
+        return tensor
+
+    def compare_processes(self, state: Any) -> None:
+        """Check the shared fields of a state on all ranks, which all call this."""
+
+    def notes(self) -> list[str]:
+        """Return notes for readers of the result."""
+        return []
+
+    def save(self) -> dict[str, NDArray]:
+        """Return the arrays that a checkpoint needs."""
+        return {}
+
+    def load(self, saved: Mapping[str, NDArray]) -> None:
+        """Continue from a checkpoint."""
+
+
+def drive(blocks: Sequence[Block], network: LocalNetwork | Player) -> list[Any]:
     """Return the results of all blocks.
 
     Raises:
@@ -63,7 +115,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork) -> list[Any]:
         answers = network.answer(requests)
 
 
-def drive_one(block: Block, network: LocalNetwork) -> Any:
+def drive_one(block: Block, network: LocalNetwork | Player) -> Any:
     """Return the result of a single block."""
     answer = None
     try:

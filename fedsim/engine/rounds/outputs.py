@@ -39,7 +39,7 @@ class Outputs:
         self._run = run
         self._features = features
         self._streams = streams
-        self._is_builtin_problem = comes_with_fedsim(run.problem)
+        self._is_built_in = comes_with_fedsim(run.problem) and comes_with_fedsim(run.algorithm)
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
         # These oracles do not add to the counts of the run.
         self._oracles = [BlockOracle(run.problem, f.nodes, streams, Counts()) for f in run.oracles]
@@ -83,7 +83,7 @@ class Outputs:
                     "or one row for all"
                 )
             if states.is_shared(x, blocks[0]) and (len(x) == 1 or x.stride(0) == 0):
-                x = repeated(x[:1].cpu(), rows)
+                x = repeated(x[:1].to("cpu", copy=not self._is_built_in), rows)
                 if x.shape[1] == problem.dim:
                     return self._features.complete(x)
                 return x
@@ -104,9 +104,9 @@ class Outputs:
         else:
             models = [x.detach() if (x := algorithm.local_model(s, f)).requires_grad else x for s, f in pairs]
             if algorithm.plays_in_cohorts and states.is_shared(models[0], blocks[0]):
-                return repeated(models[0][:1].cpu(), run.layout.rows)
-        # The metrics of a custom problem could change the models, so they get a copy.
-        if self._is_builtin_problem:
+                return repeated(models[0][:1].to("cpu", copy=not self._is_built_in), run.layout.rows)
+        # The metrics of a custom problem, or the next round of a custom algorithm, could change the models.
+        if self._is_built_in:
             x = joined(models)
         else:
             x = torch.cat(models)

@@ -14,7 +14,8 @@ from typing import Any
 
 import torch
 
-from fedsim.api.frozen import with_fields
+from fedsim.api.frozen import field_values, with_fields
+from fedsim.components.registry import comes_with_fedsim
 
 
 class PerCell:
@@ -76,6 +77,13 @@ class PerCell:
     __hash__ = None  # pyright: ignore[reportAssignmentType]
 
 
+def is_built_in(value: Any) -> bool:
+    """Return whether an algorithm and its parameters have no code of a user, which must never get a `PerCell`."""
+    if is_dataclass(value):
+        return comes_with_fedsim(value) and all(map(is_built_in, field_values(value).values()))
+    return not callable(value)
+
+
 def merged(values: Sequence[Any], n: int) -> Any:
     """Return one algorithm, or one of its parameters, for those of all cells with `n` nodes each.
 
@@ -83,8 +91,7 @@ def merged(values: Sequence[Any], n: int) -> Any:
         TypeError: they differ in more than numbers, or contain an object that a run could change.
     """
     first = values[0]
-    # Every run executes a custom file again, so its classes only have the same names.
-    if len({(type(value).__module__, type(value).__qualname__) for value in values}) > 1:
+    if len(set(map(type, values))) > 1:
         raise TypeError("the cells have parameters of different types")
     if is_dataclass(first) and not isinstance(first, type):
         # Schedules have already set the step sizes of this round.

@@ -13,7 +13,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
-from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -34,12 +33,14 @@ from fedsim.engine.network.accelerator import DeviceNetwork
 from fedsim.engine.network.answers import LocalNetwork
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.clients import Clients
-from fedsim.engine.rounds.coroutines import drive
+from fedsim.engine.rounds.coroutines import Player
 from fedsim.engine.rounds.outputs import Outputs
+from fedsim.engine.rounds.per_cell import is_built_in
+from fedsim.engine.rounds.rules import CheckedPlayer
 from fedsim.engine.rounds.stack import SMALL, TRIAL, Siblings, Stack, play_together
 from fedsim.engine.runner import Runner
 from fedsim.engine.sampling import check
-from fedsim.engine.streams import START, RoundDraws, Streams
+from fedsim.engine.streams import START, Streams
 from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.layout import Layout
 
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
     from fedsim.parallel.transport import Links
 
 # Features that need nothing of a round but its counts and exchanges, which a stack keeps.
-WITH_STACKS = {"traffic", "budget", "global_generators", "uncounted"}
+WITH_STACKS = {"traffic", "budget"}
 
 
 class Rounds(Runner):
@@ -63,6 +64,7 @@ class Rounds(Runner):
         siblings: other cells of a sweep, with which this run may share its rounds (see `stack.py`).
 
     Attributes:
+        player: runs the blocks, and checks those of a custom algorithm.
         spent: the bound that ended the run. The state is that of the last round within it. Function values of the next
             round stay counted if it had requested some (with earlier messages, as far as other bounds allow).
     """
@@ -100,11 +102,12 @@ class Rounds(Runner):
         else:
             self._network = DeviceNetwork(*parts, x0.device, links)
         self._network.routes_anywhere = algorithm.routes_anywhere
+        self._network.dtype = problem.dtype
         nodes = [layout.nodes[rows] for rows in self._blocks]
         self._oracles = [BlockOracle(problem, part, self._streams, self.counts) for part in nodes]
-        clients = layout, self._network, self._oracles[0], self._streams, x0, block
-        self._clients = Clients(*clients) if by_cohort else None
         self._run = Run(algorithm, problem, layout, self.counts, self._network, self._oracles, x0, stop or {})
+        self.player = (Player if comes_with_fedsim(algorithm) else CheckedPlayer)(self._run, self._streams)
+        self._clients = Clients(self._run, self.player, self._streams, block) if by_cohort else None
         self._features = Features(self._run, features)
         self._hooks = self._features.hooks
         self._outputs = Outputs(self._run, self._features, self._streams)
@@ -113,7 +116,7 @@ class Rounds(Runner):
         self._until_close: ExitStack | None = None
         is_small = layout.size == 1 and links is None and not by_cohort and block == "auto" and x0.numel() <= SMALL
         is_plain = comes_with_fedsim(problem) and problem.is_compiled and WITH_STACKS.issuperset(self._features.names)
-        self._siblings = siblings if is_small and is_plain else None
+        self._siblings = siblings if is_small and is_plain and is_built_in(algorithm) else None
         if self._siblings and not self._siblings.stack:
             rounds = play_together(self._siblings.algorithms, problem, layout, matrices, x0.clone(), seed)
             self._siblings.stack = Stack(rounds)
@@ -167,9 +170,8 @@ class Rounds(Runner):
     def _start_states(self) -> list[Any]:
         if self._clients:
             return [self._clients.start(self._algorithm, START)]
-        blocks = zip(self._blocks, self._oracles, strict=True)
-        starts = [self._algorithm.start(self._x0[rows], f, self._draws(f, START)) for rows, f in blocks]
-        return drive(starts, self._network)
+        points = [self._x0[rows] for rows in self._blocks]
+        return self.player.play(START, self._algorithm.start, points, self._oracles)
 
     def advance(self, until: float) -> None:
         """Run rounds up to number `until`.
@@ -257,19 +259,16 @@ class Rounds(Runner):
         needs_old = here is not None or bool(self._hooks.check_bounds or self._hooks.answer)
         needs_old = needs_old or "queries" in self._run.stop
         if self._clients:
-            self._states = [self._clients.round(algorithm, self._states[0], k, here, may_overwrite=not needs_old)]
+            self._states = [self._clients.round(algorithm, self._states[0], k, here, needs_old)]
             return
         before = given = self._states
         # Algorithms may delete fields of the state that they get, to free memory.
         if needs_old:
-            given = [copy(s) for s in before]
+            given = states.copies(before, self.player.kept_safe)
         else:
             before = self._states = []
         self._let_take_part(here)
-        blocks = zip(given, self._oracles, strict=True)
-        rounds = [algorithm.round(s, k, f, self._draws(f, k)) for s, f in blocks]
-        del given, blocks
-        self._states = drive(rounds, self._network)
+        self._states = self.player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), given, self._oracles)
         for finish in self._hooks.end_blocks:
             finish(self._oracles, None)
         self._let_take_part(None)
@@ -305,6 +304,7 @@ class Rounds(Runner):
 
     def state_metrics(self) -> dict[str, float | None]:
         """Return the columns of features, and the means over all nodes of the algorithm's own metrics."""
+        self.player.compare_processes(self._states[0])
         return self._features.merged("columns") | self._outputs.metrics(self._states)
 
     def traffic(self) -> NDArray[np.float64]:
@@ -332,7 +332,7 @@ class Rounds(Runner):
 
     def notes(self) -> list[str]:
         """Return notes for readers of the result."""
-        notes = [note for of_feature in self._hooks.notes for note in of_feature()]
+        notes = [note for of_feature in self._hooks.notes for note in of_feature()] + self.player.notes()
         if self.spent and not self._round:
             notes += [f"the run ended before its first round, because of the limit of {self.spent}. Raise this limit"]
         # Private methods, which need no client, must not reveal that none was sampled.
@@ -346,6 +346,11 @@ class Rounds(Runner):
         """Return the state's fields: rows `[rows, ...]`, shared values `[1, ...]`."""
         return {name: v.whole(self._layout.rows) if isinstance(v, Kept) else v for name, v in self.fields().items()}
 
+    @property
+    def state_class(self) -> type:
+        """The dataclass of the algorithm's state."""
+        return type(self._states[0])
+
     def fields(self) -> dict[str, NDArray | Kept]:
         return states.fields_of(self._states) | self._features.merged("fields")
 
@@ -353,7 +358,7 @@ class Rounds(Runner):
         """Return the state, the round, the number of draws, and the counts of all ranks. All ranks call this."""
         saved = states.saved_fields(self.fields(), self._layout)
         saved["round"] = np.array([self._round, self._oracles[0].draws])
-        saved |= self._features.save()
+        saved |= self._features.save() | self.player.save()
         counts = reduce_counts(self.counts.as_dict(), self._layout)
         return saved | {f"count.{name}": np.array(count) for name, count in counts.items()}
 
@@ -368,9 +373,7 @@ class Rounds(Runner):
         blocks = zip(self._states, self._blocks, strict=True)
         self._states = [states.restored(state, saved, rows, self._layout, self._x0.device) for state, rows in blocks]
         self._features.load(saved)
+        self.player.load(saved)
         # The saved round may have used up a budget. A further one would be undone, but its epsilon and queries not.
         bound = self._features.reached_bound()
         self.spent = bound and bound.name
-
-    def _draws(self, oracle: BlockOracle, step: int) -> RoundDraws:
-        return RoundDraws(self._streams, oracle.nodes, step, self._x0.device)

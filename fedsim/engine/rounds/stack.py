@@ -1,7 +1,8 @@
 """Computes the rounds of several small cells of a sweep together, as further rows of one call.
 
 The cells differ only in numbers such as the step size, so they have the same graph, data and random numbers. In a small
-run, the calls take longer than the arithmetic, so further rows add little time.
+run, the calls take longer than the arithmetic, so further rows add little time. Only built-in methods are stacked: no
+trial could show that the code of a user treats a stand-in like a number, and never combines rows of different cells.
 
 Each cell is still an ordinary run with its own folder. It computes its first rounds itself. If the stack has the same
 state after them, bit for bit, the cell takes further rounds from it. If the stack cannot compute a round, because the
@@ -21,7 +22,6 @@ import torch
 from fedsim.api.problem import Minibatch, Problem
 from fedsim.api.requests import Mix
 from fedsim.columns import Counts
-from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine import states
 from fedsim.engine.feature_calls import FeatureCalls
 from fedsim.engine.network.answers import LocalNetwork, same_size
@@ -31,7 +31,6 @@ from fedsim.engine.rounds.per_cell import PerCell, merged
 from fedsim.engine.sampling import draw
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.parallel.machine import free_cores
-from fedsim.system import generators
 from fedsim.system.memory import memory
 
 if TYPE_CHECKING:
@@ -141,14 +140,12 @@ def play_together(
     network.hooks = FeatureCalls()
     network.hooks.exchanged = (lambda ends, sizes: sent.append((ends, same_size(int(sizes[0]) // len(cells)))),)
     algorithm = merged(cells, n)
-    is_custom = not comes_with_fedsim(cells[0])
     x0 = x0.repeat_interleave(len(cells), dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
     has_schedules = any(cell._changing for cell in cells)
     room = min(MOST_BYTES, memory() // (8 * free_cores()))
     for k in itertools.count():
         begun = time.perf_counter()
-        before = is_custom and generators.states()
         if has_schedules:
             algorithm = merged([cell.in_round(k) for cell in cells], n)
         sent.clear()
@@ -156,8 +153,7 @@ def play_together(
         state = drive_one(algorithm.round(state, k, f, RoundDraws(streams, f.nodes, k)), network)
         parts, stored = _by_cell(state, len(cells), n)
         room -= sum(rows.nbytes + VIEW * len(cells) for rows in stored)
-        # The numbers of global generators would depend on the place of a cell in the stack.
-        if room < 0 or (is_custom and generators.states() != before):
+        if room < 0:
             return
         each = {name: count if name in PER_EXCHANGE else count // len(cells) for name, count in vars(counts).items()}
         is_finite = all(map(states.is_finite, stored))

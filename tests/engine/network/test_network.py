@@ -159,7 +159,7 @@ def test_whatever_blocks_disagree_on_is_named(make, words):
         (lambda x, nodes: Sum(x[:, 0]), r"Sum got the shape \(3,\)\. Give it \[rows, dim\]"),
         (lambda x, nodes: Gather(x[:2]), r"Gather got the shape \(2, 4\)\. .* the 3 rows of this block"),
         (lambda x, nodes: Mix(x.long()), r"Mix got torch\.int64\. Give it float64 or float32"),
-        (lambda x, nodes: Mix(x.numpy()), r"Mix got ndarray\. Give it a torch tensor or a packet"),
+        (lambda x, nodes: Mix(x.numpy()), r"Mix got ndarray\. Give it a torch tensor, a packet, or a tuple"),
         (lambda x, nodes: Mean(x, weight=x[:, :1]), r"Mean got weights of shape \(3, 1\)\. Give .*, \(3,\)"),
         (lambda x, nodes: Sum(x.long(), weight=x[:, 0]), "weights that are not integers"),
         (lambda x, nodes: Sum(x, rows=nodes < 3), r"Sum got rows of .* shape \(3,\)\. Give .*, \(7,\)"),

@@ -1,0 +1,138 @@
+"""Requests with several parts, such as `Mean((x, u))`. The parts form one message, and the answer is split again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from fedsim.api.requests import Collect, Gather, Mean, Packet, Route, Serve, Sum
+from fedsim.compression.packets import Decoded
+from fedsim.engine.network.request_rows import dense, lengths_of
+from fedsim.errors import RunError
+
+Part = torch.Tensor | Packet
+
+
+class _Form(NamedTuple):
+    """The shape of one row of a part, and its type."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+
+
+def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
+    """Return the answers to requests whose values, or whose server's results, may be tuples.
+
+    Args:
+        requests: the request of each block.
+        answer: answers requests with a single tensor or packet.
+    """
+    first = requests[0]
+    forms = _forms(first.v)
+    if forms is not None:
+        requests = [replace(request, v=_joined(request.v, type(first).__name__), models=None) for request in requests]
+    if isinstance(first, Serve):
+        return _served(requests, forms, answer)
+    if isinstance(first, Collect):
+        return _collected(requests, forms, answer)
+    assert forms is not None
+    if first.copies is not None:
+        raise RunError("Mix: got copies for a message with several parts. Use one request for each packet")
+    if isinstance(first, Gather | Route):
+        if isinstance(first, Route) and not isinstance(requests[0].v, torch.Tensor):
+            raise RunError("Route: got parts of different types. Convert them to the type that is sent")
+        return [tuple(replace(one, values=part) for part in _split(one.values, forms)) for one in answer(requests)]
+    if not isinstance(first, Sum):
+        # Averages of integers are real numbers.
+        forms = [form if form.dtype.is_floating_point else _Form(form.shape, torch.float64) for form in forms]
+    if isinstance(first, Sum | Mean):
+        requests[0] = replace(requests[0], length=_length(first.length, forms))
+    return [_split(one, forms) for one in answer(requests)]
+
+
+def _length(declared: Callable[[Any], int] | None, forms: Sequence[_Form]) -> Callable[[torch.Tensor], int]:
+    """Return the function for the bytes of the server's message, in which every part has its own type."""
+    if declared is None:
+        return lambda _: sum(form.shape.numel() * form.dtype.itemsize for form in forms)
+    return lambda result: declared(_split(result, forms))
+
+
+def _served(requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
+    function = requests[0].of
+    reply_forms = None
+
+    def server(uploads: Any, nodes: Any) -> Any:
+        nonlocal reply_forms
+        result = function(_split(uploads, forms), nodes)
+        # The network explains results that are no pair.
+        if not (isinstance(result, tuple) and len(result) == 2 and isinstance(result[0], tuple)):
+            return result
+        replies, memory = result
+        reply_forms = _forms(replies)
+        rows = max(len(dense(part)) for part in replies)
+        return _joined([_for_all(part, rows) for part in replies], "Serve"), memory
+
+    answers = answer([replace(requests[0], of=server), *requests[1:]])
+    return [(_split(reply, reply_forms), memory) for reply, memory in answers]
+
+
+def _collected(
+    requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
+) -> list[Any]:
+    function = requests[0].of
+    result_forms = None
+
+    def server(rows: torch.Tensor) -> torch.Tensor:
+        nonlocal result_forms
+        result = function(_split(rows, forms))
+        if not isinstance(result, tuple):
+            return result
+        parts = tuple(part[None] for part in result)
+        result_forms = _forms(parts)
+        return dense(_joined(parts, "Collect"))[0]
+
+    answers = answer([replace(requests[0], of=server), *requests[1:]])
+    return [_split(one, result_forms) for one in answers]
+
+
+def _for_all(part: Part, rows: int) -> Part:
+    """Return a reply that may have one row for all clients with one row for each."""
+    values = dense(part)
+    if len(values) != 1:
+        return part
+    each = values.expand(rows, *values.shape[1:])
+    return each if isinstance(part, torch.Tensor) else Decoded(each, part.lengths().repeat(rows))
+
+
+def _forms(v: Any) -> list[_Form] | None:
+    if not isinstance(v, tuple):
+        return None
+    return [_Form(dense(part).shape[1:], dense(part).dtype) for part in v]
+
+
+def _joined(parts: Sequence[Part], what: str) -> Part:
+    """Return the parts next to each other, `[rows, length]`. Each one keeps its cost in bytes."""
+    values = [dense(part) for part in parts]
+    if any(not part.dim() or len(part) != len(values[0]) for part in values):
+        shapes = ", ".join(str(tuple(part.shape)) for part in values)
+        raise RunError(f"{what} got parts of the shapes {shapes}. Give them the same number of rows")
+    columns = [part.reshape(len(part), part.shape[1:].numel()) for part in values]
+    has_one_type = len({part.dtype for part in values}) == 1
+    joined = torch.cat(columns if has_one_type else [part.double() for part in columns], dim=1)
+    if has_one_type and all(isinstance(part, torch.Tensor) for part in parts):
+        return joined
+    return Decoded(joined, np.sum([lengths_of(part) for part in parts], axis=0))
+
+
+def _split(rows: Any, forms: Sequence[_Form] | None) -> Any:
+    """Return the parts of `rows [rows, length]` in their shapes and types. Without forms, there are no parts."""
+    if forms is None:
+        return rows
+    columns = rows.split([form.shape.numel() for form in forms], dim=1)
+    # Separate copies let a change in place of one part leave the others alone.
+    parts = [part.to(form.dtype, copy=True) for part, form in zip(columns, forms, strict=True)]
+    return tuple(part.reshape(len(part), *form.shape) for part, form in zip(parts, forms, strict=True))

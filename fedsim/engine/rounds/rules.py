@@ -1,0 +1,254 @@
+"""Checks the rules of custom algorithms in every round of their real run.
+
+A violation is an error if the result would then depend on the blocks or processes. If the run still computes what the
+code says, its result gets a note. Changes in place are found by the version that torch counts for every tensor.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.requests import Collect, Gathered, Routed, Serve
+from fedsim.api.rows import alike
+from fedsim.engine.rounds.coroutines import Begin, Player
+from fedsim.engine.states import parts_of
+from fedsim.engine.streams import START, RoundDraws, Streams
+from fedsim.errors import BrokenRule, RunError
+from fedsim.parallel.transport import as_bytes
+
+if TYPE_CHECKING:
+    from fedsim.engine.feature import Run
+    from fedsim.engine.oracle import BlockOracle
+
+SAVED = "rules.notes"  # the name of the notes in a checkpoint
+NEW_TENSORS = "Compute a new tensor instead, as in `v = v * 2` for `v *= 2` or `v.mul_(2)`"
+
+
+@dataclass
+class _Watched:
+    """A tensor that the algorithm should only read.
+
+    Attributes:
+        name: how messages call it.
+        counter: an empty tensor that shares its version, so that the algorithm can still free the numbers.
+        version: the version at the last look.
+        is_common: whether several blocks have these numbers, so that each one sees the changes of the others.
+    """
+
+    name: str
+    counter: torch.Tensor
+    version: int
+    is_common: bool
+
+
+class CheckedPlayer(Player):
+    """Runs the blocks of a custom algorithm, and checks what they do with their states, answers and random numbers.
+
+    Attributes:
+        violations: for each rule and subject, the note on its first violation that was no error.
+    """
+
+    def __init__(self, run: Run, streams: Streams) -> None:
+        super().__init__(run, streams)
+        self.violations: dict[str, str] = {}
+        self._watched: list[_Watched] = []
+        self._when = ""
+
+    def kept_safe(self, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.clone()
+
+    def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
+        self._when = "at the start" if step == START else f"in round {step}"
+        self._watched = []
+        self._watch_given(given)
+        try:
+            states = super().play(step, begin, given, oracles)
+        except RuntimeError as error:
+            causes = [note for key, note in self.violations.items() if key.startswith("type of field")]
+            if not causes:
+                raise
+            raise RunError(f"algorithm: {causes[0]}. It has failed {self._when}: {error}") from error
+        self._look_for_changes()
+        self._watched = []
+        self._check_fields(states, step == START)
+        return states
+
+    def answer(self, requests: list[Any]) -> list[Any]:
+        first = requests[0]
+        what = type(first).__name__
+        calls_server = isinstance(first, Serve | Collect)
+        if calls_server:
+            self._look_for_changes()
+        answers = super().answer(requests)
+        if calls_server:
+            self._look_for_changes(by_server=True)
+        self._check_message(what, getattr(first, "v", None))
+        self._watch(f"the answer to {what}", [list(_tensors(answer)) for answer in answers])
+        return answers
+
+    def _draws(self, nodes: NDArray[np.int64], step: int) -> RoundDraws:
+        draws = super()._draws(nodes, step)
+        draws.on_repeat = self._note_repeated_name
+        return draws
+
+    def _note(self, key: str, text: str) -> None:
+        self.violations.setdefault(key, text)
+
+    def _note_repeated_name(self, name: str) -> None:
+        self._note(
+            f"name {name}",
+            f"rng got the name {name!r} twice {self._when}, and returned the same random numbers. For new numbers,"
+            " leave out the name, as in rng.normal(count)",
+        )
+
+    def _watch_given(self, given: Sequence[Any]) -> None:
+        if isinstance(given[0], torch.Tensor):
+            self._watch("x0", [[x0] for x0 in given])
+            return
+        for name, value, _ in parts_of(given[0]):
+            if isinstance(value, torch.Tensor):
+                self._watch(f"{type(given[0]).__name__}.{name}", [[getattr(state, name)] for state in given])
+
+    def _watch(self, name: str, by_block: Sequence[Sequence[torch.Tensor]]) -> None:
+        for tensors in zip(*by_block, strict=True):
+            first = tensors[0]
+            is_common = len(tensors) > 1 and first.numel() > 0 and first.data_ptr() == tensors[1].data_ptr()
+            for tensor in tensors[:1] if is_common else tensors:
+                if not tensor.is_inference():
+                    counter = tensor.detach()
+                    counter.data = tensor.new_empty(0)
+                    self._watched.append(_Watched(name, counter, counter._version, is_common))
+
+    def _look_for_changes(self, by_server: bool = False) -> None:
+        """Report tensors that have changed since the last look. A server function runs only once for all blocks."""
+        changed = [watched for watched in self._watched if watched.counter._version != watched.version]
+        if not changed:
+            return
+        for watched in changed:
+            watched.version = watched.counter._version
+        names = list(dict.fromkeys(watched.name for watched in changed))
+        common = [watched.name for watched in changed if watched.is_common]
+        if common and not by_server:
+            raise BrokenRule(
+                f"algorithm: {common[0]} was changed in place {self._when}, but several blocks of nodes share it, so"
+                f" that the change is applied several times. {NEW_TENSORS}"
+            )
+        for name in names:
+            self._note(
+                f"in place {name}",
+                f"{name} was changed in place {self._when}, so every other name of this tensor has lost its old value,"
+                f" too. {NEW_TENSORS}",
+            )
+
+    def _is_other_type(self, value: Any) -> bool:
+        """Return whether a tensor is as long as a model, but has another type of real numbers."""
+        problem = self._run.problem
+        if not isinstance(value, torch.Tensor) or value.dtype == problem.dtype or not value.is_floating_point():
+            return False
+        return value.shape[1:].numel() >= problem.dim
+
+    def _types(self, value: torch.Tensor) -> str:
+        return f"{value.dtype} {self._when}, but the model has {self._run.problem.dtype}".replace("torch.", "")
+
+    def _check_message(self, what: str, v: Any) -> None:
+        # A shorter type is a way to compress a message.
+        for part in v if isinstance(v, tuple) else (v,):
+            if self._is_other_type(part) and part.dtype.itemsize > self._run.problem.dtype.itemsize:
+                advice = "These bytes are counted. Convert the message with .to(s.x)"
+                self._note(f"type of {what}", f"{what} has sent {self._types(part)}. {advice}")
+
+    def _check_fields(self, states: Sequence[Any], is_start: bool) -> None:
+        for name, value, is_rows in parts_of(states[0]):
+            field = f"{type(states[0]).__name__}.{name}"
+            if self._is_other_type(value):
+                self._note(f"type of field {name}", f"{field} has {self._types(value)}. Convert it with .to(x0)")
+            if is_rows:
+                continue
+            if not all(_is_same(value, getattr(state, name)) for state in states[1:]):
+                # `x0[:1]` is the usual way to start all nodes from the point of the first one.
+                if not is_start:
+                    raise BrokenRule(f"algorithm: {field} differs between blocks of nodes {self._when}. {self._advice}")
+                self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
+            if name == "x" and isinstance(value, torch.Tensor) and value.dim() and len(value) > 1 and not alike(value):
+                text = f"{field} has {len(value)} rows {self._when}, which only works with a single block of nodes"
+                self._note("rows of x", f"{text}. {self._advice}")
+
+    @property
+    def _advice(self) -> str:
+        advice = "It is declared as Shared. Compute it from shared values, or declare it as Rows"
+        if self._run.problem.local_dim and not self._run.algorithm.plays_in_cohorts:
+            return f"{advice}: with problem.local, a mean has the personal layers of each node"
+        return advice
+
+    def compare_processes(self, state: Any) -> None:
+        """Raise an error if a shared field has different sums on different ranks. All ranks call this."""
+        layout = self._run.layout
+        if layout.size == 1:
+            return
+        shared = {name: value for name, value, is_rows in parts_of(state) if not is_rows}
+        own = np.array([_checksum(value) for value in shared.values()], np.float64)
+        sums = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(own))]
+        for name, by_rank in zip(shared, np.array(sums).T, strict=True):
+            if not np.allclose(by_rank, by_rank[0], rtol=1e-6, atol=0, equal_nan=True):
+                field = f"{type(state).__name__}.{name}"
+                error = BrokenRule(f"algorithm: {field} differs between processes {self._when}. {self._advice}")
+                error.on_all_ranks = True
+                raise error
+
+    def notes(self) -> list[str]:
+        return list(self.violations.values())
+
+    def save(self) -> dict[str, NDArray]:
+        if not self.violations:
+            return {}
+        return {SAVED: np.frombuffer(json.dumps(self.violations).encode(), np.uint8)}
+
+    def load(self, saved: Mapping[str, NDArray]) -> None:
+        if SAVED in saved:
+            self.violations = json.loads(saved[SAVED].tobytes())
+
+
+def _tensors(answer: Any) -> Iterator[torch.Tensor]:
+    """Yield the tensors in the answer to a request."""
+    if isinstance(answer, torch.Tensor):
+        yield answer
+    elif isinstance(answer, Gathered | Routed):
+        yield answer.values
+    elif isinstance(answer, tuple):
+        for part in answer:
+            yield from _tensors(part)
+
+
+def _is_same(first: Any, other: Any) -> bool:
+    """Return whether two blocks have the same shared value, apart from rounding and from repetitions of one row."""
+    if first is other:
+        return True
+    if not (isinstance(first, torch.Tensor) and isinstance(other, torch.Tensor)):
+        are_numbers = isinstance(first, float) and isinstance(other, float)
+        return bool(np.array_equal(first, other, equal_nan=are_numbers))
+    if first.shape == other.shape and torch.equal(first, other):
+        return True
+    if first.shape[1:] != other.shape[1:]:
+        return False
+    if first.shape != other.shape:
+        other = torch.cat([first, other])
+        first = first[:1].expand_as(other)
+    if not first.is_floating_point():
+        return torch.equal(first, other)
+    rounding = 16 * torch.finfo(first.dtype).eps * float(first.nan_to_num(0.0, 0.0, 0.0).abs().max())
+    return torch.allclose(first, other.to(first), rtol=0, atol=rounding, equal_nan=True)
+
+
+def _checksum(value: Any) -> float:
+    if isinstance(value, torch.Tensor):
+        one_row = value[:1] if value.dim() and alike(value) else value
+        return float(one_row.detach().abs().sum(dtype=torch.float64))
+    return float(value) if isinstance(value, int | float) else math.nan
