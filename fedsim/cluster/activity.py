@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 Ints = NDArray[np.int64]
 COMPUTE, EXCHANGE, UP, DOWN, ROUND = range(5)
+NO_SUM = 8  # is added to `UP` and `DOWN` in the record if the messages cannot be added on their way
 
 
 class Step(NamedTuple):
@@ -26,12 +27,15 @@ class Step(NamedTuple):
     `size` bytes each to the nodes `count`, all at once. `UP`, `DOWN`: nodes `who` send `size` bytes to a server, or
     receive them from it. If `count` is not empty, they compute this number of gradients before they wait for the
     result. `ROUND`: the end of a round, without arrays.
+
+    `is_sum` is False if a server needs the separate messages, so that an all-reduce cannot replace it.
     """
 
     kind: int
     who: Ints
     count: Ints  # pyright: ignore
     size: Ints
+    is_sum: bool = True
 
 
 NOTHING = np.zeros(0, np.int64)
@@ -75,7 +79,9 @@ class Activity:
             self._ends, self._edges = ends, (self._place(ends[0]), self._place(ends[1]))
         self._add(EXCHANGE, *self._edges, self._value(sizes))
 
-    def summed(self, up: Ints, sizes: Ints, down: Ints, size: int, extends: bool = False, behind: int = 0) -> None:
+    def summed(
+        self, up: Ints, sizes: Ints, down: Ints, size: int, extends: bool = False, behind: int = 0, is_sum: bool = True
+    ) -> None:
         """Add a sum over a server: nodes `up` send to it, then nodes `down` receive the result.
 
         They compute `behind` gradients before they wait for it.
@@ -85,20 +91,20 @@ class Activity:
             self._extend(DOWN, np.array([size]))
             return
         count = self._place(np.array([behind]) if behind else NOTHING)
-        self.sent_up(up, sizes, behind)
-        self._add(DOWN, self._place(down), count, self._place(np.array([size])))
+        mark = 0 if is_sum else NO_SUM
+        self._add(UP + mark, self._place(up), count, self._value(sizes))
+        self._add(DOWN + mark, self._place(down), count, self._place(np.array([size])))
 
     def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
         """Add messages of separate lengths to and from a server. The length 0 means that there is no message."""
         for kind, sizes in ((UP, up), (DOWN, down)):
             if sizes is not None:
                 marked = np.where(sizes > 0, sizes, NO_MESSAGE)
-                self._add(kind, self._place(nodes), self._place(NOTHING), self._value(marked))
+                self._add(kind + NO_SUM, self._place(nodes), self._place(NOTHING), self._value(marked))
 
-    def sent_up(self, nodes: Ints, sizes: Ints, behind: int = 0) -> None:
+    def sent_up(self, nodes: Ints, sizes: Ints) -> None:
         """Add messages of some nodes to a server."""
-        count = self._place(np.array([behind]) if behind else NOTHING)
-        self._add(UP, self._place(nodes), count, self._value(sizes))
+        self._add(UP, self._place(nodes), self._place(NOTHING), self._value(sizes))
 
     def end_round(self) -> None:
         """Mark the end of a round."""
@@ -144,7 +150,7 @@ class Activity:
 
     def _extend(self, kind: int, sizes: Ints) -> None:
         """Increase the length of the last messages of a kind."""
-        place = max(place for place, step in enumerate(self._steps) if step[0] == kind)
+        place = max(place for place, step in enumerate(self._steps) if step[0] % NO_SUM == kind)
         last = self._steps[place]
         self._steps[place] = (*last[:3], self._value(self._arrays[last[3]] + self._arrays[self._value(sizes)]))
 
@@ -188,7 +194,9 @@ class Reader:
                 columns[0].append(arrays[who])
                 columns[1].append(np.broadcast_to(arrays[count], length) if len(arrays[count]) else NOTHING)
                 columns[2].append(np.broadcast_to(arrays[size], length) if len(arrays[size]) else NOTHING)
-            yield Step(steps[0][0], *map(np.concatenate, columns))
+            kind = steps[0][0]
+            who, count, size = map(np.concatenate, columns)
+            yield Step(kind % NO_SUM, who, count, size, is_sum=kind < NO_SUM)
 
     @staticmethod
     def _unpacked(arrays: list[Ints], part: Ints) -> list[list[int]]:

@@ -77,7 +77,7 @@ class ClusterEvents(Events):
         """Return the duration of the gradients, and of their averaging over a server, that the start needs."""
         takes = self._start_takes()
         nodes = np.arange(self._layout.n)
-        clocks = NodeClocks(self._time.platform, self._ends, self._seed)
+        clocks = NodeClocks(self._time.platform, self._seed)
         size = np.full(len(nodes), self._time.size)
         if takes:
             clocks.play(Step(COMPUTE, nodes, np.ones_like(nodes), self._problem.records))

@@ -13,7 +13,6 @@ from fedsim.cluster.clock import NodeClocks
 from fedsim.cluster.platform import Platform
 from fedsim.flower.client_calls import Reply
 from fedsim.flower.grid import Exchange
-from fedsim.topology.topology import Topology
 
 
 class AppClock:
@@ -28,8 +27,8 @@ class AppClock:
         has_waited: whether the app has polled for replies, and received all at once although some arrived earlier.
     """
 
-    def __init__(self, platform: Platform, topology: Topology, seed: int) -> None:
-        self._clocks = NodeClocks(platform, topology.edges, seed)
+    def __init__(self, platform: Platform, seed: int) -> None:
+        self._clocks = NodeClocks(platform, seed)
         self._by_samples = bool(platform.record.any())
         self.late = 0
         self.idle = False

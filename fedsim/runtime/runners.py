@@ -43,7 +43,7 @@ def _app(p: Prepared, x0: torch.Tensor) -> Runner:
     if p.platform is None:
         clock = None
     else:
-        clock = AppClock(p.platform, p.topology, seed)
+        clock = AppClock(p.platform, seed)
     return AppRunner(problem.app, p.layout, seed, problem.seed, problem.processes, problem.client_timeout, clock)
 
 

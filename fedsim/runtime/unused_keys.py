@@ -13,7 +13,11 @@ from fedsim.problems.parameters import ModelKeys, OnRecords
 from fedsim.scenario.combinations import instead_of_mixing
 
 if TYPE_CHECKING:
+    from fedsim.cluster.platform import Platform
     from fedsim.runtime.prepared import Prepared
+    from fedsim.topology.topology import Topology
+
+NETWORK_NOTE = "cluster.network"
 
 # The keys of `problem.kind: module` that only describe built-in models, and these models.
 OF_MODELS = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", "softmax")}
@@ -21,7 +25,19 @@ OF_MODELS = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", "sof
 
 def unused_keys(p: Prepared) -> list[str]:
     """Return the notes that are known before the run."""
-    return [f"{key} has no effect, because {reason}" for key, reason in _with_reasons(p)]
+    notes = [f"{key} has no effect, because {reason}" for key, reason in _with_reasons(p)]
+    return [*notes, *cluster_notes(p.topology, p.platform)]
+
+
+def cluster_notes(topology: Topology, platform: Platform | None) -> list[str]:
+    """Return the notes on the cluster that do not depend on the method. Each one starts with `NETWORK_NOTE`."""
+    if platform is None:
+        return []
+    has_values = topology.link_speeds is not None or topology.link_latencies is not None
+    if has_values and platform.sites is None:
+        unused = f"{NETWORK_NOTE}: missing, so the speeds and latencies in the topology's file have no effect"
+        return [f"{unused}. Give this file as cluster.network.file"]
+    return list(platform.notes)
 
 
 def unused_noise(p: Prepared, totals: Mapping[str, int]) -> list[str]:
@@ -40,6 +56,8 @@ def _with_reasons(p: Prepared) -> Iterator[tuple[str, str]]:
     without_neighbours = isinstance(algorithm, SyncAlgorithm) and instead_of_mixing(type(algorithm))
     if cluster and cluster.loss and without_neighbours:
         yield "cluster.loss", f"{name} {without_neighbours}"
+    if p.platform and p.platform.buffered and not p.kind.in_rounds:
+        yield "cluster.links.buffered", f"the nodes of {name} never wait for a receiver"
     has_node_rates = p.scenario.schedule.get("node_rates") is not None
     if has_node_rates and isinstance(algorithm, DynamicsAlgorithm) and not algorithm.dynamics(p.setting).node_clocks:
         yield "schedule.node_rates", f"the nodes of {name} only act in exchanges"

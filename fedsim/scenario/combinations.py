@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.api.algorithm import Algorithm, ServerAlgorithm, Setting, SyncAlgorithm, refuse_other_goal
+from fedsim.cluster.sections import no_all_reduce
 from fedsim.components import registry
 from fedsim.engine.features import order
 from fedsim.errors import InputError
@@ -139,6 +140,7 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
     with at("cluster"):
         if "cluster" in sections:
             _refuse_faults(sections["cluster"], topology, algorithm, problem.has_gradient)
+            _refuse_network(sections["cluster"], algorithm)
     with at("adversary"):
         if "adversary" in sections and not isinstance(algorithm, SyncAlgorithm | ServerAlgorithm):
             raise InputError("adversary: attacks need a synchronous algorithm, or a server. Remove the section")
@@ -180,6 +182,20 @@ def _refuse_not_private(algorithm: Algorithm, base: Path) -> None:
         classes = {kind: registry.find("algorithm", kind, base) for kind in registry.kinds("algorithm")}
         have = [kind for kind, cls in classes.items() if issubclass(cls, PrivateAlgorithm)]
         raise InputError(f"privacy: {algorithm.called} is not differentially private. Use one of {', '.join(have)}")
+
+
+def _refuse_network(cluster: Cluster, algorithm: Algorithm) -> None:
+    network = cluster.network
+    if network is None:
+        return
+    is_app = isinstance(algorithm, FlowerMethod)
+    if network.sum != "server" and (is_app or algorithm.aggregates_robustly):
+        raise no_all_reduce(network.sum, f"the server of {algorithm.called} needs the message of every node")
+    if is_app and network.server is None:
+        raise InputError(
+            "cluster.network.server: missing, and fedsim cannot choose it, because only the app knows the size of its"
+            " model. Name the site of the server"
+        )
 
 
 def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, has_gradient: bool) -> None:

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.cluster.platform import MEGABIT
-from fedsim.cluster.transfers import exchange
+from fedsim.cluster.platform import Platform
+from fedsim.cluster.sites import MEGABIT
+from fedsim.cluster.wiring import Wiring
 from fedsim.errors import InputError
 from fedsim.parallel.transport import Transport, as_bytes
 
@@ -77,8 +78,9 @@ def _together(transport: Transport, layout: Layout, upload: Reals, download: Rea
     sent = np.zeros(size, np.uint8)
     sends = {int(place[peer]): sent for peer in target[source == mine]}
     receives = {peer: np.zeros(size, np.uint8) for peer in sends}
-    none = np.zeros(len(nodes))
-    ends = exchange(none.copy(), source, target, np.full(len(source), size), none[:0], upload, download, none)
+    zeros = np.zeros(len(nodes))
+    wiring = Wiring(Platform(gradient=zeros, record=zeros, upload=upload, download=download, latency=zeros))
+    ends = wiring.send(wiring.between(source, target), np.full(len(source), size), zeros.copy(), wiring.idle())
     taken = _seconds(transport, lambda: transport.exchange(sends, receives), 6, np.mean)
     return min(1.0, float(ends.max()) / taken)
 

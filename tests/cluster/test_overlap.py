@@ -27,7 +27,7 @@ def clocks_of(nodes, speed=1.0, **links):
     links = {"upload": 8, "latency": 0.05, **links}
     cluster = {"compute": {"gradient_seconds": 1, "speed": speed}, "links": links}
     graph = build(f"server:{nodes}")
-    return NodeClocks(platform_of(cluster, graph, seed=0), graph.edges, seed=0)
+    return NodeClocks(platform_of(cluster, graph, seed=0), seed=0)
 
 
 def play(clocks, steps, behind, rounds=1, size=10**6):

@@ -18,6 +18,7 @@ import fedsim
 
 SCHEMA = json.loads((Path(fedsim.__file__).parent / "schema.json").read_text())
 CUSTOM, DEVICES, TRACE = (Path(__file__).with_name(name) for name in ("custom.py", "devices.csv", "trace.csv"))
+NETWORK = Path(__file__).with_name("network.csv")
 HORIZON = 6
 
 
@@ -67,6 +68,11 @@ VALUES = {
     "cluster.loss": [0.05, 0.5, {"p": 0.3, "r": 0.4}],
     "cluster.file": ["phones", "homes", "sites"],
     "cluster.devices": [str(DEVICES)],
+    "cluster.network": [
+        {"file": str(NETWORK), "sites": list("abcdaebc"[:n]), **keys}
+        for keys in ({}, {"server": "e"}, {"sum": "ring"}, {"sum": "tree"})
+        for n in (4, 6, 5, 7)
+    ],
 }
 NOT_DRAWN = {
     *("L", "chi1", "chi2", "multipliers"),  # promises of the user
@@ -116,6 +122,7 @@ GRAPHS = [
     {"kind": "grid", "rows": 2, "columns": 3},
     {"kind": "exponential", "n": 6, "directed": True},
     {"kind": "complete", "n": 6},
+    {"kind": "fastest_tree", "network": {"file": str(NETWORK), "sites": list("abcdae")}, "megabytes": 0.001},
 ]
 LAYERS = {"kind": "module", "model": f"{CUSTOM}:Layers"}
 CLUSTER = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}}

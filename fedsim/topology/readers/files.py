@@ -67,11 +67,23 @@ def read(options: GraphFile, base: Path) -> Topology:
         if options != GraphFile(options.file, options.name, options.order):
             raise InputError(f"topology {place.name!r}: graph files in YAML only support the keys file, name and order")
         return _yaml(place, options.name or place.stem, options.order)
+    file, data = _content(place)
+    return as_topology(_read(file, data, options), options.name or PurePath(file).stem, options)
+
+
+def listed(place: Path) -> ListedGraph:
+    """Return the nodes and edges of a graph file as it lists them, with their directions and attributes."""
+    if place.suffix.lower() in (".yaml", ".yml"):
+        graph = _yaml(place, place.stem, "given")
+        return ListedGraph(place.name, graph.names, graph.edges, directed=False)
+    return _read(*_content(place), GraphFile(place.name))
+
+
+def _content(place: Path) -> tuple[str, bytes]:
+    """Return the name and the content of a file, after decompression."""
     if place.suffix.lower() in UNREAD:
         raise InputError(f"topology {place.name!r}: fedsim cannot read this format. {_convert(place.suffix.lower())}")
-    file, data = decompressed(place.name, place.read_bytes(), f"topology {place.name!r}")
-    listed = _read(file, data, options)
-    return as_topology(listed, options.name or PurePath(file).stem, options)
+    return decompressed(place.name, place.read_bytes(), f"topology {place.name!r}")
 
 
 def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:

@@ -17,6 +17,7 @@ from fedsim.formats.text import Row, decoded, separator
 from fedsim.topology.readers.edge_lists import of_table
 from fedsim.topology.readers.listed import ListedGraph
 from fedsim.topology.readers.matrices import of_matrix
+from fedsim.topology.topology import as_number
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -59,6 +60,7 @@ def listed_graph(
         two_way=np.array(two_way, dtype=bool),
         attributes={str(name): [data.get(name) for *_, data in edges] for name in names},
         layout=_layout(list(nodes.values())),
+        coordinates=_coordinates(list(nodes.values())),
         **more,
     )
 
@@ -81,6 +83,18 @@ def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
         if found.shape == (len(nodes), 2) and np.isfinite(found).all():
             return found
     return None
+
+
+def _coordinates(nodes: list[dict[str, Any]]) -> dict[int, tuple[float, float]]:
+    """Return longitude and latitude by the index of each node that has them. `x` and `y` may have any unit."""
+    coordinates = {}
+    for place, data in enumerate(nodes):
+        values = {str(name).lower(): value for name, value in data.items()}
+        longitude = as_number(values.get("longitude", values.get("lon")))
+        latitude = as_number(values.get("latitude", values.get("lat")))
+        if np.isfinite([longitude, latitude]).all():
+            coordinates[place] = longitude, latitude
+    return coordinates
 
 
 def by_networkx(reader: str) -> Callable[[str, bytes], ListedGraph]:

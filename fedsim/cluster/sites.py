@@ -1,0 +1,153 @@
+"""Places the nodes of a topology at the sites of a physical network."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.cluster.sections import Cluster, Links, SiteNetwork
+from fedsim.errors import InputError
+from fedsim.topology.network import MOST_SITES, Network
+
+if TYPE_CHECKING:
+    from fedsim.topology.topology import Topology
+
+Reals = NDArray[np.float64]
+Ints = NDArray[np.int64]
+MEGABIT = 1e6 / 8  # bytes
+
+
+@dataclass(frozen=True, eq=False)
+class Sites:
+    """A network, and the places of the nodes in it.
+
+    Attributes:
+        network: sites and links.
+        of_nodes: int64 `[n]`, the site of each node.
+        model_bytes: size of a model, for which the server is placed and an all-reduce is planned.
+        sum: how nodes compute a sum: server, ring or tree.
+        server: site of the server, or None for the best one.
+        routes_sums: whether sums are routed over the links. Otherwise, the server is one slowest link away from every
+            node.
+    """
+
+    network: Network
+    of_nodes: Ints
+    model_bytes: int
+    sum: str = "server"
+    server: int | None = None
+    routes_sums: bool = True
+
+
+def sites_of(cluster: Cluster, topology: Topology, base: Path, model_bytes: int) -> Sites | None:
+    """Return the network of a cluster, or None if it has none. Speeds of edges are a network of the topology's shape.
+
+    Raises:
+        InputError: the network cannot be read, or does not fit the topology or other keys.
+    """
+    links = cluster.links or Links()
+    keys = cluster.network
+    if keys is None:
+        return _of_edges(links, topology, model_bytes)
+    from fedsim.topology.readers.networks import read
+
+    _refuse_other_keys(cluster, keys, links)
+    network = read(keys, base, "cluster.network")
+    of_nodes = _placed(keys, network, topology)
+    is_unlimited = links.upload is None and cluster.devices is None
+    if is_unlimited and len(np.unique(of_nodes)) < len(of_nodes):
+        note = "cluster.network: messages between nodes at one site take no time. Limit them with cluster.links.upload"
+        network = replace(network, notes=(*network.notes, note))
+    server = None
+    if keys.server is not None:
+        server = int(network.numbers([keys.server], "cluster.network.server")[0])
+    return Sites(network, of_nodes, model_bytes, keys.sum, server)
+
+
+def _refuse_other_keys(cluster: Cluster, keys: SiteNetwork, links: Links) -> None:
+    if links.edges is not None:
+        raise InputError("cluster.network: cluster.links.edges also describes the links. Remove one of them")
+    if keys.sum == "server":
+        return
+    of_server = {"network.server": keys.server, "links.server": links.server, "deadline": cluster.deadline}
+    for key, value in of_server.items():
+        if value is not None:
+            raise InputError(
+                f"cluster.{key}: an all-reduce on a {keys.sum} has no server. Remove it, or use sum: server"
+            )
+    if cluster.offline or cluster.churn:
+        raise InputError(
+            f"cluster.network.sum: an all-reduce on a {keys.sum} needs all nodes in every round. Use sum: server, or"
+            " remove offline and churn"
+        )
+
+
+def _placed(keys: SiteNetwork, network: Network, topology: Topology) -> Ints:
+    """Return the site of each node."""
+    key = "cluster.network.sites"
+    listed = keys.sites and tuple(str(site) for site in keys.sites)
+    if listed and topology.sites and listed != topology.sites:
+        raise InputError(f"{key}: the topology was designed for other sites. Give topology.network the same sites")
+    names = listed or topology.sites
+    if names:
+        if len(names) != topology.n:
+            raise InputError(f"{key}: got {len(names)} sites for {topology.n} nodes. List the site of each node")
+        return network.numbers(names, key)
+    if topology.labels is not None:
+        for name in topology.names:
+            if name not in network.names:
+                raise InputError(
+                    f"{key}: missing, and no site has the name of node {name!r}. List the site of each node"
+                )
+        return network.numbers(topology.names, key)
+    if len(network.names) != topology.n:
+        raise InputError(
+            f"{key}: missing, but the network has {len(network.names)} sites for {topology.n} nodes. List the site of"
+            " each node"
+        )
+    return np.arange(topology.n)
+
+
+def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | None:
+    # The platform applies a number to the connections of a server's clients.
+    if links.edges is None or (topology.is_server and links.edges != "graph"):
+        return None
+    latency = np.zeros(topology.m)
+    if links.edges == "graph":
+        speed = _completed(topology.link_speeds)
+        if speed is None:
+            raise InputError(
+                f"cluster.links.edges: topology {topology.name!r} does not contain the speed of its edges. Add an "
+                "edge attribute mbit (Mbit/s) or LinkSpeedRaw (bit/s) to the graph file, or give one number for all "
+                "edges"
+            )
+        speed = speed / 8
+        latency = _latencies(topology)
+    else:
+        speed = np.full(topology.m, float(links.edges)) * MEGABIT
+    routes_sums = links.edges == "graph" and topology.n <= MOST_SITES
+    network = Network.of_edges(topology, speed, latency)
+    return Sites(network, np.arange(topology.n), model_bytes, routes_sums=routes_sums)
+
+
+def _latencies(topology: Topology) -> Reals:
+    if topology.link_latencies is None:
+        return np.zeros(topology.m)
+    latency = _completed(topology.link_latencies)
+    if latency is None or not (np.isfinite(latency) & (latency >= 0)).all():
+        raise InputError(
+            f"cluster.links.edges: topology {topology.name!r} has latencies that are no positive numbers. Write"
+            " milliseconds without a unit"
+        )
+    return latency
+
+
+def _completed(values: Reals | None) -> Reals | None:
+    """Return the values of the edges with their median in the gaps, or None if no edge has one."""
+    if values is None or np.isnan(values).all():
+        return None
+    return np.where(np.isnan(values), np.nanmedian(values), values)

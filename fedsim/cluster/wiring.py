@@ -1,0 +1,114 @@
+"""The links that each message of a cluster uses: the sender's upload, a route in the network, and a download."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.cluster.transfers import ACCESS, exchange, users_of
+from fedsim.topology.network import NO_LINK
+
+if TYPE_CHECKING:
+    from fedsim.cluster.platform import Platform
+
+Reals = NDArray[np.float64]
+Ints = NDArray[np.int64]
+CACHED = 8  # number of patterns of messages whose routes are kept
+
+
+class Routes(NamedTuple):
+    """The routes of some messages that are sent in one step. Node n is the server.
+
+    Attributes:
+        source, target: int64 `[messages]`, nodes.
+        near, far: float64 `[messages]` s, the latency at the sender, and the remaining latency.
+        path: int64 `[messages, hops]`, indices in `Wiring.speeds`, padded with `NO_LINK`. The first `ACCESS` columns
+            are the upload and the download.
+        users, first_user: the messages of link i are `users[first_user[i] : first_user[i + 1]]`.
+    """
+
+    source: Ints
+    target: Ints
+    near: Reals
+    far: Reals
+    path: Ints
+    users: Ints
+    first_user: Ints
+
+    @property
+    def inner(self) -> Ints:
+        """int64 `[messages, hops]`, the links of the network that each message uses, padded with `NO_LINK`."""
+        return self.path[:, ACCESS:]
+
+
+class Wiring:
+    """All links of a cluster. It has no state that changes, so that copies of clocks can share it.
+
+    Attributes:
+        platform: the cluster.
+        speeds: float64 bytes/s of the network's links, followed by the uploads and the downloads of the nodes and the
+            server.
+        inner_links: number of the network's links.
+    """
+
+    def __init__(self, platform: Platform) -> None:
+        self.platform = platform
+        inner = np.zeros(0) if platform.sites is None else platform.sites.network.speed
+        self.inner_links = len(inner)
+        self.speeds = np.concatenate(
+            [inner, platform.upload, [platform.server_upload], platform.download, [platform.server_download]]
+        )
+        self._cache = deque[Routes](maxlen=CACHED)
+
+    def idle(self) -> Reals:
+        """Return the times at which the links of the network are free, at the start of a run."""
+        return np.zeros(self.inner_links)
+
+    def between(self, source: Ints, target: Ints) -> Routes:
+        """Return the routes of messages between nodes."""
+        for routes in self._cache:
+            if routes.source.tobytes() == source.tobytes() and routes.target.tobytes() == target.tobytes():
+                return routes
+        latency = self.platform.latency
+        sites = self.platform.sites
+        site_of = None if sites is None else sites.of_nodes
+        routes = self._routes(source, target, latency[source], latency[target], site_of)
+        self._cache.appendleft(routes)
+        return routes
+
+    def with_server(self, clients: Ints, site: int | None, is_up: bool) -> Routes:
+        """Return the routes of messages to a server, or from it. A server without a site is outside the network."""
+        server = np.full(len(clients), len(self.platform.upload))
+        source, target = (clients, server) if is_up else (server, clients)
+        near = self.platform.to_server(clients)
+        far = np.zeros(len(clients))
+        sites = self.platform.sites
+        if sites is None or site is None:
+            return self._routes(source, target, near, far, None)
+        return self._routes(source, target, near, far, np.append(sites.of_nodes, site))
+
+    def _routes(self, source: Ints, target: Ints, near: Reals, far: Reals, site_of: Ints | None) -> Routes:
+        first_download = self.inner_links + len(self.platform.upload) + 1
+        path = np.column_stack([self.inner_links + source, first_download + target])
+        sites = self.platform.sites
+        if sites is not None and site_of is not None:
+            inner, latency = sites.network.routes(site_of[source], site_of[target])
+            path = np.column_stack([path, inner])
+            far = far + latency
+        path = np.ascontiguousarray(path)
+        return Routes(
+            source.astype(np.int64), target.astype(np.int64), near, far, path, *users_of(path, len(self.speeds))
+        )
+
+    def send(self, routes: Routes, sizes: Ints | Reals, now: Reals, free: Reals, is_buffered: bool = False) -> Reals:
+        """Send the messages of one step, and return when they arrive; see `fedsim.cluster.transfers.exchange`."""
+        return exchange(*routes, sizes.astype(np.float64), self.speeds, now, free, is_buffered)
+
+    def load(self, routes: Routes, sizes: Ints | Reals) -> Reals:
+        """Return the bytes that some messages put on each link."""
+        is_link = routes.path != NO_LINK
+        of_hops = np.broadcast_to(np.asarray(sizes, np.float64)[:, None], is_link.shape)
+        return np.bincount(routes.path[is_link], of_hops[is_link], len(self.speeds))

@@ -1,0 +1,262 @@
+"""Reader for physical networks: a table of pairs, a graph file, or matrices of speeds and ping times with names."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fedsim.api.frozen import field_values
+from fedsim.errors import InputError, few
+from fedsim.formats.compressed import decompressed
+from fedsim.formats.text import ERRORS, decoded, rows
+from fedsim.topology.network import Network
+from fedsim.topology.readers import files, formats, matrices
+from fedsim.topology.readers.listed import LATENCIES, SPEEDS, ListedGraph, column_name, node_names, similar_names
+from fedsim.topology.search_path import find
+from fedsim.topology.sections import NetworkFiles
+from fedsim.topology.topology import as_number, largest_part
+
+Pair = tuple[str, str]
+EARTH_RADIUS = 6371.0  # km
+NOT_MEASURED = (*matrices.NO_LINK, *(error.lower() for error in ERRORS))
+
+
+class Quantity(NamedTuple):
+    """A property of links.
+
+    Attributes:
+        name: its name in messages.
+        units: the factor to bit/s or seconds, by the name of a column or key.
+    """
+
+    name: str
+    units: dict[str, float]
+
+    def checked(self, cell: Any, where: str) -> float:
+        """Return the number in a cell. Raise an InputError if no link can have this value."""
+        number = as_number(cell)
+        if math.isfinite(number) and (number > 0 or (number == 0 and self is LATENCY)):
+            return number
+        raise InputError(f"{where} is {cell!r}. Write a positive number without a unit, or leave the cell empty")
+
+
+SPEED = Quantity("speed", SPEEDS)
+LATENCY = Quantity("latency", LATENCIES)
+
+
+def read(keys: NetworkFiles, base: Path, at: str) -> Network:
+    """Read a network. `at` is the key of its section.
+
+    A link takes a value from the file, else from a matrix, else from a number. In each of them, a direction without a
+    value copies the other one. The sites have the order that the same file has as a topology.
+
+    Raises:
+        InputError: a file is wrong, a link has no speed or no latency, or the sites are not connected.
+    """
+    sources = _Sources(keys, base, at)
+    names = sources.sites()
+    number_of = {name: number for number, name in enumerate(names)}
+    pairs = sorted(sources.pairs(), key=lambda pair: (number_of[pair[0]], number_of[pair[1]]))
+    if not pairs:
+        raise InputError(f"{at}: got no links. Give a table of pairs as file, or a matrix as mbit or rtt_ms")
+    links = np.array([(number_of[sender], number_of[receiver]) for sender, receiver in pairs], np.int64)
+    is_connected = largest_part(len(names), links, directed=False)
+    if not is_connected.all():
+        outside = names[is_connected.argmin()]
+        inside = names[is_connected.argmax()]
+        raise InputError(f"{at}: there is no route from {outside} to {inside}. Add a link, or correct the names")
+    speed = np.array(sources.values(SPEED, pairs)) / 8
+    latency = np.array(sources.values(LATENCY, pairs))
+    notes = [f"{at}: {note}" for note in (*sources.notes, *similar_names(names))]
+    return Network(tuple(names), links, speed, latency, tuple(notes))
+
+
+class _Sources:
+    """The file, the matrices and the numbers of a section.
+
+    Attributes:
+        notes: remarks on input that has no effect.
+    """
+
+    def __init__(self, keys: NetworkFiles, base: Path, at: str) -> None:
+        self._keys = keys
+        self._at = at
+        self.notes: list[str] = []
+        self._graph = None
+        self._ends: list[Pair] = []
+        if keys.file is not None:
+            with _reading(f"{at}.file"):
+                self._graph = files.listed(_existing(keys.file, base))
+            names = self.sites()
+            self._ends = [(names[first], names[second]) for first, second in self._graph.edges]
+            self._note_unknown_columns(self._graph)
+        self._matrices: dict[str, matrices.TextMatrix] = {}
+        self._numbers: dict[str, float] = {}
+        for key in ("mbit", *LATENCIES):
+            value = field_values(keys)[key]
+            if isinstance(value, str):
+                with _reading(f"{at}.{key}"):
+                    self._matrices[key] = _matrix(_existing(value, base))
+            elif value is not None:
+                self._numbers[key] = value
+
+    def sites(self) -> list[str]:
+        """Return the names of the sites, in order."""
+        if self._graph is not None:
+            return [str(name) for name in node_names(self._graph)]
+        return list(dict.fromkeys(name for matrix in self._matrices.values() for name in matrix.names or ()))
+
+    def pairs(self) -> set[Pair]:
+        """Return the links in both directions: those of the file, or else the pairs that a matrix has measured."""
+        listed = self._ends
+        if self._graph is None:
+            listed = [pair for matrix in self._matrices.values() for pair, _ in _entries(matrix)]
+        apart = {pair for pair in listed if pair[0] != pair[1]}
+        return apart | {(receiver, sender) for sender, receiver in apart}
+
+    def values(self, quantity: Quantity, pairs: list[Pair]) -> list[float]:
+        """Return the value of each link, in bit/s or seconds."""
+        tables = [*self._columns(quantity), *self._measured(quantity)]
+        values = []
+        has_used_key = False
+        for pair in pairs:
+            directions = pair, (pair[1], pair[0])
+            known = [table[link] for table in tables for link in directions if link in table]
+            has_used_key |= not known
+            values.append(known[0] if known else self._default(quantity, pair))
+        unused = [key for key in self._numbers if key in quantity.units]
+        if quantity is LATENCY and self._keys.ms_per_km:
+            unused.append("ms_per_km")
+        if unused and not has_used_key:
+            self.notes.append(f"{unused[0]} has no effect, because every link has its own {quantity.name}")
+        return values
+
+    def _columns(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
+        """Yield the values of each column of the file that contains this quantity."""
+        if self._graph is None:
+            return
+        for name, unit in quantity.units.items():
+            column = column_name(self._graph, name)
+            if column is not None:
+                yield {pair: value * unit for pair, value in self._column(self._graph, column, quantity).items()}
+
+    def _column(self, graph: ListedGraph, column: str, quantity: Quantity) -> dict[Pair, float]:
+        """Return a column by pair. Repeated measurements give their median, and parallel links add their speeds."""
+        measurements = defaultdict[Pair, list[float]](list)
+        parallel = defaultdict[Pair, list[float]](list)
+        for place, (pair, cell) in enumerate(zip(self._ends, graph.attributes[column], strict=True)):
+            if pair[0] == pair[1] or str(cell).lower() in NOT_MEASURED:
+                continue
+            line = "" if graph.lines is None else f":{graph.lines[place]}"
+            where = f"{self._at}.file: {graph.file}{line}: {column} from {pair[0]} to {pair[1]}"
+            value = quantity.checked(cell, where)
+            if graph.directed is False or (graph.two_way is not None and graph.two_way[place]):
+                parallel[min(pair), max(pair)].append(value)
+            else:
+                measurements[pair].append(value)
+        merge = np.sum if quantity is SPEED else np.median
+        merged = {pair: float(merge(values)) for pair, values in parallel.items()}
+        return merged | {pair: float(np.median(values)) for pair, values in measurements.items()}
+
+    def _measured(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
+        """Yield the values of each matrix that contains this quantity."""
+        for key, matrix in self._matrices.items():
+            if key not in quantity.units:
+                continue
+            unknown = [name for name in matrix.names or () if name not in self.sites()]
+            if unknown:
+                self.notes.append(f"the matrix of {key} has sites that the file does not have: {few(unknown)}")
+            values = {}
+            for pair, cell in _entries(matrix):
+                where = f"{self._at}.{key}: the value from {pair[0]} to {pair[1]}"
+                values[pair] = quantity.checked(cell, where) * quantity.units[key]
+            yield values
+
+    def _default(self, quantity: Quantity, pair: Pair) -> float:
+        """Return the value of a link that no file contains."""
+        for key, number in self._numbers.items():
+            if key in quantity.units:
+                return number * quantity.units[key]
+        if quantity is LATENCY and self._keys.ms_per_km:
+            return self._kilometres(pair) * self._keys.ms_per_km / 1e3
+        key = next(iter(quantity.units))
+        raise InputError(
+            f"{self._at}.{key}: the link from {pair[0]} to {pair[1]} has no {quantity.name}. Add it to the file"
+            f" ({' or '.join(quantity.units)}), or give a number for such links"
+        )
+
+    def _kilometres(self, pair: Pair) -> float:
+        """Return the great-circle distance between two sites."""
+        ends = []
+        for site in pair:
+            coordinates = self._graph and self._graph.coordinates.get(self.sites().index(site))
+            if not coordinates or abs(coordinates[1]) > 90:
+                raise InputError(
+                    f"{self._at}.ms_per_km: site {site} has no valid coordinates. Give its node the attributes"
+                    " Longitude and Latitude in degrees, or its links a latency_ms"
+                )
+            ends.append(np.radians(coordinates))
+        longitude, latitude = ends[1] - ends[0]
+        haversine = np.sin(latitude / 2) ** 2 + np.cos(ends[0][1]) * np.cos(ends[1][1]) * np.sin(longitude / 2) ** 2
+        return float(2 * EARTH_RADIUS * np.arcsin(np.sqrt(min(haversine, 1.0))))
+
+    def _note_unknown_columns(self, graph: ListedGraph) -> None:
+        known = (*SPEEDS, *LATENCIES)
+        used = {column_name(graph, name) for name in known}
+        unknown = [name for name in graph.attributes if name and name not in used]
+        if unknown:
+            self.notes.append(f"fedsim does not use {few(unknown)} of {graph.file}. It reads {', '.join(known)}")
+
+
+@contextmanager
+def _reading(key: str) -> Iterator[None]:
+    """Let the errors of the readers for graph files name this key."""
+    try:
+        yield
+    except InputError as error:
+        reason = re.sub(r"^topology (?=')", "", str(error))
+        raise InputError(f"{key}: {reason}") from None
+
+
+def _existing(name: str, base: Path) -> Path:
+    place = find(name, base)
+    if place is None:
+        raise InputError(f"the file {name!r} does not exist. Give a path from the scenario's folder")
+    return place
+
+
+def _matrix(place: Path) -> matrices.TextMatrix:
+    """Read a table with the senders in the first column and the receivers in the first row."""
+    file, data = decompressed(place.name, place.read_bytes(), place.name)
+    if file.lower().endswith(".xlsx"):
+        table = formats.spreadsheet(file, data)
+    else:
+        table = rows(file, decoded(data, file), keep_empty=True)
+    cells = [row for _, row in table if any(row)]
+    matrix = matrices.find(file, cells, header=True, always=True)
+    if matrix is not None and matrix.names is not None:
+        # In an adjacency matrix, words such as "x" mean 1. Here, they mark pairs without a measurement.
+        words = matrices.WORDS.keys() - {name.lower() for name in matrix.names}
+        cells = [["" if cell.lower() in words else cell for cell in row] for row in cells]
+        matrix = matrices.find(file, cells, header=True, always=True)
+    if matrix is None or matrix.names is None:
+        raise InputError(
+            f"{file} is no square matrix of numbers with names. Name the sites in its first row and column, or give a"
+            " table of pairs as file"
+        )
+    return matrix
+
+
+def _entries(matrix: matrices.TextMatrix) -> Iterator[tuple[Pair, float]]:
+    """Yield the pairs of different sites that have a number."""
+    names = matrix.names or ()
+    for row, column in np.argwhere(np.isfinite(matrix.values)):
+        if row != column:
+            yield (names[row], names[column]), float(matrix.values[row, column])
