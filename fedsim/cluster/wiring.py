@@ -111,4 +111,4 @@ class Wiring:
         """Return the bytes that some messages put on each link."""
         is_link = routes.path != NO_LINK
         of_hops = np.broadcast_to(np.asarray(sizes, np.float64)[:, None], is_link.shape)
-        return np.bincount(routes.path[is_link], of_hops[is_link], len(self.speeds))
+        return np.bincount(routes.path[is_link], of_hops[is_link], len(self.speeds)).astype(np.float64)

@@ -256,7 +256,7 @@ def _matrix(place: Path) -> matrices.TextMatrix:
 
 def _entries(matrix: matrices.TextMatrix) -> Iterator[tuple[Pair, float]]:
     """Yield the pairs of different sites that have a number."""
-    names = matrix.names or ()
+    names = list(matrix.names or ())
     for row, column in np.argwhere(np.isfinite(matrix.values)):
         if row != column:
             yield (names[row], names[column]), float(matrix.values[row, column])
