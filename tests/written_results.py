@@ -3,6 +3,9 @@
 import json
 
 import fedsim
+from fedsim.columns import column_of
+from fedsim.results.comparison import conclusion as concluding
+from fedsim.results.comparison.question import Question
 from fedsim.results.folder import RunFolder
 from fedsim.results.recorder import Recorder
 
@@ -18,6 +21,11 @@ def run(folder, variant, seed, losses, bytes_each=10, status="finished", metric=
     recorder.close()
     files.write_scenario("name: made\n")
     files.write_run({"name": "made", "variant": variant, "seed": seed, "status": status, "base": ".", **facts})
+
+
+def conclusion(result, metric, cost, goal=None):
+    """Return the sentences about the final values of a metric."""
+    return concluding.conclusion(result, Question(metric, column_of(metric).higher_is_better, cost), goal)
 
 
 def study(folder, runs, **facts):

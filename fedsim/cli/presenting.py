@@ -173,6 +173,10 @@ def compare(
     else:
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
         text = to_json_text(frame) if as_json else written(frame, format)  # type: ignore[arg-type]
+    if format == "latex" and not as_json and frame.attrs.get("paper"):
+        # The table has no room for these.
+        for note in frame.attrs["notes"]:
+            print(f"note     {note}", file=sys.stderr)
     if is_aligned:
         from fedsim.cli.terminal import print_comparison
 

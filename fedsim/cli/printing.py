@@ -12,6 +12,8 @@ from fedsim.errors import InputError
 from fedsim.files import writing
 from fedsim.results.folder import to_json
 
+LABELS = {".tex": "table", ".html": "page"}
+
 
 def print_result(result: Any, as_json: bool, pictures: bool) -> None:
     """Print a result, and draw its figures if `pictures`. In a job, only rank 0 does this."""
@@ -25,6 +27,10 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
         from fedsim.results.plots import preview  # It imports matplotlib and pandas.
 
         files = preview(result)
+        if "baselines" in result.facts:
+            from fedsim.report.page import write
+
+            files.append(write(result.folder))
     is_terminal = sys.stdout.isatty()
     is_sweep = "sweep" in result.facts
     if is_sweep and not is_terminal:
@@ -38,11 +44,9 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
         from fedsim.cli import terminal
 
         (terminal.print_answer if is_sweep or len(result.runs) > 1 else terminal.print_last)(result)
-    notes = [note for run in result.runs for note in run.facts.get("notes", ())]
-    if "select" in result.facts:
-        from fedsim.results.comparison.choices import overlap_notes
+    from fedsim.results.comparison.choices import notes_of, overlap_notes
 
-        notes += overlap_notes(result)
+    notes = [*notes_of(result), *overlap_notes(result)]
     for note in dict.fromkeys(notes):
         print(f"note     {note}")
     from fedsim.privacy.statement import statement
@@ -51,8 +55,8 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
         print(line)
     print(f"results  {result.folder}")
     for file in files:
-        print(f"{'table   ' if file.suffix == '.tex' else 'figure  '} {file}")
-    if is_terminal:
+        print(f"{LABELS.get(file.suffix, 'figure'):<8} {file}")
+    if is_terminal and not any(file.suffix == ".html" for file in files):
         print(f"report   fedsim report {shlex.quote(str(result.folder))}")
 
 
@@ -64,7 +68,7 @@ def _print_comparison(result: Any, files: list[Path], is_terminal: bool) -> list
     """
     # These import pandas, which a single run does not need.
     from fedsim.results.compare import compare
-    from fedsim.results.comparison.choices import main_metric, scarce_cost
+    from fedsim.results.comparison.choices import question_of
     from fedsim.results.comparison.conclusion import conclusion
     from fedsim.results.comparison.tables import markdown, written
 
@@ -76,7 +80,7 @@ def _print_comparison(result: Any, files: list[Path], is_terminal: bool) -> list
                 files[-1].write_text(f"{written(frame, 'latex')}\n", encoding="utf-8")
         if not is_terminal:
             print(markdown(frame))
-            ending = conclusion(result, main_metric(result), scarce_cost(result))
+            ending = conclusion(result, question_of(result))
             print(f"\n{ending}" if ending else "")
     except InputError as error:
         print(error)

@@ -63,9 +63,9 @@ def cell_text(cell: Mapping[str, Any]) -> str:
 
 def print_answer(result: Result | StudyResult) -> None:
     """Print the selected cells, the final values with one cost, and the conclusion."""
-    from fedsim.results.answer import answer, texts
+    from fedsim.results.answer import answer
     from fedsim.results.comparison.curves import EDGE, outcomes, tie_note
-    from fedsim.results.comparison.tables import short
+    from fedsim.results.comparison.tables import short, texts
     from fedsim.results.result import StudyResult
 
     console = Console(highlight=False)
@@ -101,10 +101,10 @@ def print_last(result: Result) -> None:
 
 def print_comparison(frame: pd.DataFrame) -> None:
     """Print all columns of `compare`. A table that is wider than the terminal is split between its columns."""
-    from fedsim.results.comparison.tables import tables
+    from fedsim.results.comparison.tables import final_values, tables
 
     console = Console(highlight=False)
-    for section in tables(frame):
+    for section in (*final_values(frame), *tables(frame)):
         _say(console, [section.title or frame.attrs["question"]], "bold")
         rows = [[row[0], *(_apart(text) for text in row[1:])] for row in section.rows]
         heads = section.heads

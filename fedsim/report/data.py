@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -13,14 +13,17 @@ from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, COSTS, MAIN, column_of
 from fedsim.report.parts import text_of
-from fedsim.report.sweeps import label_of
-from fedsim.results.answer import Answer, View, texts
-from fedsim.results.comparison.curves import EDGE, Spread, band, broke_off, final_value, is_positive, observed, paid
-from fedsim.results.comparison.tuning import cell_value, question_of
+from fedsim.report.sweeps import cell_runs, label_of, method_of
+from fedsim.results.answer import Answer, View
+from fedsim.results.comparison.choices import own_variants
+from fedsim.results.comparison.curves import EDGE, Spread, band, broke_off, final_value, is_positive, observed
+from fedsim.results.comparison.question import Question
+from fedsim.results.comparison.tables import texts
+from fedsim.results.comparison.tuning import cell_value
 from fedsim.results.figures.panel import is_spread_out, limits, visible_part
 from fedsim.results.folder import CLIENTS
 from fedsim.results.frames import read_frames
-from fedsim.results.result import Result, StudyResult
+from fedsim.results.result import ENDED, Result, StudyResult
 
 POINTS = 200  # largest number of points of a curve
 ALL_POINTS = 20_000  # the same for one curve of every variant together
@@ -65,25 +68,18 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
     costs = [*dict.fromkeys([said.cost, *moving])] if runs else []
     columns = {name: _column([run for run in runs if run.has(name)], name) for name in (*metrics, *costs)}
     names = [name for view in said.views for name in view.lines]
-    # Few methods keep the colours that they have in figures, which follow the order of the scenario.
-    places = {id(run): k for k, run in enumerate(said.result.runs)}
-    first = {name: places[id(own[0])] for view in reversed(said.views) for name, own in view.lines.items()}
-    if len(first) <= COLOURED:
-        order = sorted(first, key=first.__getitem__)
-    else:
-        order = [*dict.fromkeys(names)]
-    looks = {name.removesuffix(EDGE): k for k, name in enumerate(order)}
+    looks = _looks(said)
     points = max(20, min(POINTS, ALL_POINTS // max(len(names), 1)))
     views = []
     graphs = GRAPHS
     for view in said.views:
         variants = []
         for k, (name, own) in enumerate(view.lines.items()):
-            if k < DETAILED:
+            if k < DETAILED or looks[_look_key(name, own)] < COLOURED:
                 shown = (metrics, costs)
             else:
                 shown = (metrics[:1], costs[:1])
-            variant = {"name": name, "look": looks[name.removesuffix(EDGE)], **_numbers(said, view, own, *shown)}
+            variant = {"name": name, "look": looks[_look_key(name, own)], **_numbers(said, view, own, *shown)}
             variant["curves"] = {m: dict(_curves(own, m, shown[1], columns[m]["log"], points, pool)) for m in shown[0]}
             variant["clients"] = _clients(own, pool) if k < COLOURED else None
             if graphs and k < max(3, GRAPHS // len(said.views) // 2):
@@ -93,8 +89,28 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
             graphs -= bool(variant["graph"])
             variants.append(variant)
         views.append({"title": view.title, "level": view.level, "variants": variants})
-    data = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
-    return {**data, "tuning": swept and _tuning(swept, select, said.metric, looks), "pool": pool.lists}
+    data: dict[str, Any] = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
+    if said.question.budget is not None:
+        data["budget"] = {"cost": said.cost, "amount": said.question.budget}
+    return {**data, "tuning": swept and _tuning(swept, select, said.question, looks), "pool": pool.lists}
+
+
+def _look_key(name: str, runs: Sequence[Result]) -> str:
+    """Return the name under which a line has its colour. The cells of a tuning have that of their method."""
+    return method_of(runs[0]) if runs[0].facts.get("is_tuning") else name.removesuffix(EDGE)
+
+
+def _looks(said: Answer) -> dict[str, int]:
+    """Return the number of each method's colour. Of many methods, the user's own and the best ones get colours."""
+    lines = [(_look_key(name, runs), runs[0]) for view in said.views for name, runs in view.lines.items()]
+    own = own_variants(said.result)[: COLOURED // 2]
+    if len(dict(lines)) <= COLOURED:
+        # Few methods keep the colours that they have in figures, which follow the order of the scenario.
+        places = {id(run): k for k, run in enumerate(said.result.runs)}
+        lines.sort(key=lambda line: places[id(line[1])])
+    else:
+        lines.sort(key=lambda line: line[1].variant not in own)
+    return {name: k for k, name in enumerate(dict(lines))}
 
 
 def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
@@ -120,11 +136,13 @@ def _numbers(said: Answer, view: View, runs: Sequence[Result], metrics: list[str
     def cell(spread: Spread) -> list[Any]:
         return [None if isinstance(spread, str) or not math.isfinite(spread[1]) else spread[1], *texts(spread)]
 
+    question = said.question
+    cells = {"final": {name: cell(final_value(runs, name)) for name in (*metrics, *costs)}, "toLevel": {}}
     if view.level is not None:
-        to_level = {c: cell(paid(runs, c, said.metric, view.level)) for c in costs}
-    else:
-        to_level = {}
-    return {"final": {name: cell(final_value(runs, name)) for name in (*metrics, *costs)}, "toLevel": to_level}
+        cells["toLevel"] = {c: cell(replace(question, cost=c, target=view.level).spread(runs)) for c in costs}
+    if question.budget is not None:
+        cells["atBudget"] = {name: cell(replace(question, metric=name).spread(runs)) for name in metrics}
+    return cells
 
 
 def _curves(
@@ -188,32 +206,28 @@ def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
     return {**names, "metrics": metrics, "seed": run.seed, "count": len(run.clients)}
 
 
-def _tuning(swept: StudyResult, select: dict[str, Any], metric: str, looks: dict[str, int]) -> dict[str, Any] | None:
+def _tuning(
+    swept: StudyResult, select: dict[str, Any], asked: Question, looks: dict[str, int]
+) -> dict[str, Any] | None:
     """Return every cell that has a result, with its median over the seeds."""
-    question = question_of(select, metric)
-    label = label_of(select, metric)
-    groups: dict[tuple[str, str], list[Result]] = {}
-    for run in swept.runs:
-        if run.facts.get("cell"):
-            groups.setdefault((run.facts.get("of") or "", repr(run.facts["cell"])), []).append(run)
-    chosen = [(choice["variant"], choice["cell"]) for choice in select.get("choices", ())]
-    methods = [*dict.fromkeys(variant for variant, _ in groups)]
+    question = Question.stored(select) if select else Question(asked.metric, asked.highest)
+    chosen = [(choice["variant"], choice.get("tuned", choice["cell"])) for choice in select.get("choices", ())]
+    variants = cell_runs(swept)
     cells = []
-    counts = dict.fromkeys(methods, 0)
-    for (variant, _), runs in groups.items():
-        counts[variant] += 1
-        if all(run.status in ("finished", "failed", "pruned") for run in runs):
-            cell = runs[0].facts["cell"]
-            name = variant or runs[0].facts["name"]
+    for place, (variant, groups) in enumerate(variants.items()):
+        for trial, runs in enumerate(groups, 1):
+            cell = runs[0].facts.get("cell")
+            if not cell or not all(run.status in ENDED for run in runs):
+                continue
             cells.append({
-                "variant": name,
-                "look": looks.get(runs[0].facts.get("reported_as", {}).get("method", name), methods.index(variant)),
+                "variant": variant,
+                "look": looks.get(method_of(runs[0]), place),
                 "view": runs[0].facts.get("reported_as", {}).get("value", ""),
                 "values": {key: v if type(v) in (int, float) else text_of(v) for key, v in cell.items()},
-                "trial": counts[variant],
+                "trial": trial,
                 "value": cell_value(question, runs),
                 "pruned": any(run.status == "pruned" for run in runs),
-                "selected": (name, cell) in chosen,
+                "selected": (variant, cell) in chosen,
             })  # fmt: skip
-    facts = {"label": label, "higher": question.highest and not question.goal, "isSearch": bool(select.get("trials"))}
+    facts = {"label": label_of(question), "higher": question.sign < 0, "isSearch": bool(select.get("trials"))}
     return {**facts, "cells": cells} if cells else None

@@ -194,11 +194,15 @@ function drawCurves() {
   const start = (line) => (data.columns[metric].higher && line.y.length > 5 && line.y[0] < line.y[1] ? 1 : 0);
   const values = all.flatMap((line) => [line.y, line.low ?? [], line.high ?? []].flatMap((y) => y.slice(start(line))));
   const y = axisOf(label(metric), values, scale.includes("y"), data.columns[metric].limits);
-  const bands = lines.map((line) => ({
-    ...line,
-    x: [...line.x, ...[...line.x].reverse()].map((value) => Math.max(value, x.range[0])),
-    y: [...line.low, ...[...line.high].reverse()].map((value) => Math.max(value, y.range[0])),
-  }));
+  const bands = lines.map((line) => {
+    // A logarithmic axis has no place for the cost 0.
+    const shown = (values) => values.filter((_, k) => x.type !== "log" || line.x[k] > 0);
+    return {
+      ...line,
+      x: [...shown(line.x), ...shown(line.x).reverse()],
+      y: [...shown(line.low), ...shown(line.high).reverse()].map((value) => Math.max(value, y.range[0])),
+    };
+  });
   const point = (line, k, size) => {
     const tip = `${line.name}: ${number(line.y[k])} at ${number(line.x[k])}`;
     return { x: line.x[k], y: line.y[k], colour: line.colour, fill: line.colour, marker: line.marker, size, tip };
@@ -210,6 +214,7 @@ function drawCurves() {
   });
   const level =
     metric === data.metrics[0] && view().level !== null ? [{ x: x.range, y: [view().level, view().level] }] : [];
+  if (data.budget?.cost === cost) level.push({ x: [data.budget.amount, data.budget.amount], y: y.range });
   $("curves").ariaLabel = `${label(metric)} against ${label(cost)}. The table next to it has the final values.`;
   plot("curves", x, y, [
     ["multi_line", others, { line_color: GREY, line_alpha: 0.45 }],
@@ -229,6 +234,8 @@ function drawCurves() {
 function drawTable() {
   const [metric, cost, { level, variants }] = [$("metric").value, $("cost").value, view()];
   const final = (name, title) => ({ title, sign: data.columns[name].higher ? -1 : 1, of: (one) => one.final[name] });
+  const asked = (name, title) => ({ ...final(name, title), of: (one) => (one.atBudget ?? one.final)[name] });
+  const when = data.budget && ` at ${number(data.budget.amount)} ${label(data.budget.cost)}`;
   const extra = [
     [`${metric}.worst`, "worst tenth"],
     ["epsilon", "ε"],
@@ -241,8 +248,8 @@ function drawTable() {
   const hasLevel = level !== null && metric === data.metrics[0];
   const columns = [
     { title: "variant", sign: 1, of: (one) => [one.name] },
-    final(metric, `final ${label(metric)}`),
-    ...extra.map(([name, title]) => final(name, title)),
+    asked(metric, when ? label(metric) + when : `final ${label(metric)}`),
+    ...extra.map(([name, title]) => asked(name, title)),
     hasLevel ? toLevel : final(cost, `${label(cost)} in total`),
   ];
   const sorting = columns[state.sorting?.place] ? state.sorting : { place: hasLevel ? columns.length - 1 : 1, turn: 1 };

@@ -19,8 +19,9 @@ from fedsim.errors import InputError
 from fedsim.files import writing
 from fedsim.report import comparison, pictures, reproduce, runs, sources, sweeps
 from fedsim.report.data import page_data
-from fedsim.results.answer import Answer, answer, texts
-from fedsim.results.comparison.curves import edge_notes, final_value, outcomes
+from fedsim.results.answer import Answer, answer
+from fedsim.results.comparison.curves import final_value, outcomes
+from fedsim.results.comparison.tables import texts
 from fedsim.results.folder import write_whole
 from fedsim.results.ownership import refuse_traps
 from fedsim.results.result import ENDED, Result, StudyResult, load, with_runs
@@ -104,8 +105,13 @@ def live_data(said: Answer, details: str) -> dict[str, Any]:
     has_ended = bool(result.runs) and all(run.status in ENDED for run in everything)
     standing = _standing(result)
     fine = runs.standing(result.runs)[1]
-    # Until the first reported run has started, the tuning runs are shown.
-    shown = answer(tuning) if tuning and not said.views else said
+    shown = said
+    notes = [*said.notes[:1], *said.caveats]
+    if tuning and not said.views and "select" in result.facts:
+        shown = answer(sweeps.best_so_far(tuning, result.facts["select"]))
+        seeds = ", ".join(map(str, result.facts["select"]["seeds"]))
+        notes = [f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."]
+    notes += result.facts.get("notes", []) if isinstance(result, StudyResult) else []
     swept = _swept(result)
     data = page_data(shown, swept, result.facts.get("select") or {})
     if len(everything) != 1:
@@ -116,7 +122,7 @@ def live_data(said: Answer, details: str) -> dict[str, Any]:
     broken = runs.not_finished([run for run in result.runs if run.status not in ("waiting", "running")])
     parts = {
         "top": fragments.top(name, status, fine, headlines, _claim(result), "" if has_ended else standing),
-        "notes": fragments.notes([*shown.notes[:1], *edge_notes(result)]),
+        "notes": fragments.notes(notes),
         "warnings": fragments.warnings(broken, *sources.privacy(result)),
         "choices": fragments.choices(*sweeps.choices(result)) if swept and isinstance(result, StudyResult) else "",
         "rest": details,
@@ -131,12 +137,11 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
         verdict = view.verdict
         (name, own) = next(iter(view.lines.items()))
         if verdict:
-            first = verdict.final + verdict.left_out
-            second = verdict.costs.replace(" <= ", " ≤ ").replace(" >= ", " ≥ ")
+            first, second = (
+                text.replace(" <= ", " ≤ ").replace(" >= ", " ≥ ") for text in (verdict.answer, verdict.costs)
+            )
             if second and (verdict.is_tie or "seconds" in said.cost):
                 first, second = (second, first)
-            else:
-                first, second = (first, second)
             lines.append((view.title, f"{first}.", second and f"{second}."))
         elif has_ended and isinstance(final := final_value(own, said.metric), tuple):
             spent = f"{texts(final_value(own, said.cost))[0]} {column_of(said.cost).label}"
@@ -165,11 +170,12 @@ def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
     graphs, no_graphs = pictures.topologies(first) if with_figures else ([], [])
     return {
         "sentence": _standing(result),
-        "figures": with_figures and pictures.families(result, said.metric),
+        "figures": with_figures and pictures.families(result),
         "compared": compared,
         "compared_notes": why_not,
         "costs": runs.costs(result),
         "axes": swept and sweeps.axes(swept),
+        "left_out": sweeps.left_out(result),
         "unfinished_cells": tuning and runs.not_finished(tuning.runs, "Tuning runs that did not finish"),
         "settings": runs.settings(first),
         "graphs": graphs,
@@ -188,6 +194,8 @@ def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
 
 def _standing(result: Result | StudyResult) -> str:
     tuning = result.tuning
+    if tuning and not result.runs:
+        return f"The tuning has had {len(tuning.runs)} runs so far: {outcomes(tuning.runs)}."
     return runs.standing(result.runs)[0] + (f" Tuning: {runs.standing(tuning.runs)[0]}" if tuning else "")
 
 

@@ -32,7 +32,7 @@ def embedded(draw: Callable[[Path], object], alt: str, caption: str, wide: bool 
     return Picture(f"data:image/svg+xml;base64,{base64.b64encode(text.encode()).decode()}", alt, caption, wide)
 
 
-def families(result: Result | StudyResult, metric: str) -> list[Picture]:
+def families(result: Result | StudyResult) -> list[Picture]:
     """Return figures of the loads and biases of experts, if they were recorded."""
     runs = [run for run in result.runs if run.observations > 1]
     names = [name for name in FAMILIES if runs and runs[0].has(f"{name}.0")]
@@ -41,7 +41,7 @@ def families(result: Result | StudyResult, metric: str) -> list[Picture]:
     from fedsim.results.figures import experts
     from fedsim.results.plots import best_of
 
-    shown = best_of(Subset(result.folder, tuple(runs), result), metric)
+    shown = best_of(Subset(result.folder, tuple(runs), result))
     pictures = []
     for name in [name for name in names if experts.draws(shown, name)]:
         alt = f"{name} of every expert over the rounds, one panel per variant."

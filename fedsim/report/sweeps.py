@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.columns import column_of, recorded_as
+from fedsim.columns import column_of
 from fedsim.report.parts import Table, text_of
 from fedsim.results.comparison.curves import EDGE, edge_notes, outcomes, tie_note
-from fedsim.results.result import StudyResult
+from fedsim.results.comparison.question import Question
+from fedsim.results.result import Result, StudyResult, Subset
 
 
 def axes(study: StudyResult) -> Table | None:
@@ -32,15 +33,16 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
         return None, []
     picked = select.get("choices", [])
     seeds = ", ".join(map(str, select["seeds"]))
-    way = f"the {select['best']} {select['metric']} {_when(select['at'])}"
-    if select.get("to"):
-        way = f"the fewest {select['cost']} to {select['to']}"
+    question = Question.stored(select)
+    way = f"the {'highest' if question.sign < 0 else 'lowest'} {label_of(question)}"
     lines = [
         f"For each variant, the cell with {way} (median over seeds) was selected. Only the tuning seeds {seeds} were"
         " used; the results above come from other seeds."
     ]
     counts = {choice["cells"] for choice in picked}
-    if len(counts) > 1 or select.get("unequal"):
+    if study.facts.get("sweep", {}).get("open"):
+        lines.append(f"Every search had at most {select['trials']} cells, and ended earlier if it had converged.")
+    elif len(counts) > 1 or select.get("unequal"):
         lines.append(f"Variants had different numbers of cells. Reason: {select.get('unequal') or 'not given'}")
     lines += [*edge_notes(study), *(line for c in picked if (line := tie_note(c)))]
     if not picked:
@@ -60,14 +62,47 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
     return Table("Selected cells", columns, rows), lines
 
 
-def _when(at: Any) -> str:
-    if at == "end":
-        return "at the end"
-    return " and ".join(f"at {text_of(amount)} {cost}" for cost, amount in at.items())
+def left_out(result: Result | StudyResult) -> Table | None:
+    """Return a table of the methods that are not among the baselines, with the reasons."""
+    rows = [list(row) for row in result.facts.get("baselines", {}).get("left_out", {}).items()]
+    return Table("Methods that do not apply", ["method", "reason"], rows, prose=True) if rows else None
 
 
-def label_of(select: dict[str, Any], metric: str) -> str:
+def label_of(question: Question) -> str:
     """Return the value by which cells are compared, in words."""
-    if select.get("to"):
-        return f"{column_of(recorded_as(select['cost'])).label} to {select['to'].replace('=', ' = ')}"
-    return f"{column_of(select.get('metric', metric)).label} {_when(select.get('at', 'end'))}"
+    cost = column_of(question.cost).label
+    if question.target is not None:
+        return f"{cost} to {question.metric} = {question.target:g}"
+    when = "the end" if question.budget is None else f"{text_of(question.budget)} {cost}"
+    return f"{column_of(question.metric).label} at {when}"
+
+
+def method_of(run: Result) -> str:
+    """Return the name of the method to which a run of a sweep belongs, without its cell and its panel."""
+    facts = run.facts
+    if "reported_as" in facts:
+        return facts["reported_as"]["method"]
+    return _variant_of(run)
+
+
+def _variant_of(run: Result) -> str:
+    return (run.facts.get("of") or run.facts["name"]) if run.facts.get("cell") else run.variant
+
+
+def cell_runs(swept: StudyResult) -> dict[str, list[list[Result]]]:
+    """Return the runs of each cell, by variant."""
+    variants: dict[str, dict[str, list[Result]]] = {}
+    for run in swept.runs:
+        variants.setdefault(_variant_of(run), {}).setdefault(repr(run.facts.get("cell")), []).append(run)
+    return {variant: [*cells.values()] for variant, cells in variants.items()}
+
+
+def best_so_far(tuning: StudyResult, select: dict[str, Any]) -> StudyResult:
+    """Return the runs of each variant's best cell in a tuning. Cells that still run only count if none has ended."""
+    question = Question.stored(select)
+    best = []
+    for cells in cell_runs(tuning).values():
+        ended = [runs for runs in cells if all(run.status == "finished" for run in runs)]
+        lines = {str(k): runs for k, runs in enumerate(ended or cells[:1])}
+        best += lines[question.ranking(lines)[0]]
+    return Subset(tuning.folder, tuple(best), tuning)

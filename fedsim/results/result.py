@@ -138,7 +138,9 @@ class Result(_Folder):
         status = self.facts["status"]
         is_here = status == "running" and self.facts.get("machine", {}).get("host") == platform.node()
         if is_here and abandoned(self.folder):
-            return "interrupted"
+            # The run may also have ended since its facts were read.
+            latest = RunFolder(self.folder).read_run()["status"]
+            return "interrupted" if latest == "running" else status
         return status
 
     @property

@@ -93,12 +93,16 @@ def instead_of_mixing(cls: type[Algorithm]) -> str | None:
     """Return the reason why a synchronous method needs no mixing matrix, or None if it may need one."""
     if "laplacian" in cls.needs:
         return "uses the graph's Laplacian"
-    ours = cls.__module__.startswith("fedsim.")  # Custom methods may lack traits.
-    selects_clients = issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort
-    at_server = selects_clients or (ours and cls.traits is None)
-    if not at_server:
+    if not needs_server(cls):
         return None
     return "communicates with a server or with all nodes, not with neighbours"
+
+
+def needs_server(cls: type[Algorithm]) -> bool:
+    """Return whether a method communicates with a server or with all nodes, and not with neighbours."""
+    ours = cls.__module__.startswith("fedsim.")  # Custom methods may lack traits.
+    selects_clients = issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort
+    return selects_clients or (ours and cls.traits is None)
 
 
 def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObjects) -> type[Algorithm] | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, is_dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -120,6 +120,16 @@ def content_of(value: Any) -> Any:
     if not isinstance(value, Mapping):
         return value
     return {key: content_of(inner) for key, inner in value.items()}
+
+
+def plain_section(value: Any) -> Any:
+    """Return the section that describes a component, with its kind and the keys that differ from their defaults."""
+    if not is_dataclass(value):
+        return value
+    values = {one: getattr(value, one.name) for one in fields(value) if one.init}
+    keys = {one.name: plain_section(own) for one, own in values.items() if own != one.default}
+    kind = getattr(value, "kind", None)
+    return {"kind": kind, **keys} if kind else keys
 
 
 def _values(section: Mapping[str, Any]) -> dict[str, Any]:

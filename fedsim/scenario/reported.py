@@ -10,6 +10,7 @@ import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
@@ -19,7 +20,8 @@ from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.selection import MOST_RUNS
 from fedsim.scenario.validate import Origin, ValidationErrors
 
-NOT_REPORTED = ("name", "claim", "seed", "seeds", "data_seed", "variants", "sweep", "report", "select", "short")
+NO_AXES = ("name", "claim", "seed", "seeds", "variants", "baselines", "sweep", "report", "select", "short")
+NOT_REPORTED = (*NO_AXES, "data_seed")
 
 
 @dataclass(frozen=True)
@@ -33,6 +35,8 @@ class Part:
         method: its name in the file, if there is a reported axis.
         value: the reported value as text, which is the title of panels and columns.
         reported: the reported keys with their values.
+        baseline: its name in `baselines`, if it is one.
+        warnings: sentences about settings that it has lost.
     """
 
     variant: str | None
@@ -41,6 +45,8 @@ class Part:
     method: str | None = None
     value: str = ""
     reported: Mapping[str, Any] = field(default_factory=dict)
+    baseline: str = ""
+    warnings: tuple[str, ...] = ()
 
 
 def reported_keys(parts: Sequence[Part]) -> str:
@@ -51,7 +57,7 @@ def reported_keys(parts: Sequence[Part]) -> str:
     return ",".join(map(str, section))
 
 
-def for_each_value(parts: Sequence[Part], errors: ValidationErrors) -> list[Part]:
+def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) -> list[Part]:
     """Return every variant once for each value of `report`, and add errors of the section to `errors`."""
     section = parts[0].merged.get("report")
     if any(part.merged.get("report") != section for part in parts):
@@ -60,7 +66,7 @@ def for_each_value(parts: Sequence[Part], errors: ValidationErrors) -> list[Part
     with errors.at("report"):
         axes = _axes(section, len(parts)) if section else {}
         if axes and _fits(parts, [*axes], errors):
-            return [one for part in parts for one in _each(part, axes, replace(errors, origin=part.origin))]
+            return [one for part in parts for one in _each(part, axes, replace(errors, origin=part.origin), base)]
     return list(parts)
 
 
@@ -74,15 +80,15 @@ def _axes(section: Any, variants: int) -> dict[str, dict[str, Any]]:
     return axes
 
 
-def _each(part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors) -> Iterator[Part]:
+def _each(part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path) -> Iterator[Part]:
     shown = [len(values) > 1 or all(len(own) == 1 for own in axes.values()) for values in axes.values()]
     for labels in itertools.product(*axes.values()):
         merged = dict(part.merged)
         changes = {key: values[label] for (key, values), label in zip(axes.items(), labels, strict=True)}
-        seen = apply(merged, changes, ("report",), errors)
+        seen = apply(merged, changes, ("report",), errors, base)
         title = ", ".join(itertools.compress(labels, shown))
         name = f"{part.variant}, {title}" if part.variant else title
-        yield Part(name, merged, seen.origin, part.variant, title, changes)
+        yield Part(name, merged, seen.origin, part.variant, title, changes, part.baseline, part.warnings)
 
 
 def _fits(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors) -> bool:

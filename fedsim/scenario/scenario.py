@@ -59,7 +59,7 @@ class Scenario:
         named_files: the files that the sections refer to.
         origin: position of each key in the scenario.
         weights: default weights of the nodes in the objective.
-        dropped: keys of the algorithm in the file that were removed because an override changed its kind.
+        warnings: sentences about settings that the run has lost, or that other variants have changed.
         reported_as: if the study has a reported axis, the method and the title of its value.
         started_as: the digest with which an earlier version started this run. Later versions may add defaults.
     """
@@ -82,7 +82,7 @@ class Scenario:
     named_files: tuple[str, ...] = ()
     origin: Origin = field(default_factory=Origin)
     weights: str = "uniform"
-    dropped: Mapping[str, Any] = field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
     reported_as: Mapping[str, str] = field(default_factory=dict)
     tuned_on: str = ""
     score_functions: Mapping[str, Any] = field(default_factory=dict)
@@ -136,14 +136,14 @@ class Scenario:
             objects = {"objects": list(self.objects), "weights": self.weights}
         else:
             objects = {}
-        dropped = {"dropped": dict(self.dropped)} if self.dropped else {}
+        warnings = {"warnings": list(self.warnings)} if self.warnings else {}
         if self.reported_as:
             reported = {"reported_as": dict(self.reported_as)}
         else:
             reported = {}
         cell |= {"is_tuning": True} if self.is_tuning else {}
         own |= {"tuned_on": self.tuned_on} if self.tuned_on else {}
-        return {**own, **cell, **objects, **dropped, **reported}
+        return {**own, **cell, **objects, **warnings, **reported}
 
     def marks(self) -> dict[str, Any]:
         """Return what must not change before a run is resumed: hashes of files, the digest, and recorded metrics."""

@@ -17,6 +17,7 @@ from fedsim.components import registry
 from fedsim.components.factory import adapter, keys_of
 from fedsim.problems.parameters import NO_ARGUMENTS
 from fedsim.scenario import apps
+from fedsim.scenario.baselines import known_baselines
 from fedsim.scenario.grid import RANGES
 from fedsim.scenario.overrides import KEYS, OF_STUDY
 from fedsim.scenario.sections import PLAIN
@@ -55,10 +56,16 @@ def schema() -> dict[str, Any]:
             "description": "sets of dotted overrides, by name",
             "additionalProperties": {**_overrides(), "type": ["object", "null"]},
         },
+        "baselines": {
+            "anyOf": [{"const": "all"}, {"type": "array", "items": {"enum": known_baselines()}}],
+            "description": "methods that are tuned next to yours, with the same effort",
+        },
         "sweep": {
             "type": "object",
             "description": "dotted keys and their values: every variant is run for every point of the grid",
-            "additionalProperties": {"anyOf": [{"type": "array", "minItems": 1}, _log_range(), _search_range()]},
+            "additionalProperties": {
+                "anyOf": [{"type": "array", "minItems": 1}, _log_range(), _search_range(), _around()]
+            },
         },
         "report": {
             "type": "object",
@@ -87,7 +94,7 @@ def schema() -> dict[str, Any]:
         "required": ["topology", "problem"],
         # A Flower app is also the algorithm.
         "if": {"properties": {"problem": {"properties": {"kind": {"const": apps.KIND}}}}},
-        "else": {"required": ["algorithm", "schedule"]},
+        "else": {"required": ["schedule"], "anyOf": [{"required": ["algorithm"]}, {"required": ["baselines"]}]},
         "additionalProperties": False,
         "$defs": definitions,
     }
@@ -112,6 +119,17 @@ def _search_range() -> dict[str, Any]:
         "properties": dict.fromkeys(RANGES, ends),
         "minProperties": 1,
         "maxProperties": 1,
+        "additionalProperties": False,
+    }
+
+
+def _around() -> dict[str, Any]:
+    numbers = {name: {"type": "number"} for name in ("around", "low", "high", "neutral")}
+    return {
+        "type": "object",
+        "description": "first value of an open search, and the limits of valid values",
+        "properties": {**numbers, "momentum": {"type": "boolean"}},
+        "required": ["around"],
         "additionalProperties": False,
     }
 

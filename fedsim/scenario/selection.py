@@ -20,6 +20,7 @@ MOST_RUNS = 100_000
 _TOTALS = tuple(dict.fromkeys((*CLOCKS, *(name for name, c in CONDITIONS.items() if c.kind != "metric"))))
 COSTS_OF_SELECTION = (*_TOTALS, *(f"{count}_per_node" for count in COUNTS))
 KNOWN_COSTS = f"{', '.join(_TOTALS)}, or a count per node, such as communications_per_node"
+TRIALS = 64  # cells of each variant in an open search, by default
 OF_SEARCH = ("trials", "generation", "sampler", "halving", "search_seed")
 
 
@@ -40,7 +41,8 @@ class Select:
             number, fedsim uses the seeds after those.
         unequal: the reason why variants have different numbers of cells. It appears in the report.
         trials: the number of cells that a search tries for each variant. Optuna proposes them from the ranges and lists
-            in `sweep`. By default, there is no search, and fedsim tries all cells of the grid.
+            in `sweep`. By default, there is no search, and fedsim tries all cells of the grid. With `baselines` or an
+            axis `around`, it is the most that the open search tries, by default 64.
         generation: the number of cells that a search proposes together. Their runs are independent of each other.
         sampler: `tpe` proposes cells near the best ones so far, after a first generation of evenly spread cells.
             `sobol` spreads all cells evenly.
@@ -48,7 +50,7 @@ class Select:
         search_seed: seed of the sampler. It is the same for all variants.
     """
 
-    seeds: Count | list[NonNegativeInt]
+    seeds: Count | list[NonNegativeInt] = 1
     metric: str | None = None
     to: str | dict[str, float] | None = None
     cost: str | None = None
@@ -103,6 +105,14 @@ class Select:
     def budgets(self) -> list[tuple[str, float]]:
         """The costs and amounts of `halving`."""
         return [(cost, amount) for cost, amounts in (self.halving or {}).items() for amount in amounts]
+
+    @property
+    def question(self) -> dict[str, Any]:
+        """The question as plain data for `study.json`, with all defaults."""
+        facts = {"metric": self.judged, "best": "highest" if self.highest else "lowest", "at": self.at}
+        if self.goal is None:
+            return facts
+        return facts | {"to": "{}={:.12g}".format(*self.goal), "cost": self.cost}
 
     def cells_of(self, axes: Axes) -> int:
         """Return the number of cells that are tried on these axes. A search tries no cell twice."""

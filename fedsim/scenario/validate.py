@@ -9,12 +9,15 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from fedsim.algorithms.spaces import space_of, step_key
+from fedsim.api.search import Around, Scales
 from fedsim.cluster.files import cluster_of
 from fedsim.cluster.sections import Cluster
-from fedsim.columns import CONDITIONS
+from fedsim.columns import CONDITIONS, score_in
 from fedsim.components.factory import MISSING, build, make
 from fedsim.components.parse import Lines
-from fedsim.errors import InputError, did_you_mean, printable, quoted
+from fedsim.errors import InputError, did_you_mean, printable, quoted, refusal
+from fedsim.scenario.learning_rate import class_of
 from fedsim.topology.build import check as check_topology
 from fedsim.topology.sections import Mixing, Rates
 
@@ -32,12 +35,13 @@ class Origin:
     """The position of each key: its line in the file, or the variant, `short` block or override that changed it.
 
     `changed` maps the path of a key to the part that set it, such as `("variants", "fast")` or `("override",)`, and to
-    its path in that part.
+    its path in that part. `dropped` maps the path of a section with a new kind to the keys that it had before.
     """
 
     file: str = "scenario"
     lines: Lines = field(default_factory=Lines)
     changed: Mapping[Path_, tuple[Path_, Path_]] = field(default_factory=dict)
+    dropped: Mapping[Path_, Mapping[str, Any]] = field(default_factory=dict)
 
     def of(self, path: Sequence[str]) -> tuple[str, str]:
         """Return the position of a key as FILE:LINE, and its name at this position."""
@@ -109,7 +113,7 @@ class ValidationErrors:
 
     def add(self, path: Sequence[str], message: str, line: int | None = None) -> None:
         place, key = self.origin.of(path)
-        if message == MISSING and self.origin.has_new_kind(path[:-1]):
+        if message.startswith(MISSING) and path[-1] != "kind" and self.origin.has_new_kind(path[:-1]):
             message += ". A new kind removes the other keys of its section, so give this key again"
         if path[-1:] == ("kind",) and message.startswith(MISSING) and self.origin.is_replaced(path[:-1]):
             section = ".".join(path[:-1])
@@ -198,7 +202,7 @@ def check_named(section: str, values: Mapping[str, Any], base: Path, errors: Val
     """Return the object of a section for a component, graph, rates or weights, or None if the section has errors."""
     with errors.collecting():
         if section == "algorithm":
-            return build("algorithm", values, base)
+            return _algorithm(values, base)
         if section == "problem":
             from fedsim.problems.build import checked
 
@@ -207,6 +211,29 @@ def check_named(section: str, values: Mapping[str, Any], base: Path, errors: Val
             return check_topology(values)
         return make(GRAPH_SECTIONS[section], values, at=(section,))
     return None
+
+
+def _algorithm(values: Mapping[str, Any], base: Path) -> Any:
+    """Build an algorithm. The error about a missing key suggests a value, if the method's search begins with one."""
+    try:
+        return build("algorithm", values, base)
+    except InputError as error:
+        cls = class_of(values, base)
+        if cls is None or not any(text == MISSING for _, text in error.mistakes):
+            raise
+        mistakes = [(path, text + _suggestion(cls, path[1:]) * (text == MISSING)) for path, text in error.mistakes]
+        raise refusal(mistakes) from None
+
+
+def _suggestion(cls: type, path: Path_) -> str:
+    key = ".".join(path)
+    tuned = "or let fedsim tune it with `baselines: []` and `select`"
+    if f"{step_key(cls)}.".startswith(f"{key}."):
+        return f". Set a step size such as lr: 0.1, {tuned}"
+    axis = space_of(cls, Scales()).get(key)
+    if axis is None:
+        return ""
+    return f". Try {key}: {axis.start if isinstance(axis, Around) else axis[0]}, {tuned}"
 
 
 def is_section(path: Path_, value: Any, errors: ValidationErrors) -> bool:
@@ -239,7 +266,7 @@ def check_start(values: Mapping[str, Any] | None, errors: ValidationErrors) -> N
 def check_stop(values: Mapping[str, Any] | None, errors: ValidationErrors) -> None:
     """Check the conditions' names and bounds."""
     for name, bound in (values or {}).items():
-        if name not in CONDITIONS:
+        if name not in CONDITIONS and not score_in(str(name)):
             hint = did_you_mean(str(name), CONDITIONS)
             errors.add(("stop", str(name)), f"unknown condition{hint}; known: {', '.join(CONDITIONS)}")
         elif isinstance(bound, bool) or not isinstance(bound, int | float) or not bound > 0:

@@ -19,6 +19,7 @@ from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.run_json import guarantee_of, provenance
 from fedsim.runtime.runners import node_rates_of
 from fedsim.scenario.load import Study, load_study
+from fedsim.study.plan import announce, surveyed
 from fedsim.study.variants import map_variants, notes
 from fedsim.topology.weights import WeightSequence
 
@@ -56,6 +57,9 @@ def check(
         study = scenario
     else:
         study = load_study(scenario, overrides=overrides, short=short)
+    study = surveyed(study)
+    if study.is_open:
+        announce(study, has_plan=True)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     return map_variants(study, lambda p: describe(p, precision, ranks), {})
 

@@ -46,7 +46,7 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
         raise InputError(f"{others[0]}: a resumed run can only change {HORIZON}. Start a new run with this value")
     short = read_pending_run(run.folder, objects)
     study = load_study(run.folder / SCENARIO, overrides={**objects, **overrides}, base=run.base)
-    kept = {"variant": short.variant, "dropped": short.dropped, "reported_as": short.reported_as}
+    kept = {"variant": short.variant, "warnings": short.warnings, "reported_as": short.reported_as}
     long = replace(study.runs[0], **kept, weights=short.weights, tuned_on=short.tuned_on)
     before = short.schedule["horizon"]
     now = long.schedule["horizon"]

@@ -118,7 +118,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
 
     facts = RunFolder(folder).read_run()
     scenario = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base).runs[0]
-    kept = {"of": facts.get("of"), "cell": facts.get("cell", {}), "dropped": facts.get("dropped", {})}
+    kept = {"of": facts.get("of"), "cell": facts.get("cell", {}), "warnings": tuple(facts.get("warnings", ()))}
     kept |= {"reported_as": facts.get("reported_as", {}), "is_tuning": facts.get("is_tuning", False)}
     kept["tuned_on"] = facts.get("tuned_on", "")
     # The default weights depend on all variants of the study. With a problem as object, the scenario lacks them.

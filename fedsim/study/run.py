@@ -19,6 +19,7 @@ from fedsim.errors import InputError
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
 from fedsim.parallel.machine import prepare as prepare_machine
+from fedsim.results.comparison.choices import stated
 from fedsim.results.folder import RUN, SCENARIO, RunFolder
 from fedsim.results.ownership import adopt, guarded, is_own, named_by_user, needed_again, refuse_objects, refuse_traps
 from fedsim.results.result import STUDY, Result, StudyResult, load
@@ -30,6 +31,7 @@ from fedsim.study.driver import end_study, report_to, run_study, simulate
 from fedsim.study.extend import extend, finish_swaps, longer_scenario
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.pending import has_ended, read_pending_run
+from fedsim.study.plan import announce
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
 from fedsim.study.retime import retimed
 from fedsim.study.single_run import run_one
@@ -131,6 +133,7 @@ def _run(
     with attach_folder_to_errors(root, own=not folder), using_threads(_idle_cores()):
         if len(study.runs) > 1:
             return run_study(study, root, progress, earlier=earlier)
+        announce(study, has_plan=False)
         single = next(iter(study.runs))
         if single.folder in earlier:
             result = retimed(single, earlier[single.folder], root)
@@ -201,7 +204,11 @@ def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Stud
         kept["tuned_on"] = facts.get("tuned_on", "")
         runs.append(replace(again.runs[0], **kept, folder=result.folder.name))
         earlier[result.folder.name] = result
-    return Study(runs[0].name, tuple(runs), runs[0].claim, reported=found.facts.get("reported") or ""), earlier
+    select = found.facts.get("select") or found.facts.get("question") or {}
+    question = {key: select[key] for key in ("metric", "best", "at", "to", "cost") if key in select}
+    question |= {"metric": asked.metric} if (asked := stated([found])) else {}
+    reported = found.facts.get("reported") or ""
+    return Study(runs[0].name, tuple(runs), runs[0].claim, reported=reported, question=question), earlier
 
 
 def resume(

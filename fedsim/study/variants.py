@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields, is_dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedsim.algorithms.diff2 import DIFF2GD
@@ -48,12 +47,13 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
     return found
 
 
-def refuse_hopeless(study: Study, shared: dict[str, Any]) -> None:
+def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = False) -> list[str]:
     """Check that every variant has at least one run that can be simulated. Single cells of a grid may fail.
 
     Args:
         study: study that is about to start.
         shared: cache of the objects that are built from sections, for runs with equal sections.
+        with_notes: whether to return the notes on the first valid run of each variant.
 
     Raises:
         InputError: a variant has no valid run. The message has the error in the first cell of each such variant.
@@ -62,6 +62,7 @@ def refuse_hopeless(study: Study, shared: dict[str, Any]) -> None:
     for run in study.tuning or study.runs:
         variants.setdefault(run.of or run.variant, {}).setdefault(repr(run.cell), run)
     errors = ValidationErrors()
+    every: list[str] = []
     for cells in variants.values():
         refusals = []
         for scenario in cells.values():
@@ -69,6 +70,7 @@ def refuse_hopeless(study: Study, shared: dict[str, Any]) -> None:
                 prepared = prepare(scenario, shared)
                 _refuse_unrecorded(study, observer_of(prepared).names)
                 prepared.runner()
+                every += notes(prepared) if with_notes else []
                 break
             except InputError as error:
                 refusals.append(error)
@@ -79,6 +81,7 @@ def refuse_hopeless(study: Study, shared: dict[str, Any]) -> None:
             with errors.collecting():
                 raise refusals[0]
     errors.raise_if_any()
+    return every
 
 
 def _refuse_unrecorded(study: Study, recorded: Sequence[str]) -> None:
@@ -86,9 +89,9 @@ def _refuse_unrecorded(study: Study, recorded: Sequence[str]) -> None:
 
     This only covers metrics that every problem has. Algorithms and problems can add others.
     """
-    metric = study.select.judged if study.select else ""
+    metric = study.question.get("metric", "")
     if metric and column_of(metric).of is not None and metric not in recorded:
-        key = "to" if study.select and study.select.goal else "metric"
+        key = "to" if study.question.get("to") else "metric"
         raise InputError(f"select.{key}: {metric} is not recorded. Add it to record.metrics, or use {few(recorded)}")
 
 
@@ -102,7 +105,7 @@ def notes(p: Prepared) -> list[str]:
     meant = registry.in_full("algorithm", kind)
     return [
         *([f"{kind} is {meant}"] if meant else []),
-        *_dropped_keys(p),
+        *p.scenario.warnings,
         *unused_keys(p),
         *p.topology.notes,
         *p.problem.notes,
@@ -129,22 +132,6 @@ def _exactly_scaled(p: Prepared) -> list[str]:
         " depend on the data, or normalise: rows for features"
         for way in given
     ]
-
-
-def _dropped_keys(p: Prepared) -> list[str]:
-    """Return a warning if a variant changes the method, and thereby loses settings that the new method also has.
-
-    Settings with the value `auto` do not count, because every method computes them differently.
-    """
-    if is_dataclass(p.algorithm):
-        own = {f.name: f.default for f in fields(p.algorithm)}
-    else:
-        own = {}
-    lost = [key for key, value in p.scenario.dropped.items() if key in own and own[key] not in ("auto", value)]
-    kind = (p.scenario.algorithm or {}).get("kind")
-    if not lost:
-        return []
-    return [f"{kind}: a new algorithm.kind removes the other keys: {', '.join(lost)}. Repeat them in the variant"]
 
 
 def _numbers_of_named_nodes(p: Prepared) -> list[str]:

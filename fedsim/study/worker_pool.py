@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -40,8 +40,24 @@ def should_parallelise(seconds: float, done: int, waiting: int) -> bool:
     return done > 0 and waiting > 1 and free_cores() > 1 and seconds / done * waiting > LONG
 
 
+class Pool(ExitStack):
+    """Workers that stay alive between calls of `play_all`, with what they have built, until this context ends."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.idle: list[Worker] = []
+
+    def started(self) -> Worker:
+        """Return a new worker."""
+        return self.enter_context(_worker())
+
+
 def play_all(
-    folders: Sequence[Path], ended: Ended | None = None, until: Until | None = None, families: Families | None = None
+    folders: Sequence[Path],
+    ended: Ended | None = None,
+    until: Until | None = None,
+    families: Families | None = None,
+    pool: Pool | None = None,
 ) -> None:
     """Simulate the pending runs in these folders, up to `until`. The `run.json` of each run contains its outcome.
 
@@ -53,7 +69,11 @@ def play_all(
         Stopped: this process has received SIGTERM.
         RunError: the workers of some runs were killed twice. The other runs have ended.
     """
-    lost = _play_in_parallel(folders, free_cores(), ended, until, families or {}, final=False)
+    lost = _play_in_parallel(folders, free_cores(), ended, until, families or {}, final=False, kept=pool)
+    if lost and pool:
+        # Idle workers hold memory, which the repetition may need.
+        pool.close()
+        pool.idle.clear()
     lost = _play_in_parallel(lost, 1, ended, until, {}, final=True)
     if lost:
         raise RunError(
@@ -64,19 +84,24 @@ def play_all(
 
 
 def _play_in_parallel(
-    folders: Sequence[Path], cores: int, ended: Ended | None, until: Until | None, families: Families, final: bool
+    folders: Sequence[Path],
+    cores: int,
+    ended: Ended | None,
+    until: Until | None,
+    families: Families,
+    final: bool,
+    kept: Pool | None = None,
 ) -> list[Path]:
     """Return the folders whose workers were killed. `ended` is only called for them in the `final` attempt."""
     waiting = Waiting(folders)
-    free = list[Worker]()
     busy = dict[Worker, Path]()
     lost = list[Path]()
     answers = SimpleQueue[Answer]()
     reserved = dict[Worker, Sequence[Path]]()
     message = "stopped by a signal, after a checkpoint of every active run"
-    with stopped_on_sigterm(message), ExitStack() as stack, _terminate_workers_on_error(busy):
-        for _ in range(min(cores, len(folders))):
-            free.append(stack.enter_context(_worker()))
+    with stopped_on_sigterm(message), nullcontext(kept) if kept else Pool() as pool, _terminate_workers_on_error(busy):
+        free = pool.idle
+        free += [pool.started() for _ in range(min(cores, len(folders)) - len(free))]
         while waiting or busy:
             while waiting and free:
                 worker = free.pop()
@@ -98,7 +123,7 @@ def _play_in_parallel(
             if worker.returncode is not None:
                 _note_death(folder, worker)
                 lost.append(folder)
-                worker = stack.enter_context(_worker())
+                worker = pool.started()
             free.append(worker)
             waiting.note(folder, state)
             if ended and state is not State.HELD and (final or folder not in lost):

@@ -5,6 +5,7 @@ import re
 import numpy as np
 import pytest
 from common_problem import N, answers, player
+from written_results import conclusion
 
 import fedsim
 from fedsim.algorithms.cdproxsgt import BEER, CDProxSGT, ChocoSGD
@@ -12,7 +13,6 @@ from fedsim.algorithms.lead import LEAD
 from fedsim.api.step_sizes import Step
 from fedsim.compression import QSGD, LowPrecision, Natural, RandomK, Sign, TopK, Uniform
 from fedsim.problems.analytic.quadratic import Quadratic
-from fedsim.results.comparison.conclusion import conclusion
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.build import build
 from fedsim.topology.mixing import build_mixing

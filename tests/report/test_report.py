@@ -18,7 +18,8 @@ from fedsim.report.data import page_data
 from fedsim.report.page import contents, html, write
 from fedsim.report.parts import Table, number, spread, text_of
 from fedsim.report.sweeps import axes
-from fedsim.results.comparison.tuning import cell_value, question_of
+from fedsim.results.comparison.question import Question
+from fedsim.results.comparison.tuning import cell_value
 from fedsim.results.folder import write_facts
 from fedsim.results.result import StudyResult, load
 
@@ -158,7 +159,7 @@ def _edit(file, facts):
 def test_a_budget_per_node_can_be_plotted(tmp_path):
     """Runs record counts of all nodes together. `select.at: {gradients_per_node: 1}` is computed from them."""
     written_results.run(tmp_path, "A", 0, [9, 5, 3, 1], topology={"n": 2})
-    question = question_of({"metric": "loss", "best": "lowest", "at": {"gradients_per_node": 1}}, "")
+    question = Question.stored({"metric": "loss", "best": "lowest", "at": {"gradients_per_node": 1}})
     assert cell_value(question, [load(tmp_path)]) == 3
 
 

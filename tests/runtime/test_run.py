@@ -16,10 +16,10 @@ import pytest
 import torch
 from cases import Tracking, quadratic
 from launching import cli
+from written_results import conclusion
 
 import fedsim
 from fedsim.errors import Diverged, InputError
-from fedsim.results.comparison.conclusion import conclusion
 from fedsim.results.figures.draw import draw_partition
 from fedsim.results.plots import preview
 from fedsim.results.recorder import Recorder, read_metrics
@@ -704,7 +704,7 @@ def test_settings_that_a_variant_lost_with_the_kind_are_named(tmp_path):
     assert note in two["warnings"]
     scenario = load_study(given).runs[1]
     write_pending_run(scenario, tmp_path)
-    assert read_pending_run(tmp_path).dropped == scenario.dropped
+    assert read_pending_run(tmp_path).warnings == scenario.warnings
 
 
 def test_a_run_of_objects_goes_on_once_they_are_handed_back(tmp_path):

@@ -5,11 +5,11 @@ import pytest
 import torch
 from sklearn import metrics
 from torch import nn
+from written_results import conclusion
 
 import fedsim
 from fedsim.columns import column_of
 from fedsim.results.comparison.choices import default_metric
-from fedsim.results.comparison.conclusion import conclusion
 
 FEDAVG = {"kind": "fedavg", "local_steps": 3, "optimiser": {"kind": "sgd", "step": 0.3}}
 SPLIT = {"kind": "dirichlet", "alpha": 1, "min_size": 8, "held_out": 0.3, "validation": 0.3}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from fedsim.columns import column_of
 from fedsim.errors import InputError, did_you_mean
+from fedsim.scenario.grid import STILL_GAINING
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -78,16 +79,13 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     return grid, *(np.exp(ends) if logarithmic else ends)
 
 
-def reaching_row(run: Result, metric: str, goal: float) -> int | None:
+def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | None:
     """Return the observation from which on `metric` is always at least as good as `goal`, or None if there is none.
 
     Observations without a value are ignored.
     """
     values = run.column(metric)
-    if column_of(metric).higher_is_better:
-        is_bad = values < goal
-    else:
-        is_bad = values > goal
+    is_bad = values < goal if highest else values > goal
     good = np.flatnonzero(~np.logical_or.accumulate(is_bad[::-1])[::-1] & ~np.isnan(values))
     return int(good[0]) if len(good) else None
 
@@ -118,35 +116,6 @@ def final_value(runs: Sequence[Result], column: str) -> Spread:
     if column == "epsilon" and observed(runs):
         return "not private"
     return "–"
-
-
-def paid(runs: Sequence[Result], cost: str, metric: str, level: float | None) -> Spread:
-    """Return the cost from which on the metric stays at the level, or the total cost if there is no level."""
-    if level is None:
-        return final_value(runs, cost)
-    seen = [run for run in runs if run.has(cost) and run.has(metric)]
-    rows = [None if broke_off(run) else reaching_row(run, metric, level) for run in seen]
-    costs = [float(run.column(cost)[row]) for run, row in zip(seen, rows, strict=True) if row is not None]
-    if not seen:
-        return "–"
-    if len(costs) == len(seen):
-        return quartiles(costs)
-    return "not reached"
-
-
-def ranked(lines: Mapping[str, list[Result]], metric: str, cost: str = "", level: float | None = None) -> list[str]:
-    """Return the names of variants, the best first: by their cost to reach a level, and then by their final value."""
-    sign = -1 if column_of(metric).higher_is_better else 1
-
-    def rank(name: str) -> tuple[float, float]:
-        if level is None:
-            spent = ""
-        else:
-            spent = paid(lines[name], cost, metric, level)
-        final = final_value(lines[name], metric)
-        return np.inf if isinstance(spent, str) else spent[1], np.inf if isinstance(final, str) else sign * final[1]
-
-    return sorted(lines, key=rank)
 
 
 def start_of(run: Result, metric: str) -> float:
@@ -202,8 +171,10 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
         space = "range"
     else:
         space = "grid"
+    beyond = f" of its {space}; the best may lie beyond"
+    more = "; more select.trials may find a better cell"
     return [
-        f"{EDGE} {name}{values}: {edges} of its {space}; the best may lie beyond"
+        f"{EDGE} {name}{values}: {edges}{more if edges.endswith(STILL_GAINING) else beyond}"
         for (name, edges), values in shown.items()
     ]
 

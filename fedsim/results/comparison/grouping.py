@@ -76,8 +76,14 @@ def _reported(lines: Sequence[_Line]) -> dict[str, Lines]:
     groups: dict[str, list[_Line]] = {}
     for line in lines:
         names = line.runs[0].facts["reported_as"]
-        groups.setdefault(names["value"], []).append(replace(line, name=names["method"]))
+        groups.setdefault(names["value"], []).append(replace(line, name=names["method"] + _cell_of(line)))
     return _marked(groups)
+
+
+def _cell_of(line: _Line) -> str:
+    """Return the end of a tuning run's name, which has the values of its cell."""
+    facts = line.runs[0].facts
+    return line.name.removeprefix(facts.get("of") or "") if facts.get("is_tuning") and facts.get("cell") else ""
 
 
 def _marked(groups: Mapping[str, Sequence[_Line]]) -> dict[str, Lines]:

@@ -145,8 +145,26 @@ def tabular(section: Section) -> list[str]:
             first += width
         lines += [_row(["", *(rf"\multicolumn{{{width}}}{{c}}{{{escaped(text)}}}" for text, width in spans)])]
         lines += ["".join(rules)]
-    lines += [_row(head), r"\midrule", *(_row([_first(name), *_cells(cells)]) for name, *cells in section.rows)]
+    lines += [_row(head), r"\midrule", *(_row([row_name(name), *_cells(cells)]) for name, *cells in section.rows)]
     return [*lines, r"\bottomrule", r"\end{tabular}"]
+
+
+def framed(comment: str, lines: Sequence[str]) -> str:
+    """Return the lines of tables in a group with a small font, after a comment on what they show and need."""
+    head = [f"% {' '.join(comment.splitlines())}; needs \\usepackage{{booktabs}}"]
+    if any(OTHER in line for line in lines):
+        head.append(PREAMBLE[0])
+        lines = [PREAMBLE[1], *lines]
+    return "\n".join([*head, rf"{{\footnotesize\setlength{{\tabcolsep}}{{{GAP:g}pt}}%", *lines, "}"])
+
+
+def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
+    """Return the heading of a column that is `width` points wide, with further lines of LaTeX `below` it."""
+    letters = max(int(width / 4.2), *map(len, text.split() or [""]), 8)
+    lines = [*(_lines([line]) for line in textwrap.wrap(text, letters, break_long_words=False)), *below]
+    if len(lines) < 2:
+        return "".join(lines)
+    return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\{}".join(lines), r"\end{tabular}"])
 
 
 def fitted(section: Section) -> Section:
@@ -167,12 +185,12 @@ def without_words(section: Section) -> Section:
 
 def width_of(section: Section) -> float:
     """Estimate the width of a table in points, for a font size of 8 points."""
-    heads = [" ".join(lines) if len(lines) < 2 else max(lines, key=_points) for lines in _headings(section)]
+    heads = [" ".join(lines) if len(lines) < 2 else max(lines, key=points) for lines in _headings(section)]
     columns = zip(heads, *section.rows, strict=True)
-    return sum(max(map(_points, column)) for column in columns) + 2 * GAP * (len(section.head) - 1)
+    return sum(max(map(points, column)) for column in columns) + 2 * GAP * (len(section.head) - 1)
 
 
-def _points(text: str) -> float:
+def points(text: str) -> float:
     """Estimate the width of a cell. Text in brackets has a smaller font."""
     value, bracket, rest = text.partition(" [")
     size = lambda part: sum(7.0 if c in WIDE else 2.5 if c in NARROW else 5.8 if c.isupper() else 4.0 for c in part)  # noqa: E731
@@ -198,7 +216,7 @@ def _lines(lines: Sequence[str]) -> str:
     return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\".join(map(escaped, lines)), r"\end{tabular}"])
 
 
-def _first(name: str) -> str:
+def row_name(name: str) -> str:
     r"""Return the first cell of a row. It is protected from `\\`, which reads a star or a bracket as its argument."""
     text = escaped(name)
     return f"{{}}{text}" if text[:1] in ("[", "*") else text

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
     from fedsim.results.comparison.grouping import Lines
+    from fedsim.results.comparison.question import Question
     from fedsim.results.result import Result
 
 APART = 10  # If costs differ by more than this factor, their axis is logarithmic.
@@ -50,6 +51,7 @@ class Panel:
         largest: the largest cost in the figure.
         narrow: whether the panel is too narrow for long numbers on its axis.
         theory: whether to draw theoretical bounds.
+        asked: the question of the study. A line marks its budget or target.
     """
 
     lines: Lines
@@ -61,6 +63,7 @@ class Panel:
     largest: float = 0.0
     narrow: bool = False
     theory: bool = False
+    asked: Question | None = None
 
     def draw(self, axis: Axes) -> None:
         """Draw all lines, and choose the scales of the axes."""
@@ -70,6 +73,11 @@ class Panel:
             draw_line(axis, observed(runs), self.metric, self.cost, label_of(name, runs), self.looks[name])
         for line in self.references():
             axis.plot(line.costs, line.values, line.style, color=line.colour, linewidth=1.0, label=line.label)
+        mark: dict[str, Any] = {"color": "0.35", "linewidth": 0.7, "linestyle": (0, (4, 2)), "zorder": 1}
+        if self.asked and self.asked.budget is not None and self.asked.cost == self.cost:
+            axis.axvline(self.asked.budget, **mark)
+        if self.asked and self.asked.target is not None and self.asked.metric == self.metric:
+            axis.axhline(self.asked.target, **mark)
         if self.log_metric:
             axis.set_yscale("log")
         if self.log_cost:

@@ -19,7 +19,7 @@ import fedsim
 from fedsim.cli.main import app
 from fedsim.errors import InputError
 from fedsim.results.compare import signed_rank
-from fedsim.results.comparison.choices import scarce_cost
+from fedsim.results.comparison.choices import question_of
 from fedsim.results.comparison.curves import quartiles, reaching_row
 from fedsim.results.comparison.tables import latex, markdown, written
 
@@ -175,9 +175,9 @@ def test_what_six_seeds_agree_on_has_a_star_and_what_five_do_has_none(tmp_path):
 def test_savings_are_told_in_the_cost_that_the_study_stops_at(tmp_path):
     """A budget of bytes asks who needs fewer of them; without one it is what the figure shows first."""
     found = study(tmp_path, [("A", 0, [9, 1])])
-    assert scarce_cost(found) == "gradients"
+    assert question_of(found).cost == "gradients"
     (tmp_path / "A-0" / "scenario.yaml").write_text("stop: {loss: 0.1, bytes: 100}\n")
-    assert scarce_cost(fedsim.load(found.folder)) == "bytes"
+    assert question_of(fedsim.load(found.folder)).cost == "bytes"
 
 
 def test_savings_of_methods_with_unlike_messages_are_told_in_bytes(tmp_path):
@@ -187,7 +187,7 @@ def test_savings_of_methods_with_unlike_messages_are_told_in_bytes(tmp_path):
         for name, of in (("A", 5), ("B", size)):
             frame = pd.read_parquet(tmp_path / f"{name}-0" / "metrics.parquet")
             frame.assign(communications=frame["bytes"] / of).to_parquet(tmp_path / f"{name}-0" / "metrics.parquet")
-        assert scarce_cost(fedsim.load(found.folder)) == cost
+        assert question_of(fedsim.load(found.folder)).cost == cost
 
 
 def test_python_takes_what_the_command_line_takes(tmp_path):
@@ -322,7 +322,7 @@ def test_a_goal_is_reached_where_all_that_follows_is_within(losses):
     expected = next((k for k in range(len(losses)) if all(v <= 1 for v in losses[k:])), None)
     # An observation without a value says nothing.
     for values in (losses, [*losses, math.nan]):
-        assert reaching_row(SimpleNamespace(column={"loss": np.array(values)}.get), "loss", 1.0) == expected
+        assert reaching_row(SimpleNamespace(column={"loss": np.array(values)}.get), "loss", 1.0, False) == expected
 
 
 def test_the_command_writes_each_format(tmp_path):

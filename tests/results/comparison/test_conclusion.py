@@ -4,9 +4,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from written_results import study
-
-from fedsim.results.comparison.conclusion import conclusion
+from written_results import conclusion, study
 
 ACCURACY = {"metric": "test_accuracy"}
 
@@ -44,8 +42,8 @@ def test_who_ends_worse_beyond_the_noise_is_never_named_first(tmp_path_factory, 
         for s in range(seeds)
     ]
     text = conclusion(study(tmp_path_factory.mktemp("s"), runs), "test_accuracy", "bytes")
-    assert text.startswith("Final test accuracy: high is best") or "within the noise" in text
-    assert "needs" not in text
+    assert text.index("high") < text.index("low")
+    assert "bytes" not in text
 
 
 def test_variants_that_end_alike_are_compared_by_cost(tmp_path):
@@ -53,9 +51,8 @@ def test_variants_that_end_alike_are_compared_by_cost(tmp_path):
     runs = [("A", s, curve(0.8, noise=0.01, seed=s), ACCURACY | {"bytes_each": 40}) for s in range(5)]
     runs += [("B", s, curve(0.8, noise=0.01, seed=s + 9), ACCURACY) for s in range(5)]
     text = conclusion(study(tmp_path, runs), "test_accuracy", "bytes")
-    assert "A and B are about equal" in text
-    assert "B needs" in text
-    assert "fewer than A" in text
+    assert "no clear difference between A (0.802) and B (0.8)" in text
+    assert text.endswith("In bytes to test_accuracy >= 0.77: B is best (130), followed by A (600)")
 
 
 def test_rounding_errors_make_no_difference(tmp_path):
@@ -65,22 +62,22 @@ def test_rounding_errors_make_no_difference(tmp_path):
     runs = [("slow", 0, fall(1, 1e-31), options), ("fast", 0, fall(2, 1e-28), options)]
     text = conclusion(study(tmp_path, runs), "distance", "bytes")
     assert "slow and fast are equal up to rounding errors" in text
-    assert "To reach distance <= 1e-23, fast needs 120 bytes, 48% fewer than slow (230)" in text
+    assert "In bytes to distance <= 1e-23: fast (120), then slow (230)" in text
 
 
 def test_costs_to_a_given_goal_are_always_compared(tmp_path):
     """`fedsim.plot(..., goal=3)` asks for them, also if one variant ends better."""
     result = study(tmp_path, [("A", 0, [9, 5, 3, 2]), ("B", 0, [9, 3, 2, 1])])
-    assert conclusion(result, "loss", "bytes") == "Final objective: B is best (1), followed by A (2)"
+    assert conclusion(result, "loss", "bytes") == "Final objective: B (1), then A (2); this ranking rests on one seed"
     text = conclusion(result, "loss", "bytes", goal=3)
-    assert text.endswith("followed by A (2). To reach loss <= 3, B needs 10 bytes, 50% fewer than A (20)")
+    assert "one seed. In bytes to loss <= 3: B (10), then A (20)" in text
 
 
 def test_negative_losses_are_compared_on_one_scale(tmp_path):
     """A loss that falls below zero is better than a positive one, and differences between negative losses count."""
     runs = [("A", 0, [9, 2, 0.5]), ("B", 0, [9, 1, -0.3]), ("C", 0, [9, 1, -5])]
     text = conclusion(study(tmp_path, runs), "loss", "bytes")
-    assert text == "Final objective: C is best (-5), followed by B (-0.3)"
+    assert text.startswith("Final objective: C (-5), then B (-0.3), then A (0.5)")
 
 
 def test_costs_can_be_counts_per_node(tmp_path):
@@ -88,7 +85,7 @@ def test_costs_can_be_counts_per_node(tmp_path):
     nodes = {"topology": {"n": 2}}
     runs = [("A", 0, [9, 5, 3, 1], nodes), ("B", 0, [9, 1, 1, 1], nodes)]
     text = conclusion(study(tmp_path, runs), "loss", "gradients_per_node", goal=1)
-    assert "B needs 0 gradients per node" in text
+    assert "In gradients_per_node to loss <= 1: B (0.5), then A (1.5)" in text
 
 
 def test_what_diverged_takes_no_part(tmp_path):
@@ -96,7 +93,7 @@ def test_what_diverged_takes_no_part(tmp_path):
     broken, apart = {"status": "failed", "diverged": True}, {"diverged": True}
     runs = [("A", 0, [9, 3, 2, 1]), ("B", 0, [9, 3, 2, 2]), ("C", 0, [9, 0.1], broken), ("D", 0, [9, 1, 0.1], apart)]
     text = conclusion(study(tmp_path, runs), "loss", "bytes")
-    assert text == "Final objective: A is best (1), followed by B (2); C and D diverged"
+    assert text == "Final objective: A (1), then B (2); this ranking rests on one seed; C and D diverged"
 
 
 @pytest.mark.parametrize("runs", [[("A", 0, [9, 1])], [("A", 0, [9, 1]), ("B", 0, [9, 1], {"status": "running"})]])

@@ -1,11 +1,10 @@
 """Panels and columns: runs by folder, or by any part of their scenario."""
 
 import pytest
-from written_results import study
+from written_results import conclusion, study
 
 import fedsim
 from fedsim.errors import InputError
-from fedsim.results.comparison.conclusion import conclusion
 from fedsim.results.comparison.grouping import grouped
 from fedsim.results.comparison.tables import as_json, markdown, written
 
@@ -87,8 +86,8 @@ def test_a_study_that_reports_an_axis_is_shown_by_it(tmp_path):
     }
     assert list(found.compare(at="round=1", pivot="").index) == [run.variant for run in found.runs]
     assert conclusion(found, "loss", "bytes").splitlines() == [
-        "n = 1: Final objective: A is best (1), followed by B (2)",
-        "n = 2: Final objective: A is best (2), followed by B (4)",
+        "n = 1: Final objective: A (1), then B (2); this ranking rests on one seed",
+        "n = 2: Final objective: A (2), then B (4); this ranking rests on one seed",
     ]
     drawn = found.plot(metric="loss", against="bytes", out=tmp_path / "f.png")
     assert [axis.get_title() for axis in drawn.figure.axes] == ["n = 1", "n = 2"]

@@ -1,0 +1,212 @@
+"""What fedsim tunes in each method, and the problems for which each method is a baseline."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import MISSING, fields, is_dataclass
+from functools import lru_cache
+from typing import Any, get_args, get_type_hints
+
+from fedsim.api.search import Around, Scales, Space
+from fedsim.api.step_sizes import StepSize
+from fedsim.errors import InputError
+
+# Step sizes that cannot follow a schedule, and so lack the type `StepSize`.
+PLAIN_STEPS = {"dane": "eta", "dual_diffusion": "primal", "moe_training": "learning_rate"}
+
+# Sections of the baselines that are more than a kind. DiLoCo's default of 500 local steps is for language models.
+PRESETS: dict[str, dict[str, Any]] = {
+    "fedavgm": {"kind": "fedavg", "server": {"kind": "sgd"}},
+    "fedadam": {"kind": "fedavg", "server": {"kind": "adam"}},
+    "diloco": {"kind": "diloco", "local_steps": 10},
+}
+NO_BASELINES = {
+    **dict.fromkeys(("randomised_gossip", "accelerated_gossip"), "it only averages"),
+    **dict.fromkeys(("moe_training", "router_replay"), "it is for mixtures of experts"),
+    "own_client": "it needs a function for the clients",
+    "centralised": "it trains on the records of all nodes in one place",
+}
+# The costs that count the local work of methods which do not only compute gradients.
+WORK = {
+    **dict.fromkeys(("admm", "dane", "msda", "continuized"), "dual_gradients"),
+    **dict.fromkeys(("fednl", "fednest"), "hessian_products"),
+    **dict.fromkeys(("fzoos", "fedzo", "fedprox_zo", "scaffold_zo", "fd_sgd"), "queries"),
+    **dict.fromkeys(("cbo", "zo_rank_sgd", "decomfl"), "queries"),
+}
+PERSONALISED = ("fedavg_ft", "ditto", "pfedme", "fedper", "fedbn", "fedrep", "fedproto", "ifca", "local_only")
+ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
+
+
+def balanced_penalty(L: float, mu: float, laplacian: tuple[float, float]) -> float:
+    """Return the penalty of ADMM at which the functions and the edges have the same geometric mean of curvatures."""
+    return math.sqrt(L * mu / math.prod(laplacian))
+
+
+def _further_keys(s: Scales) -> dict[str, Space]:
+    """Return the keys of fedsim's methods apart from the step size, and step sizes that do not begin at 1/L."""
+    one = Around(1.0)
+    share = Around(0.5, high=1.0)
+    momentum = Around(0.0, high=0.99, momentum=True)
+    count = Around(1, 1, 16)
+    orders = ["atc", "semi_atc", "diging"]
+    penalty = Around(balanced_penalty(s.L, s.mu, s.laplacian))
+    curvature = Around(math.sqrt(s.L * s.mu))
+    proximal = Around(s.L / 100, neutral=0.0)
+    smoothness = Around(s.L, low=min(s.mu, s.L))
+    distance = Around(0.01)
+    # Adam moves every coordinate by about its step size, whatever the scale of the problem.
+    on_values = {"optimiser.step": Around(0.01)}
+    differences = {"clip_grad": one, "clip_diff": Around(s.L)}
+    return {
+        "exact_diffusion": {"lazy": [True, False]},
+        "nids": {"lazy": [True, False]},
+        "gradient_tracking": {"order": orders},
+        "dproxsgt": {"order": orders},
+        "led": {"local_steps": count},
+        "k_gt": {"local_steps": count},
+        "decentlam": {"momentum": momentum},
+        "qg_dsgdm": {"momentum": momentum},
+        "gossip_sgd": {"momentum": momentum},
+        "a2cid2": {"momentum": momentum},
+        "sign_sgd": {"momentum": momentum},
+        "admm": {"penalty": penalty},
+        "dlm": {"penalty": penalty},
+        "choco_sgd": {"gamma": share},
+        "beer": {"gamma": share},
+        "moon": {"gamma": Around(1.0, neutral=0.0)},
+        "fedproto": {"gamma": Around(1.0, neutral=0.0)},
+        "dp_gd": {"clip_grad": one},
+        "dp_sgd": {"clip_grad": one},
+        "decentralized_sgd": {"order": ["step_first", "mix_first"]},
+        "prox_gt_sa": {"gossip": count, "order": orders},
+        "deepstorm": {"beta": Around(0.8, high=1.0)},
+        "proxskip": {"probability": Around(1.0, 1 / 16, 1.0)},
+        "lt_admm": {"penalty": penalty, "local_steps": count},
+        "lead": {"gamma": Around(1.0, high=1.0), "alpha": share},
+        "cdproxsgt": {"gamma_x": share, "gamma_y": share},
+        "dfedavg": {"local_steps": count, "momentum": momentum},
+        "clipped_gossip": {"radius": one},
+        "dual_diffusion": {"dual": curvature},
+        "adom_plus": {"problem.L": smoothness, "multi_consensus": [False, True]},
+        "dadao": {"problem.L": smoothness},
+        "fedavgm": {"server.step": one, "server.momentum": Around(0.5, high=0.99, neutral=0.0, momentum=True)},
+        # Nesterov's momentum cannot be 0.
+        "diloco": {"server.step": one, "server.momentum": Around(0.5, 0.001, 0.99, neutral=0.001, momentum=True)},
+        "fedadam": {"server.step": Around(0.03)},
+        "fedprox": {"gamma": proximal},
+        "scaffold": {"option": [2, 1]},
+        "feddyn": {"alpha": curvature},
+        "fednl": {"option": [1, 2]},
+        "dane": {"mu": curvature, "eta": one},
+        "fltrust": {"alpha": one},
+        "median_sgd": {"tau": one},
+        "fednest": {"beta": Around(1 / s.L), "smoothness": Around(s.L)},
+        "ditto": {"gamma": Around(0.1)},
+        "pfedme": {"gamma": Around(s.L), "inner_step": Around(0.25 / s.L)},
+        "fedavg_ft": {"tune_steps": Around(10, 1, 100)},
+        "fedrep": {"personal": Around(10, 1, 100)},
+        "ifca": {"clusters": Around(2, 1, 16)},
+        "fedasync": {"mixing": share, "staleness": Around(0.5)},
+        "fedbuff": {"server_step": one, "buffer": Around(4, 1), "staleness": Around(0.5)},
+        "dp_srm": differences | {"momentum": Around(0.1, high=1.0)},
+        "diff2_gd": differences,
+        "diff2_bvr_l_sgd": differences | {"clip_local": Around(s.L)},
+        "dp_fedavg": {"clip_model": one, "server_eta": one},
+        "fzoos": on_values,
+        "fedzo": on_values,
+        "fedprox_zo": on_values | {"gamma": proximal},
+        "scaffold_zo": on_values | {"option": [2, 1]},
+        "decomfl": {"mu": distance},
+        "zo_rank_sgd": {"eta": Around(0.1), "mu": distance, "m": [10], "k": [5]},
+        "cbo": {"sigma": Around(2.0), "alpha": Around(30.0), "dt": Around(0.1, high=1.0)},
+    }
+
+
+def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
+    """Return the search space of a method.
+
+    A custom class has the space that it declares. Otherwise, it has its step sizes, the keys of the method of fedsim
+    from which it is derived, and its real numbers without a default.
+
+    Args:
+        cls: the class of the method.
+        scales: constants of the problem and the graph.
+        name: the name of a baseline, which may be one of `PRESETS`.
+
+    Raises:
+        InputError: the declared space is not one.
+    """
+    if hasattr(cls, "search_space"):
+        return _checked(cls, cls.search_space(scales))
+    further = _further_keys(scales).get(name if name in PRESETS else _own_kind(cls), {})
+    steps = [key for key in (step_key(cls), *_step_fields(cls)) if key and key not in further]
+    space = {**dict.fromkeys(steps, Around(1 / scales.L)), **further}
+    for key, one in _keys(cls).items():
+        is_required = one.default is MISSING and one.default_factory is MISSING
+        if is_required and is_real(cls, key) and key not in space:
+            space[key] = Around(0.5 if space else 1 / scales.L)
+    return space
+
+
+def _checked(cls: type, space: Any) -> Space:
+    axes = space.values() if isinstance(space, dict) else [None]
+    if not all(isinstance(axis, Around | list | tuple) for axis in axes):
+        raise InputError(
+            f"{cls.__name__}.search_space: got {space!r}. Return a dictionary with a fedsim.Around, or a list of"
+            " choices, for each key"
+        )
+    return space
+
+
+def step_key(cls: type) -> str | None:
+    """Return the dotted key of a method's step size, for which `lr` stands, or None if it has none."""
+    if "lr" in _keys(cls):
+        return "lr"
+    if _own_kind(cls) in PLAIN_STEPS:
+        return PLAIN_STEPS[_own_kind(cls)]
+    if _step_fields(cls):
+        return _step_fields(cls)[0]
+    optimisers = filter(is_dataclass, _types_of(cls, "optimiser"))
+    return "optimiser.step" if any("step" in _keys(optimiser) for optimiser in optimisers) else None
+
+
+def is_real(cls: type, key: str) -> bool:
+    """Return whether a key of a class is a real number, and not a count, a choice or a section."""
+    types = _types_of(cls, key)
+    return float in types and (StepSize in types or list not in [getattr(one, "__origin__", one) for one in types])
+
+
+def _own_kind(cls: type) -> str:
+    """Return the kind of the nearest class of fedsim among the bases, or an empty text."""
+    ours = (base for base in cls.__mro__ if base.__module__.startswith("fedsim."))
+    return next((vars(base)["kind"] for base in ours if "kind" in vars(base)), "")
+
+
+def _keys(cls: Any) -> dict[str, Any]:
+    return {one.name: one for one in fields(cls) if one.init} if is_dataclass(cls) else {}
+
+
+def _step_fields(cls: type) -> list[str]:
+    return [key for key in _keys(cls) if StepSize in _types_of(cls, key)]
+
+
+@lru_cache(maxsize=4096)
+def _types_of(cls: type, key: str) -> list[Any]:
+    """Return the annotation of a key, and all types that occur in it."""
+
+    def parts(hint: Any) -> Iterator[Any]:
+        yield hint
+        for part in get_args(getattr(hint, "__value__", hint)):  # `__value__` is the definition of a type alias
+            yield from parts(part)
+
+    return [*parts(_hints(cls).get(key))]
+
+
+@lru_cache(maxsize=256)
+def _hints(cls: type) -> dict[str, Any]:
+    try:
+        return get_type_hints(cls)
+    except NameError:
+        # A class in a function may use names that its module lacks.
+        return {key: StepSize if "StepSize" in str(one.type) else one.type for key, one in _keys(cls).items()}

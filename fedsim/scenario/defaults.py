@@ -1,0 +1,127 @@
+"""Defaults that depend on the methods of all variants: the weights of the nodes, and the relation of privacy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import fields, is_dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from fedsim.components import registry
+from fedsim.errors import InputError, few
+from fedsim.scenario.learning_rate import class_of
+from fedsim.scenario.provided_objects import Provided
+from fedsim.scenario.reported import Part
+
+
+def default_weights(parts: Sequence[Part], base: Path) -> str:
+    """Return `samples` if all variants are federated averaging, in which all records have the same weight.
+
+    Otherwise, all nodes have the same weight (`uniform`), so that all variants minimise the same objective.
+    """
+    if all(weighs_samples(part.merged, base) for part in parts):
+        return "samples"
+    return "uniform"
+
+
+def changed_weights(parts: Sequence[Part], base: Path) -> Iterator[str]:
+    """Yield a warning if some variants change the default weights of the others."""
+    by_samples = [weighs_samples(part.merged, base) for part in parts]
+    causes = [part for part, weighs in zip(parts, by_samples, strict=True) if not weighs]
+    changed = [part for part, weighs in zip(parts, by_samples, strict=True) if weighs and _takes_weights(part, base)]
+    if causes and changed:
+        yield (
+            f"problem.weights: the default is uniform because of {_names(causes)}. Alone, {_names(changed)} would"
+            " have samples. Set problem.weights to choose the objective of all variants"
+        )
+
+
+def _takes_weights(part: Part, base: Path) -> bool:
+    """Return whether the problem of a variant has weights, and leaves them to the default."""
+    problem = part.merged.get("problem")
+    if isinstance(problem, Provided):
+        return getattr(problem.value, "_weights", "") is None
+    return isinstance(problem, Mapping) and with_weights(problem, "uniform", base).keys() != problem.keys()
+
+
+def with_relation(parts: Sequence[Part], base: Path) -> list[Part]:
+    """Return the variants with `privacy.relation: zero_out` as their default if a method samples records or clients.
+
+    Poisson sampling has no accountant for `replace_one`, and all runs of a study need the same relation.
+    """
+    sections = [part.merged.get("privacy") for part in parts]
+    private = [part for part, section in zip(parts, sections, strict=True) if isinstance(section, Mapping)]
+    if any("relation" in part.merged["privacy"] for part in private):
+        return list(parts)
+    causes = [part for part in private if _samples(part, base)]
+    warning = (
+        f"privacy.relation: the default is zero_out, because the sampling of {_names(causes)} has no accountant for"
+        " replace_one. For the same epsilon, this guarantee is weaker. Set privacy.relation to confirm it"
+    )
+    return [
+        replace(
+            part,
+            merged=part.merged | {"privacy": {**section, "relation": "zero_out"}},
+            warnings=(*part.warnings, warning),
+        )
+        if causes and isinstance(section, Mapping)
+        else part
+        for part, section in zip(parts, sections, strict=True)
+    ]
+
+
+def _samples(part: Part, base: Path) -> bool:
+    """Return whether all cells of a variant sample with a rate below 1."""
+    section = part.merged.get("algorithm")
+    cls = class_of(section, base)
+    if cls is None or not cls.__module__.startswith("fedsim."):
+        return False
+    values = {one.name: one.default for one in fields(cls)}
+    values |= vars(section.value) if isinstance(section, Provided) else dict(section or {})
+    axes = part.merged.get("sweep")
+    axes = axes if isinstance(axes, Mapping) else {}
+
+    def may_be_one(key: str) -> bool:
+        axis = axes.get(f"algorithm.{key}", [values.get(key, 1)])
+        return isinstance(axis, list) and 1 in axis
+
+    # DIFF2 only samples in its local steps.
+    if cls.kind == "diff2_bvr_l_sgd" and may_be_one("local_steps"):
+        return False
+    return not (may_be_one("batch_rate") and may_be_one("client_rate"))
+
+
+def _names(parts: Sequence[Part]) -> str:
+    return few([*dict.fromkeys(part.method or part.variant or "the method" for part in parts)])
+
+
+def with_weights(section: Mapping[str, Any], weights: str | None, base: Path) -> dict[str, Any]:
+    """Return a problem's section with the weights of its nodes, if its method has a default (`weights`)."""
+    problem = dict(section)
+    kind = str(section.get("kind"))
+    if ":" in kind or "weights" in problem or weights is None:
+        return problem
+    cls = _found("problem", kind, base)
+    knows = is_dataclass(cls) and "weights" in {field.name for field in fields(cls)}
+    return {**problem, "weights": weights} if knows else problem
+
+
+def weighs_samples(sections: Mapping[str, Any], base: Path) -> bool:
+    """Return whether the algorithm of these sections gives all records the same weight by default."""
+    section = sections.get("algorithm")
+    if isinstance(section, Provided):
+        return section.value.weighs_samples
+    if isinstance(section, Mapping):
+        kind = section.get("kind")
+    else:
+        kind = section
+    if isinstance(section, Mapping) and section.get("robust"):  # Robust aggregation gives all clients the same weight.
+        return False
+    return getattr(_found("algorithm", str(kind), base), "weighs_samples", False)
+
+
+def _found(section: str, kind: str, base: Path) -> Any:
+    try:
+        return registry.find(section, kind, base)
+    except InputError:
+        return None  # reported where the section is checked

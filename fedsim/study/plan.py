@@ -1,0 +1,194 @@
+"""The plan of a study: which baselines apply to its problem, and what it prints before its first run."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from fedsim.algorithms.private import PrivateAlgorithm
+from fedsim.algorithms.spaces import PERSONALISED, ROBUST, WORK, step_key
+from fedsim.api.search import Around, Scales
+from fedsim.columns import CLOCKS, column_of, count_of, recorded_as, score_in
+from fedsim.errors import InputError, Unsupported, few, printable
+from fedsim.parallel.collectives import connected
+from fedsim.results.comparison.question import Question
+from fedsim.runtime.build import prepare, prepare_problem
+from fedsim.runtime.play import observer_of
+from fedsim.runtime.previews.rehearsal import rehearse
+from fedsim.runtime.setting import RunSetting
+from fedsim.scenario.baselines import as_facts, refuse_listed, without_place
+from fedsim.scenario.combinations import needs_server
+from fedsim.scenario.grid import Axis, Range, written
+from fedsim.scenario.learning_rate import LR
+from fedsim.scenario.load import Study, load_study
+from fedsim.study.worker_pool import KEPT
+
+if TYPE_CHECKING:
+    from fedsim.runtime.prepared import Prepared
+    from fedsim.scenario.scenario import Scenario
+
+# The best step size is next to one that diverges. Other data may move this border, so they get a smaller step size.
+SAFETY = 0.9
+LOCAL_WORK = ("gradients", "samples", "dual_gradients", "hessian_products", "queries")
+TRAFFIC = ("communications", "messages", "bytes", "bytes_up", "bytes_down", "exchanges")
+LISTED = 40  # variants that the plan shows
+
+
+def surveyed(study: Study) -> Study:
+    """Return the study with the search spaces for its problem, and without the baselines that do not apply to it.
+
+    Raises:
+        InputError: the problem cannot be built, no method applies, or a baseline of a list does not.
+    """
+    if not study.baselines or "survey" in study.source:
+        return study
+    shared: dict[str, Any] = {}
+    scales = {variant: as_facts(_scales(run, shared)) for variant, run in _firsts(study).items()}
+    left_out = dict(study.baselines["left_out"])
+    study = load_study(**study.source, survey={"scales": scales, "left_out": left_out})
+    asked = study.baselines["asked"]
+    for variant, run in _firsts(study).items():
+        if variant in study.baselines["kinds"] and (reason := _obstacle(study, run, shared)):
+            left_out[variant] = reason
+    refuse_listed(asked if study.axes.keys() - left_out.keys() else [], left_out)
+    scales = {variant: own for variant, own in scales.items() if variant not in left_out}
+    return load_study(**{**study.source, "survey": {"scales": scales, "left_out": left_out}})
+
+
+def _firsts(study: Study) -> dict[str | None, Scenario]:
+    """Return the first run of each variant."""
+    firsts: dict[str | None, Scenario] = {}
+    for run in study.tuning or study.runs:
+        firsts.setdefault(run.of, run)
+    return firsts
+
+
+def _scales(run: Scenario, shared: dict[str, Any]) -> Scales:
+    if len(shared) > KEPT:
+        shared.clear()
+    topology, _, problem = prepare_problem(run, shared)
+    setting = RunSetting(problem, topology)
+    L = setting.L or Scales.L
+    laplacian = Scales.laplacian
+    # Servers and directed graphs have no such eigenvalues.
+    with suppress(InputError):
+        laplacian = setting.laplacian_eigenvalues if topology.m else laplacian
+    # With few digits, the cells do not depend on the rounding errors of a machine.
+    L, mu, low, high = (float(f"{value:.6g}") for value in (L, setting.mu or L / 10_000, *laplacian))
+    return Scales(L, mu, (low, high) if low > 0 else Scales.laplacian)
+
+
+def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
+    """Return the reason why a baseline does not apply, or an empty text."""
+    assert study.select
+    question = Question.of(study.select)
+    kind = study.baselines["kinds"][run.of]
+    topology, _, problem = prepare_problem(run, shared)
+    algorithm = run.provided.algorithm or run.make_algorithm()
+    if needs_server(type(algorithm)) and not topology.is_server:
+        return "it needs a server"
+    if study.baselines["asked"] == "all":
+        score = score_in(question.metric)
+        if isinstance(algorithm, PrivateAlgorithm) and run.privacy is None:
+            return "it is for scenarios with privacy"
+        if kind in ROBUST and run.adversary is None:
+            return "it is for scenarios with an adversary"
+        if kind in PERSONALISED and not (score and score["scope"] in ("own_", "pooled_")):
+            return "it is for scores of personal models, such as own_validation_accuracy"
+        if WORK.get(kind) == "queries" and problem.has_gradient and question.cost != "queries":
+            return "it is for problems without gradients"
+    try:
+        prepared = prepare(run, shared)
+        recorded = observer_of(prepared).names
+        prepared.runner()
+        rehearse(prepared)
+    except (InputError, Unsupported) as error:
+        return without_place(str(error), run.origin.file)
+    if column_of(question.metric).of is not None and question.metric not in recorded:
+        return f"it does not record {question.metric}"
+    return _unspent(prepared, kind, count_of(question.cost) or recorded_as(question.cost))
+
+
+def _unspent(prepared: Prepared, kind: str, cost: str) -> str:
+    """Return a reason if a baseline would win because the cost does not count what it does."""
+    work = WORK.get(kind, "gradients")
+    if cost in LOCAL_WORK and cost.replace("samples", "gradients") != work:
+        return f"{cost} do not count its work, which are {work}"
+    if cost in TRAFFIC and not prepared.algorithm.communicates:
+        return f"it spends no {cost}"
+    if cost in CLOCKS and cost != prepared.kind.clock:
+        return f"its clock is {prepared.kind.clock}, and not {cost}"
+    return ""
+
+
+def reduced_steps(study: Study) -> dict[str | None, str]:
+    """Return the key of each tuned step size that is multiplied by `SAFETY`, because the seeds have different data."""
+    keys = {}
+    for variant, run in _firsts(study).items():
+        data_seeds = {other.data_seed for other in (*study.tuning, *study.runs) if other.of == variant}
+        step = step_key(type(run.provided.algorithm or run.components["algorithm"]))
+        for key in (LR, f"algorithm.{step}") if len(data_seeds) > 1 else ():
+            axis = study.axes[variant].get(key)
+            if isinstance(axis, Around) and not axis.low:
+                keys[variant] = key
+    return keys
+
+
+def study_notes(study: Study) -> list[str]:
+    """Return the warnings of a study, and what else its results must say."""
+    notes = list(study.warnings)
+    if study.is_open and reduced_steps(study):
+        notes.append(f"the data depend on the seed, so the reported runs have {SAFETY} times the tuned step sizes")
+    return notes
+
+
+def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
+    """Yield labels and lines that say what a study will run."""
+    seeds = len({run.seed for run in study.runs})
+    select = study.select
+    if select is None:
+        yield "plan", f"{len(study.runs)} runs, with {seeds} seed{'s' * (seeds > 1)}"
+    else:
+        cells = max(map(select.cells_of, study.axes.values()))
+        tuning = len({run.seed for run in study.tuning})
+        yield "question", str(Question.of(select))
+        effort = f"at most {cells} cells each on {tuning} seed{'s' * (tuning > 1)}"
+        yield "plan", f"tune {len(study.axes)} variants with {effort}, and report {seeds} other seed{'s' * (seeds > 1)}"
+    swept = [(variant or study.name, axes) for variant, axes in study.axes.items() if axes or select]
+    for name, axes in swept[:LISTED]:
+        keys = ", ".join(f"{key.removeprefix('algorithm.')} {_described(axis)}" for key, axis in axes.items())
+        yield "", f"{name}: {keys or 'nothing to tune'}"
+    if len(swept) > LISTED:
+        yield "", f"and {len(swept) - LISTED} more"
+    reasons: dict[str, list[str]] = {}
+    for name, reason in study.baselines.get("left_out", {}).items():
+        reasons.setdefault(reason.replace(name.partition(",")[0] + " ", "it ", 1), []).append(name)
+    for reason, names in reasons.items():
+        yield "left out", f"{', '.join(names)}: {reason}"
+
+
+def _described(axis: Axis) -> str:
+    if isinstance(axis, Around):
+        return f"around {axis.start:.3g}"
+    if isinstance(axis, Range):
+        return f"from {written(axis.low)} to {written(axis.high)}"
+    return f"in [{few(map(written, axis), 6)}]"
+
+
+def announce(study: Study, has_plan: bool, notes: Sequence[str] = ()) -> None:
+    """Print the warnings of a study before its first run, and if it `has_plan`, also the plan and the `notes`."""
+    for label, line in plan_lines(study) if has_plan else ():
+        say(label, line)
+    warnings = study_notes(study)
+    for note in dict.fromkeys(note for note in notes if has_plan and note not in warnings):
+        say("note", note)
+    for warning in warnings:
+        say("warning", warning)
+
+
+def say(label: str, line: str) -> None:
+    """Print a line about the progress of a study. Only rank 0 of a job does this."""
+    if connected().rank == 0:
+        print(f"{label:<8} {printable(line)}", file=sys.stderr, flush=True)
