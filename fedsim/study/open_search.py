@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError, RunError
 from fedsim.results.comparison.curves import broke_off
@@ -110,7 +110,7 @@ def _scores(
     return [score_of(Question.of(select), own) if own else INVALID for own in results]
 
 
-def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_converged: bool) -> dict[str, object]:
+def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_converged: bool) -> dict[str, Any]:
     """Return the fields of a variant's `Choice`. If all its cells fail, it runs with the first one."""
     runs = [(dict(run.cell), Result(folder / run.folder)) for run in tuning.runs]
     try:
@@ -124,7 +124,7 @@ def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_conver
     return asdict(replace(choice, ties=[], decided=""))
 
 
-def _still_gains(scores: Sequence[Sequence[float]]) -> bool:
+def _still_gains(scores: Sequence[list[float]]) -> bool:
     """Return whether the last quarter of the trials has clearly improved the best score."""
     if len(scores) < 4:
         return True
