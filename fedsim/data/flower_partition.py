@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.data.partition import Partition
+from fedsim.data.record_lists import Parts
 from fedsim.data.table import Data
 from fedsim.errors import InputError
 
@@ -43,3 +44,19 @@ class FlowerPartition(Partition):
                 f"{partitioner.num_partitions}"
             )
         return [np.array(partitioner.load_partition(node)[:]["__record"], np.int64) for node in range(n)]
+
+    def described(self, data: Data, parts: Parts) -> Data:
+        # These partitioners rely on `FederatedDataset`, which shuffles the records first.
+        records = np.concatenate(parts)
+        is_in_order = np.array_equal(records, np.arange(len(records)))
+        if not is_in_order or not data.classes:
+            return data
+        changes = np.count_nonzero(np.diff(data.labels))
+        expected = len(data) * (1 - ((np.bincount(data.labels) / len(data)) ** 2).sum())
+        if changes >= expected / 2:
+            return data
+        note = (
+            f"{type(self.partitioner).__name__} cuts the records in their order, and they are sorted by class. "
+            "Shuffle them first, as Flower's FederatedDataset does"
+        )
+        return replace(data, notes=(*data.notes, note))

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch.utils._pytree import tree_map_only
 
-from fedsim.data.named_inputs import apart
 from fedsim.errors import RunError, own_line
 from fedsim.system.generators import seeded
 from fedsim.system.modules import copied
@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 class ClientData(NamedTuple):
     """Data of a client: records `[records, ...]`, their labels (classes as numbers), and the client's number.
 
-    Floating-point numbers have the model's type. If records have several inputs, they are a dictionary.
+    Floating-point numbers have the model's type. If records have several inputs, they are a dictionary. With a
+    custom step, they are the inputs of its batch, or the whole batch if this is no pair.
     """
 
     features: NDArray[Any] | dict[str, NDArray[Any]]
@@ -74,7 +75,8 @@ def delegate(
     for row, node in enumerate(nodes.tolist()):
         rng = np.random.Generator(np.random.Philox(key=int(seeds[row])))
         where = f"algorithm.client: client {node}"
-        given = (_model(problem, rows[row]), _records(problem, node))
+        with seeded(int(seeds[row])):
+            given = (_model(problem, rows[row]), _records(problem, node))
         try:
             with seeded(int(seeds[row])):
                 answer = work(*given, rng)
@@ -132,10 +134,11 @@ def _records(problem: Problem, node: int) -> ClientData | None:
     data: Any = getattr(problem, "data", None)
     if data is None:
         return None
+    if hasattr(problem, "client_records") and not data.vocabulary:
+        records = problem.client_records(node)  # type: ignore[attr-defined]
+        features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)
+        return ClientData(features, labels, node)
     own, kind = problem.parts[node], torch.empty(0, dtype=problem.dtype).numpy().dtype  # type: ignore[attr-defined]
     both = (np.asarray(part[own]) for part in (data.features, data.labels))
     features, labels = (part.astype(kind, copy=False) if part.dtype.kind == "f" else part for part in both)
-    if data.inputs:
-        named = apart(torch.from_numpy(features), data.inputs)
-        return ClientData({name: values.numpy() for name, values in named.items()}, labels, node)
     return ClientData(features, labels, node)

@@ -37,6 +37,8 @@ class Pooled(Problem):
         self.block_bytes = problem.block_bytes
         self.rows_alone = problem.rows_alone
         self.trains = problem.trains
+        self.counts_draws = problem.counts_draws
+        self.node_states = problem.node_states
         self.buffers = problem.buffers
         self.initial_buffers = problem.initial_buffers
         self.skipped_tensors = problem.skipped_tensors

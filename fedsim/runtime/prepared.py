@@ -73,6 +73,9 @@ class Prepared:
 
     def runner(self) -> Runner:
         """Return a new runner at the starting point of the scenario."""
+        # The runs of a study share their problem.
+        if self.problem.node_states is not None:
+            self.problem.node_states.clear()
         with self.scenario.origin.with_source_location("start"), within_memory():
             x0 = start_rows(self.scenario, self.problem, self.layout)
         with self.scenario.origin.with_source_location("algorithm"):

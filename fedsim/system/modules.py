@@ -1,86 +1,174 @@
-"""Copies of users' torch modules."""
+"""Copies of users' torch modules. A copy cannot reach the original, so that training never changes it."""
 
 from __future__ import annotations
 
-from copy import copy, deepcopy
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from copy import deepcopy
 from functools import partial
-from types import CellType, FunctionType, MethodType
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import torch
+from torch.overrides import TorchFunctionMode
+
+LONGEST = 10_000  # The items of larger containers, such as vocabularies and data sets, are not searched.
+ATOMS = type(None), bool, int, float, complex, str, bytes, type, ModuleType, torch.dtype, torch.device
+CONTAINERS = dict, list, deque, set, tuple
+# Objects of these packages manage their state themselves.
+FOREIGN = "torch.nn", "torch.jit", "torch.fx", "torch._", "logging", "threading", "_io", "tqdm"
 
 
 def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = False) -> tuple[torch.nn.Module, Any]:
-    """Return copies of a module and of its loss. If the loss refers to the module, its copy refers to the new one.
+    """Return copies of a module and of its loss. Functions and objects that refer to the module refer to the new one.
 
     Unlike `deepcopy`, this keeps the hooks of parameters, and supports weights that are computed from others, as with
     pruning.
 
     Args:
-        share_frozen: whether the frozen parameters of both modules use the same memory.
+        share_frozen: whether the frozen parameters of both modules use the same memory until one of them is written.
     """
     memo: dict[int, Any] = {}
-    for module in model.modules():
-        for value in (*vars(module).values(), *module._buffers.values()):
-            if isinstance(value, torch.Tensor) and not value.is_leaf:
-                memo[id(value)] = value.detach().clone()
     for p in model.parameters():
         if (share_frozen or p.layout != torch.strided) and not p.requires_grad and type(p) is torch.nn.Parameter:
-            memo[id(p)] = torch.nn.Parameter(p.detach(), requires_grad=False)
-    twin = deepcopy(model, memo)
-    parts = {id(part): memo[id(part)] for part in (*model.modules(), *model.parameters()) if id(part) in memo}
-    for before, after in zip(model.parameters(), twin.parameters(), strict=True):
-        if not after.is_leaf:
+            memo[id(p)] = torch.nn.Parameter(on_write(p.detach()), requires_grad=False)
+    hooks = [(p._backward_hooks or {}, p._post_accumulate_grad_hooks or {}) for p in model.parameters()]
+    owners = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
+    referring, others = _references(owners, [loss, hooks])
+    memo |= {id(value): value for value in others}
+    # `deepcopy` returns functions as they are, unless it has a copy already.
+    functions = [value for value in referring if isinstance(value, FunctionType)]
+    memo |= {id(function): _blank(function, {id(value) for value in referring}) for function in functions}
+    with DetachedCopies():
+        twin, twin_loss, twin_hooks = deepcopy((model, loss, hooks), memo)
+        for function in functions:
+            _fill(memo[id(function)], function, memo)
+    for p, (before, after) in zip(twin.parameters(), twin_hooks, strict=True):
+        if not p.is_leaf:
             # TorchScript copies parameters by an operation that has a gradient.
-            after.detach_().requires_grad_()
-        after.grad = None
-        for hook in (before._backward_hooks or {}).values():
-            after.register_hook(_rebound(hook, parts))
-        for hook in (before._post_accumulate_grad_hooks or {}).values():
-            after.register_post_accumulate_grad_hook(_rebound(hook, parts))
-    for module in twin.modules():
-        functions = {key: value for key, value in vars(module).items() if isinstance(value, FunctionType | partial)}
-        vars(module).update({key: _rebound(function, parts) for key, function in functions.items()})
-        for hooks in (module._forward_pre_hooks, module._forward_hooks):
-            hooks.update({key: _rebound(hook, parts) for key, hook in hooks.items()})
-    return twin, deepcopy(loss, memo) if isinstance(loss, torch.nn.Module) else _rebound(loss, parts)
+            p.detach_().requires_grad_()
+        p.grad = None
+        for hook in before.values():
+            p.register_hook(hook)
+        for hook in after.values():
+            p.register_post_accumulate_grad_hook(hook)
+    return twin, twin_loss
 
 
-def _rebound(function: Any, parts: dict[int, Any]) -> Any:
-    """Return a function that uses the copies in `parts` wherever this one names a layer or a parameter."""
+def on_write(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy that shares the memory of a tensor until one of them is written, or else an ordinary copy."""
+    # Memory that NumPy or a file knows must not move.
+    if type(tensor) is torch.Tensor and tensor.layout == torch.strided and tensor.untyped_storage().resizable():
+        with suppress(RuntimeError):
+            return torch._lazy_clone(tensor)
+    return tensor.clone()
 
-    def new(value: Any) -> Any:
-        is_bound = isinstance(value, MethodType) and id(value.__self__) in parts
-        if not is_bound:
-            return parts.get(id(value), value)
-        return MethodType(value.__func__, parts[id(value.__self__)])
 
-    if isinstance(function, partial):
-        keywords = {name: new(value) for name, value in function.keywords.items()}
-        return partial(_rebound(function.func, parts), *map(new, function.args), **keywords)
-    if isinstance(function, MethodType):
-        return MethodType(function.__func__, new(function.__self__))
-    if not isinstance(function, FunctionType):
-        held = {key: new(value) for key, value in getattr(function, "__dict__", {}).items() if new(value) is not value}
-        if held and not isinstance(function, type):
-            function = copy(function)
-            vars(function).update(held)
-        return function
-    cells = function.__closure__ or ()
-    closure = tuple(
-        CellType(new(_content(cell))) if new(_content(cell)) is not _content(cell) else cell for cell in cells
-    )
-    names = {name: new(value) for name, value in function.__globals__.items() if id(value) in parts}
-    defaults = function.__defaults__ or ()
-    if not names and all(new(value) is value for value in (*map(_content, cells), *defaults)):
-        return function
-    if names:
-        scope = function.__globals__ | names
-    else:
-        scope = function.__globals__
-    twin = FunctionType(function.__code__, scope, function.__name__, tuple(map(new, defaults)), closure)
-    twin.__kwdefaults__ = function.__kwdefaults__
+def is_unwritten(tensor: torch.Tensor) -> bool:
+    """Return whether `on_write` has shared the memory of a tensor, and nothing has written to it, not even `data`."""
+    return tensor.layout == torch.strided and torch._C._is_cow_tensor(tensor)  # pyright: ignore
+
+
+class DetachedCopies(TorchFunctionMode):
+    """Context in which `deepcopy` also copies results of operations, without their gradients."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.Tensor.__deepcopy__ and not args[0].is_leaf:
+            return args[0].detach().clone()
+        return func(*args, **(kwargs or {}))
+
+
+def has_attributes(value: Any) -> bool:
+    """Return whether an object is a module, or keeps its state in attributes that a user's code may change."""
+    if isinstance(value, torch.nn.Module):
+        return True
+    return type(getattr(value, "__dict__", None)) is dict and not type(value).__module__.startswith(FOREIGN)
+
+
+def _references(owners: list[Any], further: list[Any]) -> tuple[list[Any], list[Any]]:
+    """Return the objects that belong to the modules `owners` or lead to them, and the other ones that these reach."""
+    owned = _reached(owners, through_functions=False)[0]
+    reached, users = _reached([*owners, *further], through_functions=True)
+    pending = [key for key, value in owned.items() if not isinstance(value, FunctionType | MethodType | tuple)]
+    referring = set(pending)
+    while pending:
+        fresh = users.get(pending.pop(), set()) - referring
+        referring |= fresh
+        pending += fresh
+    others = [value for key, value in reached.items() if key not in referring]
+    return [reached[key] for key in referring], others
+
+
+def _reached(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any], dict[int, set[int]]]:
+    """Return all objects that can be reached from the roots by their ids, and for each id the ids of its users."""
+    reached = {id(root): root for root in roots}
+    users: dict[int, set[int]] = {}
+    pending = list(roots)
+    while pending:
+        value = pending.pop()
+        if isinstance(value, FunctionType) and not through_functions:
+            continue
+        for part in _parts(value):
+            if isinstance(part, ATOMS):
+                continue
+            users.setdefault(id(part), set()).add(id(value))
+            if id(part) not in reached:
+                reached[id(part)] = part
+                pending.append(part)
+    return reached, users
+
+
+def _parts(value: Any) -> Iterator[Any]:
+    """Yield the objects to which an object refers."""
+    if isinstance(value, FunctionType):
+        yield from map(_content, value.__closure__ or ())
+        yield from value.__defaults__ or ()
+        yield from (value.__kwdefaults__ or {}).values()
+        yield from _globals(value).values()
+    elif isinstance(value, MethodType):
+        yield value.__self__
+    elif isinstance(value, partial):
+        yield from (value.func, *value.args, *value.keywords.values())
+    elif isinstance(value, CONTAINERS) and not isinstance(value, torch.nn.Module):
+        if len(value) <= LONGEST:
+            yield from value.values() if isinstance(value, dict) else value
+    elif has_attributes(value) and not isinstance(value, torch.Tensor):
+        yield from vars(value).values()
+
+
+def _globals(function: FunctionType) -> dict[str, Any]:
+    """Return the global variables that a function names. Installed libraries keep no model in theirs."""
+    if "site-packages" in function.__code__.co_filename or (function.__module__ or "").startswith("torch."):
+        return {}
+
+    def names(code: CodeType) -> set[str]:
+        inner = (names(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+        return set(code.co_names).union(*inner)
+
+    return {name: function.__globals__[name] for name in names(function.__code__) & function.__globals__.keys()}
+
+
+def _blank(function: FunctionType, referring: set[int]) -> FunctionType:
+    """Return a function with the same code, and with new variables in place of those that lead to the module."""
+    cells = tuple(CellType() if id(_content(cell)) in referring else cell for cell in function.__closure__ or ())
+    scope = function.__globals__
+    if any(id(value) in referring for value in _globals(function).values()):
+        scope = dict(scope)
+    twin = FunctionType(function.__code__, scope, function.__name__, None, cells)
+    vars(twin).update(vars(function))
     return twin
+
+
+def _fill(twin: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
+    """Give the result of `_blank` the copies of its variables."""
+    for new, cell in zip(twin.__closure__ or (), function.__closure__ or (), strict=True):
+        if new is not cell:
+            new.cell_contents = deepcopy(cell.cell_contents, memo)
+    if twin.__globals__ is not function.__globals__:
+        twin.__globals__.update(deepcopy(_globals(function), memo))
+    twin.__defaults__ = deepcopy(function.__defaults__, memo)
+    twin.__kwdefaults__ = deepcopy(function.__kwdefaults__, memo)
 
 
 def _content(cell: CellType) -> Any:

@@ -5,10 +5,9 @@ import pandas as pd
 import pytest
 import torch
 
-from fedsim.data import in_memory
+from fedsim.data import reading
+from fedsim.data.batches import Batches
 from fedsim.data.in_memory import as_data
-from fedsim.data.lazy_inputs import Items
-from fedsim.data.named_inputs import apart
 from fedsim.errors import InputError
 
 RNG = np.random.default_rng(0)
@@ -37,9 +36,9 @@ def keyed(*names):
 def test_a_dataset_is_its_arrays(given, label, share, monkeypatch):
     """Inputs become numbers from 0 to 1, whether they are read once or, being too many, whenever they are needed."""
     arrays = as_data((PIXELS, LABELS))
-    monkeypatch.setattr(in_memory, "SHARE", share)
+    monkeypatch.setattr(reading, "SHARE", share)
     data = as_data(given, label=label)
-    features = data.features[:] if isinstance(data.features, Items) else torch.as_tensor(data.features)
+    features = torch.as_tensor(data.features) if share else data.features.fetch(np.arange(12))[0]
     assert torch.equal(features, torch.as_tensor(arrays.features))
     assert float(features.max()) <= 1
     np.testing.assert_array_equal(data.labels, LABELS)
@@ -70,10 +69,10 @@ def records(inputs):
 )
 @pytest.mark.parametrize("share", [0.25, 0.0], ids=["in memory", "as needed"])
 def test_several_inputs_keep_names_shapes_and_types(given, inputs, share, monkeypatch):
-    """They lie side by side as the data travel, and a network gets them as they were given: a mask is not lost."""
-    monkeypatch.setattr(in_memory, "SHARE", share)
+    """A network gets them as they were given: a mask is not lost."""
+    monkeypatch.setattr(reading, "SHARE", share)
     data = as_data(given, test=(inputs, LABELS))
-    found = apart(torch.as_tensor(data.features[:]), data.inputs)
+    found = data.features.fetch(np.arange(12))[0]
     assert list(found) == list(inputs)
     for name, values in found.items():
         np.testing.assert_array_equal(values, inputs[name])
@@ -104,14 +103,13 @@ def test_classes_may_have_names_as_labels():
         ((PIXELS, np.full(12, np.nan)), "12 labels are missing"),
         (
             Records([(np.zeros((2, 2)), 0), (np.zeros((2, 3)), 1)]),
-            r"record 1 has the shape \[2, 3\], but that of record 0 \[2, 2\]",
+            r"record 1 has the shape \[2, 3\], but that of record 0 the shape \[2, 2\]",
         ),
         (
             Records([({"a": IDS[0]}, 0), ({"a": IDS[0, :3]}, 1)]),
-            r"'a' of a record has the shape \[3\], but that of the first one \[5\]",
+            r"'a' of record 1 has the shape \[3\], but that of record 0 the shape \[5\].* use step and collate",
         ),
         (({"a": IDS, "b": IDS[:7]}, LABELS), "12 of a, 7 of b. Give the same number"),
-        (({"a": IDS + 2**24, "b": PIXELS / 2}, LABELS), "'a' has whole numbers above 16777216"),
         (Records, r"got the class Records. Give an object: Records\(...\)"),
     ],
 )
@@ -133,10 +131,10 @@ def test_labels_of_train_and_test_have_one_shape():
 def test_an_array_in_a_file_is_read_as_needed(tmp_path, monkeypatch):
     """Where memory cannot hold it as numbers, a mapped file stays one: records come as from the array itself."""
     np.save(tmp_path / "x.npy", PIXELS)
-    monkeypatch.setattr(in_memory, "memory", lambda: 1000)
+    monkeypatch.setattr(reading, "memory", lambda: 1000)
     features = as_data((np.load(tmp_path / "x.npy", mmap_mode="r"), LABELS)).features
-    assert isinstance(features, Items)
-    assert torch.equal(features[:], torch.from_numpy(PIXELS) / 255)
+    assert isinstance(features, Batches)
+    assert torch.equal(features.fetch(np.arange(12))[0], torch.from_numpy(PIXELS) / 255)
 
 
 def test_a_scripts_arrays_are_the_data_of_any_problem(tmp_path):

@@ -95,6 +95,11 @@ FEATURES = (
         "fedsim.engine.features.uncounted:UncountedWork",
         used=lambda run: not comes_with_fedsim(run.algorithm),
     ),
+    Entry(
+        "attributes",
+        "fedsim.engine.features.attributes:NodeAttributes",
+        used=lambda run: run.problem.node_states is not None,
+    ),
     Entry("function_values", "fedsim.engine.features.queries:FunctionValues", waits_for="query"),
     Entry("packets", "fedsim.engine.features.packet_costs:PacketStatistics", waits_for="compressed"),
     Entry("traffic", "fedsim.engine.features.traffic:Traffic"),

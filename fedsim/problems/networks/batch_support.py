@@ -7,7 +7,6 @@ of a tiny gradient. The answer depends on the module, and never on the machine o
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -29,19 +28,6 @@ KEEPS_BITS = frozenset(_STEADY.split())
 """Operations of aten for which tests have shown that the result of a row does not depend on the other rows."""
 SHARED_MATRIX = frozenset({"mm", "addmm", "mv", "addmv", "dot"})
 """Operations that vmap uses for products if all rows share a factor. If they do not, vmap uses `bmm`."""
-
-
-@dataclass(frozen=True)
-class BatchSupport:
-    """Properties of a module's gradient.
-
-    Attributes:
-        alone: reason for computing the rows one after another, or None if they are computed together.
-        record_bytes: estimated memory for each record while a gradient is computed.
-    """
-
-    alone: str | None
-    record_bytes: int
 
 
 class Operations(TorchDispatchMode):

@@ -1,46 +1,117 @@
-"""Gradients of single records, for private methods: the plain way, and the choice of a shortcut that agrees with it."""
+"""Gradients of single records, for private methods. A record's gradient is that of the step on a batch of one."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch.func import grad, vmap
+from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from fedsim.api.per_record import CHUNK_BYTES, Explicit, Gradients, RecordGradients
-from fedsim.problems.networks.comparison import close
+from fedsim.errors import Unsupported
+from fedsim.problems.networks.comparison import STEP, close
+from fedsim.problems.networks.loop import Loop
 from fedsim.problems.networks.losses import FAILURES
-from fedsim.problems.networks.row_gradients import STEP, RowGradients
+from fedsim.system.generators import seeded, states
+
+APART = 0.1  # noise on the initial parameters, because layers that start at 0 would hide the layers before them
 
 
 class PlainRecords:
     """Gradients of single records by `backward()`, one record after another.
 
     Args:
-        rows: the gradients of the network.
+        loop: the gradients of the network.
         places: record numbers of each node, `[n, longest]`.
     """
 
-    def __init__(self, rows: RowGradients, places: torch.Tensor) -> None:
-        self.rows = rows
+    def __init__(self, loop: Loop, places: torch.Tensor) -> None:
+        self.loop = loop
         self._places = places
-        self.chunk = max(1, CHUNK_BYTES // rows.layout.initial.nbytes)
+        self.chunk = max(1, CHUNK_BYTES // loop.layout.initial.nbytes)
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Explicit:
         """Return the gradients of these records."""
-        gradients = x.new_empty(len(records), len(x))
-        for row, place in zip(gradients, self._places[node, records], strict=True):
-            row.copy_(self.rows.of_record(x, place))
-        return Explicit(gradients, self.rows.layout.layer_sizes)
+        with _without_random_numbers():
+            return Explicit(self._gradients(self._places[node, records], x), self.loop.layout.layer_sizes)
+
+    def _gradients(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+        gradients = x.new_empty(len(places), len(x))
+        for row, place in zip(gradients, places, strict=True):
+            row.copy_(self.loop.of_record(x, place))
+        return gradients
+
+
+class MappedRecords(PlainRecords):
+    """Gradients of batches of one record by `vmap`, or by the loop for records on which `vmap` fails.
+
+    `vmap` raises an error if a step looks at the values of a record, so it runs the same code for all of them.
+    """
+
+    def _gradients(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+        with suppress(*FAILURES), warnings.catch_warnings(action="ignore"):
+            return self.mapped(places, x)
+        return super()._gradients(places, x)
+
+    def mapped(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+        """Return the gradients `[m, dim]` by `vmap`.
+
+        Raises:
+            ValueError: the records do not consist of tensors of the same shapes.
+        """
+        loop = self.loop
+        leaves, forms = zip(*(tree_flatten(loop.feed(place)) for place in places.split(1)), strict=True)
+        are_tensors = all(leaf is None or isinstance(leaf, torch.Tensor) for one in leaves for leaf in one)
+        if not are_tensors or any(form != forms[0] for form in forms):
+            raise ValueError("the records have different forms")
+        stacks = [None if parts[0] is None else torch.stack(parts) for parts in zip(*leaves, strict=True)]
+
+        def loss(point: torch.Tensor, batch: list[Any]) -> torch.Tensor:
+            return loop.step.loss_at(loop.layout.named(point), *tree_unflatten(batch, forms[0]))
+
+        axes = None, [None if stack is None else 0 for stack in stacks]
+        loop.layout.load(x, loop.layout.initial_buffers)
+        with loop.in_state({}):
+            return vmap(grad(loss), in_dims=axes, randomness="error")(x.clone(), stacks)
+
+
+@contextmanager
+def _without_random_numbers() -> Iterator[None]:
+    with seeded(0):
+        before = states()
+        yield
+        if states() != before:
+            raise Unsupported(
+                "problem.model: clipping needs gradients of single records, but a step has used random numbers. Remove "
+                "dropout and augmentation"
+            )
+
+
+def is_mean_of_records(loop: Loop, places: torch.Tensor) -> bool:
+    """Return whether the gradient of these records is the mean of their own gradients. This can only be a veto."""
+    layout = loop.layout
+    noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
+    x = noise.mul_(APART).to(layout.initial).add_(layout.initial)
+    amounts = loop.step.amounts(loop.feed.labels[places])
+    whole = torch.empty_like(x)
+    with seeded(0):
+        mean = sum(float(share) * loop.of_record(x, place) for share, place in zip(amounts, places, strict=True))
+        with loop.in_state({}):
+            loop.write(places, x.new_full(places.shape, float(amounts.sum()) / len(places)), whole)
+    return close(whole, torch.as_tensor(mean), max(1e-4, loop.effects.epsilon**0.4))
 
 
 def first_that_agrees(
     shortcuts: Iterable[RecordGradients], plain: PlainRecords, records: NDArray[np.int64]
 ) -> RecordGradients:
     """Return the first shortcut that gives the plain gradients of two records at two points, or else the plain way."""
-    start = plain.rows.layout.initial
+    start = plain.loop.layout.initial
     chosen = np.array([0, records[0] - 1])
 
     def summary(gradients: Gradients) -> tuple[torch.Tensor, torch.Tensor]:
@@ -54,10 +125,13 @@ def first_that_agrees(
     for shortcut in shortcuts:
         try:
             with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
+                if isinstance(shortcut, MappedRecords):
+                    # If this fails, every call would waste an attempt.
+                    shortcut.mapped(plain._places[0, chosen], start)
                 actual = [summary(shortcut.at(0, chosen, x)) for x in points]
-        except (*FAILURES, NotImplementedError):
+        except FAILURES:
             continue
         pairs = (pair for both in zip(expected, actual, strict=True) for pair in zip(*both, strict=True))
-        if all(close(*pair, plain.rows.tolerance) for pair in pairs):
+        if all(close(*pair, plain.loop.effects.epsilon**0.5) for pair in pairs):
             return shortcut
     return plain

@@ -20,6 +20,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -32,19 +33,19 @@ from fedsim.columns import OVER_NODES, TABLE, column_of, direction_note, on_test
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.sums import total, total_of_array, total_of_equal
 from fedsim.errors import InputError, did_you_mean, few
-from fedsim.parallel.transport import as_bytes
 from fedsim.problems.black_boxes.base import BlackBox
+from fedsim.problems.held_out import TestScore
 from fedsim.problems.minimiser import minimiser
 from fedsim.runtime.observing.metric_times import MetricTimes
+from fedsim.runtime.observing.scores import Cache, Scores
 from fedsim.system.generators import seeded
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
     from fedsim.api.problem import Problem
     from fedsim.parallel.layout import Layout
-    from fedsim.runtime.observing.scores import Cache, Scores
 
-BUILT_IN = tuple(c.name for c in TABLE if c.of)
+BUILT_IN = tuple(c.name for c in TABLE if c.of or c.name == "test_perplexity")
 
 # Metrics that have no meaning for a goal of the problem.
 MEANINGLESS = {"minimum": (), "equilibrium": ("suboptimality",), "bilevel": ("suboptimality", "stationarity")}
@@ -105,7 +106,8 @@ class Observer:
         attack: Attack | None = None,
         evaluation: Evaluation | None = None,
     ) -> None:
-        self._models, self._scores, tuned_on = evaluation or Evaluation()
+        self._models, scores, tuned_on = evaluation or Evaluation()
+        self._scores = scores or Scores(problem, layout, {}, Path())
         self.named: Callable[[str], torch.Tensor] | None = None
         self._problem = problem
         self._layout = layout
@@ -120,7 +122,7 @@ class Observer:
         self._private = private_dim(problem)
         if self.optimum is not None and self._private:
             self.optimum = self.optimum[layout.nodes]
-        self.notes: list[str] = []  # for readers of the results
+        self._notes: list[str] = []
         self._left_out = np.arange(layout.n) >= layout.n - problem.unseen_clients
         # The weights of the other clients must have the mean 1.
         if problem.unseen_clients:
@@ -134,9 +136,13 @@ class Observer:
         extra = problem.metrics() if own is None else own
         self._extra: Mapping[str, Callable[[torch.Tensor], float | None]] = extra
         self._local = {} if own is not None else dict(problem.local_metrics())
-        self.notes += filter(None, map(direction_note, dict.fromkeys([*extra, *self._local])))
+        self._notes += filter(None, map(direction_note, dict.fromkeys([*extra, *self._local])))
         kept = {} if own is not None else problem.own_metrics()
         self.client_metrics = kept
+        # The scorer computes these metrics of the problem, together with all other scores of the same predictions.
+        self._scored = {
+            name for name, metric in {**extra, **self._local, **kept}.items() if isinstance(metric, TestScore)
+        }
         self._local |= {name: partial(_of_nodes, metric, layout.nodes) for name, metric in kept.items()}
         if self.optimum is None:
             default = ["consensus"]
@@ -157,9 +163,9 @@ class Observer:
             chosen = tuple(_expanded(names, possible))
         self.names = tuple(dict.fromkeys((*chosen, *self._needed_for(tuned_on, with_worst=names is None))))
         recorded = {score["score"] for score in map(score_in, self.names) if score}
-        self.notes += [
+        self._notes += [
             f"record.scores: {name} has no column. It needs held-out records, and test_{name} among the metrics"
-            for name in (self._scores.custom if self._scores else ())
+            for name in self._scores.custom
             if name not in recorded
         ]
         needs_step = any(self._split(name)[1] == "stationarity" for name in self.names)
@@ -179,7 +185,7 @@ class Observer:
     def _default_scores(self) -> list[str]:
         """Return the scores that are recorded by default if the run has their records."""
         problem = self._problem
-        custom = () if self._scores is None else self._scores.custom
+        custom = self._scores.custom
         if "accuracy" in self._extra or "test_accuracy" in self._extra:
             usual = ["accuracy", "loss"]
         else:
@@ -189,7 +195,7 @@ class Observer:
             scopes = [scope for scope in ("own_", "") if problem.has_records(records, own=bool(scope))]
             names += [f"{scope}{records}_{score}" for scope in scopes for score in scores]
         names += [f"{name}.unseen" for name in self.client_metrics if problem.unseen_clients]
-        return [] if self._scores is None else names
+        return names
 
     def _needed_for(self, tuned_on: str, with_worst: bool) -> list[str]:
         """Return the score that a study is tuned for, and the same one on the test records."""
@@ -214,6 +220,11 @@ class Observer:
                 self.optimum = None
 
     @property
+    def notes(self) -> list[str]:
+        """Notes for readers of the results."""
+        return [*self._notes, *self._scores.notes]
+
+    @property
     def facts(self) -> dict[str, Any]:
         """Facts for interpreting the metrics: the step size in `stationarity`."""
         if "stationarity" in self.names and self._step is not None:
@@ -226,6 +237,8 @@ class Observer:
         If all nodes have the server's model, x is one expanded row, which is evaluated only once.
         """
         values: dict[str, float | None] = dict.fromkeys(self.names)
+        if self._problem.node_states is not None:
+            self._problem.node_states.share(self._layout)
         if names := [name for name in self.names if name not in skipped]:
             values |= self._values(names, x, self.common(x))
         return values
@@ -239,8 +252,7 @@ class Observer:
     def needs_only_models(self) -> bool:
         """Whether the metrics are known to depend on nothing but the nodes' models, so that they can wait."""
         is_plain = self._is_builtin and not (self._models or self._private or self._has_own_metrics)
-        has_custom_scores = self._scores is not None and bool(self._scores.custom)
-        return is_plain and not has_custom_scores and self._problem.is_compiled
+        return is_plain and not self._scores.custom and self._problem.is_compiled
 
     def of_group(self, xs: Sequence[torch.Tensor], names: Sequence[str]) -> list[dict[str, float | None]]:
         """Return these metrics for the models of several observations, if `needs_only_models`.
@@ -293,26 +305,36 @@ class Observer:
     def _of_model(self, name: str, models: dict[str, _Models]) -> float | None:
         model, metric = self._split(name)
         x, common, predictions = self._chosen(model, models)
-        if self._scores is not None and not self._is_provided(metric):
+        if metric == "test_perplexity":
+            if "test_loss" in self._scored:
+                return _perplexity(self._scores("test_loss", x, common, self._left_out, predictions))
+            return _perplexity(self._extra["test_loss"](common))
+        if not self._is_provided(metric):
             return self._scores(metric, x, common, self._left_out, predictions)
         return self._metric(metric, x, self.mean_of(x) if metric == "consensus" and self._models else common)
 
     def _is_provided(self, name: str) -> bool:
         """Return whether the observer, the problem or the algorithm computes this metric. Others may be scores."""
+        if name.partition(".")[0] in self._scored:
+            return False
         return name in BUILT_IN or name in self._extra or name in self._local or self._is_of_a_node(name)
 
     def of_clients(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name."""
+        own: Cache = {}
+        values = {}
         with self._repeatable():
-            values = {name: metric(x, self._layout.nodes) for name, metric in self.client_metrics.items()}
+            for name, metric in self.client_metrics.items():
+                is_score = name in self._scored
+                values[name] = self._scores.of_nodes(name, x, own) if is_score else metric(x, self._layout.nodes)
         models: dict[str, _Models] = {}
         for name in self.names:
             model, metric = self._split(name)
             family = metric.partition(".")[0]
             column = f"{model}.{family}".lstrip(".")
             is_score = (score := score_in(family)) and score["scope"] == "own_" and self._problem.answer_kinds()
-            if self._scores is not None and is_score and column not in values:
-                models = models or {"": _Models(x, self.common(x), {})}
+            if is_score and column not in values:
+                models = models or {"": _Models(x, self.common(x), own)}
                 rows, _, predictions = self._chosen(model, models)
                 values[column] = self._scores.of_nodes(family, rows, predictions)
         return values
@@ -343,26 +365,12 @@ class Observer:
         """Return the mean over nodes of a metric of their own models, that of one node, or one of `OVER_NODES`."""
         values = self._local[name](x).double()
         if node in OVER_NODES:
-            return self._over_nodes(values, node, column_of(name).higher_is_better)
+            return self._scores.summary(f"{name}.{node}", node, values, ~self._left_out)
         if node:
             values = torch.where(torch.from_numpy(self._layout.nodes) == int(node), values, 0.0)
         if not node:
             return float(self.mean_of(values[:, None])[0, 0])
         return float(total(values[:, None], self._layout)[0])
-
-    def _over_nodes(self, values: torch.Tensor, of: str, higher_is_better: bool) -> float:
-        """Return the mean of the worst tenth of all honest nodes' `values [rows]`, or their standard deviation."""
-        if self._bad is None:
-            honest = values
-        else:
-            honest = values[~self._bad[:, 0]]
-        every = self._layout.transport.all_gather(as_bytes(np.ascontiguousarray(honest.numpy())))
-        ranked = np.sort(np.concatenate([part.view(np.float64) for part in every]))
-        if of == "spread":
-            with np.errstate(all="ignore"):  # The values of a run that diverges may be infinite.
-                return float(ranked.std())
-        tenth = math.ceil(len(ranked) / 10)
-        return float((ranked[:tenth] if higher_is_better else ranked[-tenth:]).mean())
 
     def objective(self, mean: torch.Tensor) -> float:
         """Return `(1/n) sum f_i + r` at one point `[1, dim]`, or with private variables at one for each node."""
@@ -400,7 +408,7 @@ class Observer:
         gap = self.objective(mean) - self._least
         if not gap < -ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._least), 1.0):
             return 0.0 if gap < 0 else gap
-        self.notes = [note for note in self.notes if not note.startswith("suboptimality")] + [
+        self._notes = [note for note in self._notes if not note.startswith("suboptimality")] + [
             f"suboptimality is negative ({gap:.3g}), so the problem's optimum() is not its minimiser. Correct it, or"
             ' set goal = "equilibrium" if it is a saddle point'
         ]
@@ -410,12 +418,6 @@ class Observer:
         """Return `sqrt(sum_i ||x_i - x*||^2 / (n ||x*||^2))`."""
         assert self.optimum is not None
         return (self.mean_square(x, self.optimum) / float((self.optimum**2).sum())) ** 0.5
-
-    def test_perplexity(self, mean: torch.Tensor) -> float:
-        """Return `exp(test_loss)` at one point `[1, dim]`."""
-        loss = self._extra["test_loss"](mean)
-        assert loss is not None
-        return math.exp(loss) if loss < MOST_NATS else math.inf
 
     def stationarity(self, mean: torch.Tensor) -> float:
         """Return the squared norm of the proximal gradient mapping at one point `[1, dim]`."""
@@ -485,7 +487,7 @@ class Observer:
         allowed = [name for name in (*BUILT_IN, *self._extra, *self._local) if name not in (*missing, *meaningless)]
         metrics = [self._split(name)[1] for name in self.names]
         for name in metrics:
-            if self._scores is not None and not self._is_provided(name) and self._scores.knows(name):
+            if not self._is_provided(name) and self._scores.knows(name):
                 continue
             model, _, rest = name.partition(".")
             if score_in(rest) and not self._is_provided(name):
@@ -520,6 +522,12 @@ class Observer:
             raise InputError("record.metrics: 'stationarity' needs record.step, because L is unknown for this problem")
         if "stationarity" in metrics and self._step is not None:
             refuse_step(self._problem, self._step, "record.step")
+
+
+def _perplexity(loss: float | None) -> float | None:
+    if loss is None:
+        return None
+    return math.exp(loss) if loss < MOST_NATS else math.inf
 
 
 def _of_nodes(metric: Callable[..., torch.Tensor], nodes: NDArray[np.int64], x: torch.Tensor) -> torch.Tensor:

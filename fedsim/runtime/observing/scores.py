@@ -1,7 +1,8 @@
 """Metrics that are functions of outputs and labels, such as `own_validation_f1`. `columns.SCORED` has their names.
 
 A score gets all its records at once, in the order of the nodes. It therefore need not be a mean over records, and does
-not depend on the number of processes.
+not depend on the number of processes. An undefined score is nan: summaries leave its client out, and a note counts such
+clients. A model that has diverged gets the worst score.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,6 +25,7 @@ from fedsim.components import registry
 from fedsim.data.table import IGNORED
 from fedsim.errors import InputError, RunError, did_you_mean, own_line
 from fedsim.parallel.transport import as_bytes
+from fedsim.problems.held_out import accuracy_of, loss_of
 from fedsim.scenario.provided_objects import OF_SCRIPT
 from fedsim.system.generators import seeded
 
@@ -64,33 +67,48 @@ def _f1(p: Predictions) -> float:
 def _auc(p: Predictions) -> float:
     """Return the mean AUC of each class against the rest, over the classes that occur, or nan if only one does."""
     assert p.scores is not None
+    ranks = p.scores.nan_to_num()  # Masked classes have the score -inf.
     counts = p.labels != IGNORED
     if _has_several_labels(p):
-        pairs = [(p.labels[own, k] == 1, p.scores[own, k, 1]) for k, own in enumerate(counts.T)]
+        pairs = [(p.labels[own, k] == 1, ranks[own, k, 1]) for k, own in enumerate(counts.T)]
     else:
         labels = p.labels[counts].long()
-        scores = p.scores[counts]
+        scores = ranks[counts]
         pairs = [(labels == k, scores[:, k]) for k in labels.unique().tolist()]
     values = [_of_sklearn("roc_auc_score", *pair) for pair in pairs if pair[0].any() and not pair[0].all()]
     return float(np.mean(values)) if values else math.nan
 
 
 def _of_numbers(name: str, p: Predictions) -> float:
-    assert p.outputs is not None
-    return _of_sklearn(name, *(v.reshape(len(v), -1).double() for v in (p.labels, p.outputs)))
+    return _of_sklearn(name, *(v.reshape(len(v), -1).double() for v in (p.labels, _outputs(name, p))))
+
+
+def _r2(p: Predictions) -> float:
+    """Return the coefficient of determination, or nan if a target is constant, and thus has no variance."""
+    return math.nan if (p.labels == p.labels[0]).all(dim=0).any() else _of_numbers("r2_score", p)
+
+
+def _outputs(name: str, p: Predictions) -> torch.Tensor:
+    if p.outputs is None:
+        raise InputError(
+            f"record.metrics: the score {name} needs outputs and labels as tensors. Return them from step, as "
+            "{'loss': ..., 'outputs': ..., 'labels': ...}"
+        )
+    return p.outputs
 
 
 BUILT_IN: dict[str, tuple[str, Callable[[Predictions], float]]] = {
-    "loss": ("", lambda p: float((p.losses.double() * p.weights).sum() / p.weights.sum())),
-    "accuracy": ("classes", lambda p: float(torch.eq(*_labelled(p)).double().mean())),
+    "loss": ("", loss_of),
+    "accuracy": ("classes", accuracy_of),
     "balanced_accuracy": ("classes", lambda p: _of_sklearn("balanced_accuracy_score", *_labelled(p))),
     "f1": ("classes", _f1),
     "auc": ("scores", _auc),
     "mae": ("numbers", partial(_of_numbers, "mean_absolute_error")),
-    "r2": ("numbers", partial(_of_numbers, "r2_score")),
+    "r2": ("numbers", _r2),
 }
 """For each score, the kind of answers that it needs (`Problem.answer_kinds`), and its function."""
 WITHOUT_OUTPUTS = ("loss", "accuracy", "balanced_accuracy")
+RATES = ("accuracy", "balanced_accuracy", "f1", "auc")  # scores from 0 to 1
 
 
 class Scores:
@@ -125,6 +143,12 @@ class Scores:
             self._functions[name] = partial(_of_user, name, function)
         self.custom = tuple(custom)
         self._needs_outputs = False
+        self._undefined: dict[str, str] = {}
+
+    @property
+    def notes(self) -> list[str]:
+        """Notes on the scores that were undefined for some clients at the last observation."""
+        return list(self._undefined.values())
 
     def knows(self, name: str) -> bool:
         """Return whether this is the name of a score, and prepare to compute it.
@@ -177,20 +201,36 @@ class Scores:
         else:
             counted = ~left_out
         if not scope:
-            values = [self._score(score, self._predictions("", records, common, cache)[0])]
+            value = self._score(score, self._predictions("", records, common, cache)[0])
         elif scope == "pooled_":
-            values = [self._score(score, self._pooled(self._predictions("own_", records, x, cache), counted))]
+            value = self._score(score, self._pooled(self._predictions("own_", records, x, cache), counted))
         else:
-            own = self.of_nodes(name, x, cache)
-            values = self._gathered(
-                own, self._layout.nodes, numbers == int(over) if over.isdigit() else counted
-            ).tolist()
-        ranked = np.sort([value for value in values if not math.isnan(value)])
+            counted = numbers == int(over) if over.isdigit() else counted
+            return self.summary(name, over, self.of_nodes(name, x, cache), counted)
+        return None if math.isnan(value) else value
+
+    def summary(self, name: str, over: str, own: torch.Tensor, counted: NDArray[np.bool_]) -> float | None:
+        """Return the mean of a metric over the nodes in the mask `counted`, or its `worst` tenth or its `spread`.
+
+        `own [rows]` are the values of this rank's nodes. The result is None if all values are undefined.
+        """
+        values = self._gathered(own, self._layout.nodes, counted).numpy()
+        ranked = np.sort(values[~np.isnan(values)])
+        counts_as = name.removesuffix(".worst").removesuffix(".spread")
+        self._undefined.pop(counts_as, None)
+        if len(ranked) < len(values) and not over.isdigit():
+            self._undefined[counts_as] = (
+                f"{counts_as} is undefined for {len(values) - len(ranked)} of {len(values)} clients, which its "
+                "summaries leave out"
+            )
         if not len(ranked):
             return None
         if over == "worst":
             ranked = (ranked if column_of(name).higher_is_better else ranked[::-1])[: math.ceil(len(ranked) / 10)]
-        return float(ranked.std() if over == "spread" else ranked.mean())
+        if over == "spread":
+            with np.errstate(over="ignore"):
+                return float(ranked.std()) if np.isfinite(ranked).all() else math.inf
+        return float(ranked.mean())
 
     def of_nodes(self, name: str, x: torch.Tensor, cache: Cache) -> torch.Tensor:
         """Return the score of each of this rank's nodes, `[rows]`, with nan where it is undefined."""
@@ -200,27 +240,27 @@ class Scores:
 
     def _predictions(self, scope: str, records: str, x: torch.Tensor, cache: Cache) -> list[Predictions]:
         if (scope, records) not in cache:
-            if scope == "own_":
-                nodes = self._layout.nodes.tolist()
-            else:
-                nodes = [None] * len(x)
-            pairs = zip(x, nodes, strict=True)
-            cache[scope, records] = [
-                self._problem.predictions(row, records, i, self._needs_outputs) for row, i in pairs
-            ]
+            states = self._problem.node_states
+            answers = []
+            for row, node in zip(x, self._layout.nodes.tolist() if scope else [None], strict=True):
+                with states.viewing(node) if states else nullcontext():
+                    owner = node if scope == "own_" else None
+                    answers.append(self._problem.predictions(row, records, owner, self._needs_outputs))
+            cache[scope, records] = answers
         return cache[scope, records]
 
-    def _score(self, score: str, predictions: Predictions) -> float:
-        outputs = predictions.outputs
-        # scikit-learn rejects the outputs of a model that has diverged.
-        if outputs is not None and not outputs.isfinite().all() and score not in ("loss", "accuracy"):
-            if not column_of(f"test_{score}").higher_is_better:
-                return math.inf
-            return -math.inf
-        is_defined = (predictions.labels != IGNORED).any() and (outputs is None or outputs.isfinite().all())
-        if is_defined or score in ("loss", "accuracy"):
-            return self._functions[score](predictions)
-        return math.nan
+    def _score(self, score: str, p: Predictions) -> float:
+        if score in ("loss", "accuracy"):
+            return self._functions[score](p)
+        if not (p.labels != IGNORED).any():
+            return math.nan
+        # Masked classes have infinite outputs, but a finite loss.
+        is_infinite = p.outputs is not None and not p.outputs.isfinite().all() and not p.losses.isfinite().all()
+        if p.losses.isnan().any() or is_infinite or (p.outputs is not None and p.outputs.isnan().any()):
+            if score in RATES:
+                return 0.0
+            return -math.inf if column_of(f"test_{score}").higher_is_better else math.inf
+        return self._functions[score](p)
 
     def _pooled(self, own: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:
         """Return the predictions of all nodes in the mask `counted`."""
@@ -249,10 +289,10 @@ def _parts(name: str) -> tuple[str, ...]:
 
 
 def _of_user(name: str, function: Callable[..., Any], p: Predictions) -> float:
-    assert p.outputs is not None
+    outputs = _outputs(name, p)
     try:
         with seeded(0):
-            return float(function(p.outputs.clone(), p.labels.clone()))
+            return float(function(outputs.clone(), p.labels.clone()))
     except Exception as error:
         raise RunError(
             f"record.scores.{name}: {type(error).__name__}: {error} ({own_line(error)}). Return one number, or nan if "

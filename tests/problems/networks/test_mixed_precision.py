@@ -1,5 +1,7 @@
 """Mixed precision, and large batches, against plain torch loops."""
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 from language import Tied, texts
@@ -7,7 +9,7 @@ from torch import nn
 
 import fedsim
 from fedsim.errors import InputError, Unsupported
-from fedsim.problems.networks import plain
+from fedsim.problems.networks import loop
 
 
 def plain_gradient(model, inputs, labels, dtype=None):
@@ -21,7 +23,7 @@ def plain_gradient(model, inputs, labels, dtype=None):
 @pytest.mark.parametrize("large", [1, 1 << 20])
 def test_gradients_with_mixed_precision_are_those_of_a_torch_loop(large, monkeypatch):
     """Parameters and gradients are float32, and products bfloat16. Large models give the same bits as small ones."""
-    monkeypatch.setattr(plain, "LARGE", large)
+    monkeypatch.setattr(loop, "LARGE", large)
     model, (inputs, labels) = Tied(), texts()
     problem = fedsim.Network(model, (inputs, labels), mixed_precision=torch.bfloat16).problem(1, 0, None)
     x, nodes = problem.initial[None], problem.parts[0]
@@ -39,17 +41,15 @@ def test_a_large_batch_is_computed_in_parts_that_fit_into_the_memory(monkeypatch
     """Gradients of the parts are accumulated: the sum is the gradient of the whole batch, and rows stay apart."""
     model, (inputs, labels) = Tied(), texts()
     problem = fedsim.Network(model, (inputs, labels)).problem(1, 0, None)
-    x, nodes, sizes = problem.initial[None], problem.parts[0], []
+    x, nodes = problem.initial[None], problem.parts[0]
     whole = plain_gradient(model, {name: value[nodes] for name, value in inputs.items()}, labels[nodes])
-    monkeypatch.setattr(problem._rows, "_room", 5 * problem._rows.batch_support.record_bytes)
+    monkeypatch.setattr(problem._rows, "size", 5)
+    step = problem._rows.step
+    monkeypatch.setattr(problem._rows, "step", Mock(wraps=step, by_records=True, joins_parts=False))
     for large in (1, 1 << 20):
-        monkeypatch.setattr(plain, "LARGE", large)
-        with torch.no_grad():
-            problem.module.register_forward_pre_hook(
-                lambda _, args, named: sizes.append(len(named["input_ids"])), with_kwargs=True
-            )
+        monkeypatch.setattr(loop, "LARGE", large)
         assert torch.allclose(problem.gradient(x, [0])[0], whole, atol=1e-7)
-    assert sizes[:3] == [5, 5, 2]
+    assert [len(call.args[1]) for call in problem._rows.step.call_args_list[:3]] == [5, 5, 2]
 
 
 def test_mixed_precision_is_refused_where_it_does_not_work(tmp_path):

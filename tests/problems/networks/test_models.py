@@ -82,7 +82,7 @@ def by_autograd(problem, x, node):
     leaves = {n: p.detach().clone() for n, p in problem._model.named_parameters()}
     for (name, old), new in zip(list(leaves.items()), x.split([p.numel() for p in leaves.values()]), strict=True):
         leaves[name] = new.reshape(old.shape).clone().requires_grad_()
-    a, b = problem._tensors(problem.data)
+    a, b = problem._rows.feed(torch.arange(len(problem.data)))
     own = torch.from_numpy(np.sort(problem.parts[node]))
     output = functional_call(problem._model, leaves, (a[own],))
     torch.nn.functional.cross_entropy(output.flatten(0, -2), b[own].flatten()).backward()
@@ -158,7 +158,8 @@ class ThisBatch(torch.nn.Sequential):
 def test_a_model_whose_losses_depend_on_the_batch_takes_the_plain_path():
     """Without running statistics there is no loss of a single record, so the model reads whole batches."""
     assert (
-        "plain loop: the output of a record depends on the batch" in image_problem(ThisBatch(64, 3), 8).facts()["rows"]
+        "plain loop: a layer has an option that uses the whole batch"
+        in image_problem(ThisBatch(64, 3), 8).facts()["rows"]
     )
 
 

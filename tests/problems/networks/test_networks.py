@@ -301,7 +301,7 @@ def test_gradients_of_single_records_need_no_vmap():
         torch.full((problem.records[2], 1), 1 / problem.records[2]).expand(-1, len(single.squared_norms()[0]))
     )
     torch.testing.assert_close(mean, problem.gradient(x[None], node)[0])
-    assert problem.module.tokens.weight.data_ptr() == model.tokens.weight.data_ptr()
+    assert torch._C._data_address(problem.module.tokens.weight) == torch._C._data_address(model.tokens.weight)
 
 
 class Halved(nn.Module):
@@ -341,8 +341,8 @@ def test_places_without_a_label_do_not_count():
     scores, truth = model(torch.from_numpy(tokens)).detach(), torch.from_numpy(labels)
     loss = nn.functional.cross_entropy(scores.flatten(0, 1), truth.flatten())
     right = (scores.argmax(dim=2) == truth).sum() / (truth >= 0).sum()
-    found = problem.on_held_out(problem.initial[None])[0]
-    torch.testing.assert_close(found, torch.stack([loss, right]).double())
+    scored = [problem.metrics()[name](problem.initial[None]) for name in ("test_loss", "test_accuracy")]
+    assert scored == pytest.approx([float(loss), float(right)])
     with pytest.raises(InputError, match=r"label at every position\. Use dirichlet_sizes"):
         fedsim.Network(model, (tokens, labels), partition={"kind": "dirichlet", "alpha": 1}).problem(2, 0, Path())
 
@@ -366,9 +366,9 @@ def test_outputs_and_labels_of_unlike_shapes_are_refused(loss):
             r"0\.1 \(BatchNorm2d\), 1\.1 \(Dropout\).* Call model\.eval\(\)",
         ),
         (
-            lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 30)),
+            lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 2)),
             {},
-            "returns 30 scores for each record, .* has 3 classes",
+            "returns 2 scores for each record, .* has 3 classes",
         ),
     ],
 )

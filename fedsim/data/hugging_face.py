@@ -1,0 +1,163 @@
+"""What the features and the format of a Dataset of Hugging Face mean: names of classes, missing labels and columns."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.data.batches import LABELS
+from fedsim.data.readers.arrow import arrow_columns
+from fedsim.data.record_keys import Accepted
+from fedsim.errors import InputError, few
+
+NO_LABEL = -1  # the value of a ClassLabel in a record without a label
+Key = TypeVar("Key")
+
+
+class Classes(NamedTuple):
+    """The column of the labels in some data sets, and the names of all their classes by number."""
+
+    column: str
+    names: tuple[str, ...]
+
+
+def is_dataset(data: Any) -> bool:
+    """Return whether data are a Dataset of Hugging Face. This does not import the library."""
+    return any((kind.__module__, kind.__name__) == ("datasets.arrow_dataset", "Dataset") for kind in type(data).__mro__)
+
+
+def sources(data: Any) -> Iterator[Any]:
+    """Yield the data sets from which the subsets and concatenations of torch take their records."""
+    if type(data) is torch.utils.data.ConcatDataset:
+        for part in data.datasets:
+            yield from sources(part)
+    elif type(data) is torch.utils.data.Subset:
+        yield from sources(data.dataset)
+    else:
+        yield data
+
+
+def has_transform(data: Any) -> bool:
+    """Return whether a function of the user changes the records of such a Dataset when they are read."""
+    return is_dataset(data) and data.format["type"] == "custom"
+
+
+def _own_classes(data: Any, label: str | None) -> Classes | None:
+    features = data.features if is_dataset(data) else {}
+    column = next((key for key in (LABELS if label is None else (label,)) if key in features), None)
+    if column is None or not hasattr(features[column], "names"):
+        return None
+    return Classes(column, tuple(features[column].names))
+
+
+def class_names(parts: Collection[Any], label: str | None) -> tuple[str, ...]:
+    """Return the names of the classes of some data sets by number, or none if their labels have no names.
+
+    Raises:
+        InputError: they give different names to the same number.
+    """
+    lists = [own.names for part in parts for source in sources(part) if (own := _own_classes(source, label))]
+    longest = max(lists, key=len, default=())
+    for names in lists:
+        if names != longest[: len(names)]:
+            raise InputError(
+                f"data: the splits or clients number their classes differently: {few(longest)}, and {few(names)}. "
+                "Call align_labels_with_mapping on each with the same mapping"
+            )
+    return longest
+
+
+def matched(parts: Mapping[Key, Any], label: str | None, ignored: int) -> tuple[dict[Key, Any], int]:
+    """Return data sets in which a name has the same number, and the number of records removed for lack of a label.
+
+    The classes are numbered as in the first of the data sets that have the most. Records without a label stay if the
+    loss ignores their value.
+    """
+    classes = {key: own for key, part in parts.items() if (own := _own_classes(part, label))}
+    by_length = sorted(classes.values(), key=lambda own: -len(own.names))
+    names = list(dict.fromkeys(name for own in by_length for name in own.names))
+    result = dict(parts)
+    removed = 0
+    for key, own in classes.items():
+        column = parts[key].select_columns([own.column]).with_format("arrow")[:][own.column]
+        labels = column.fill_null(NO_LABEL).to_numpy()
+        if list(own.names) != names:
+            # The last entry is that of -1.
+            numbers = np.array([*map(names.index, own.names), NO_LABEL])
+            result[key] = _with_labels(parts[key], own.column, numbers[labels], names)
+        if ignored != NO_LABEL and (labels == NO_LABEL).any():
+            result[key] = result[key].select(np.flatnonzero(labels != NO_LABEL), keep_in_memory=True)
+            removed += len(labels) - len(result[key])
+    return result, removed
+
+
+def _with_labels(data: Any, column: str, labels: NDArray[np.int64], names: list[str]) -> Any:
+    """Return a Dataset with other labels, and with its format or transform."""
+    from datasets import ClassLabel
+
+    plain = data.with_format(None).flatten_indices(keep_in_memory=True).remove_columns(column)
+    changed = plain.add_column(column, labels, feature=ClassLabel(names=names)).select_columns(data.column_names)
+    return formatted_like(changed, data)
+
+
+def formatted_like(data: Any, other: Any) -> Any:
+    """Return a Dataset with the format or the transform of another one."""
+    form = other.format
+    return data.with_format(form["type"], form["columns"], form["output_all_columns"], **form["format_kwargs"])
+
+
+def removal_notes(removed: int) -> tuple[str, ...]:
+    """Return a note if `matched` has removed records."""
+    if not removed:
+        return ()
+    return (f"{removed} records have no label (-1), and are left out. To train on them, use step",)
+
+
+def _single_values(data: Any) -> list[str]:
+    """Return the columns that have one number or text for each record."""
+    features = data.features if is_dataset(data) else {}
+    return [name for name, kind in features.items() if type(kind).__name__ in ("Value", "ClassLabel")]
+
+
+def columns(data: Any) -> dict[str, NDArray[Any]]:
+    """Return the columns that a partition can use. `data.data` would ignore `shuffle` and `select`."""
+    names = _single_values(data)
+    return arrow_columns(data.select_columns(names).with_format("arrow")[:]) if names else {}
+
+
+def _shown(data: Any) -> list[str]:
+    """Return the columns that the records have in their format."""
+    return data.column_names if data.format["output_all_columns"] else data.format["columns"]
+
+
+def is_table(data: Any, label: str | None, accepted: Accepted | None, drop: Collection[str]) -> bool:
+    """Return whether a Dataset has several features, each in a separate column, like a frame."""
+    if not is_dataset(data) or has_transform(data) or not set(_shown(data)) <= set(_single_values(data)):
+        return False
+    features = set(_shown(data)) - {*drop, *(LABELS if label is None else (label,))}
+    return len(features) > 1 and "text" not in features and not features <= set(accepted.names if accepted else ())
+
+
+def frame(table: Any, drop: Collection[str]) -> Any:
+    """Return the columns of a table that its format shows, and those in `drop`, which a partition may need."""
+    if not is_dataset(table):
+        return table
+    return table.to_pandas()[[name for name in table.column_names if name in (*_shown(table), *drop)]]
+
+
+def table_notes(table: Any, label: str | None, drop: Collection[str]) -> tuple[str, ...]:
+    """Return a note if the inputs of a table contain categories, which the model gets as numbers."""
+    named = [name for name in _shown(table) if hasattr(table.features[name], "names") and name not in (label, *drop)]
+    if not named:
+        return ()
+    return (f"the model gets the numbers of the categories in {few(named)}. For one-hot inputs, store them as text",)
+
+
+def byte_columns(data: Any) -> list[str]:
+    """Return the columns with arrays of bytes. Every format of the library returns them as wider whole numbers."""
+    features = data.features if is_dataset(data) and not has_transform(data) else {}
+    return [name for name, kind in features.items() if hasattr(kind, "shape") and kind.dtype == "uint8"]

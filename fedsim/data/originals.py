@@ -1,0 +1,117 @@
+"""Data for a custom step: the records stay as they are, and their labels are only read for a partition."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Sized
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.data import hugging_face
+from fedsim.data.batches import Label, Originals, label_in
+from fedsim.data.conversion import as_labels
+from fedsim.data.reading import is_pair, refuse_other_than_dataset
+from fedsim.data.records import Data
+from fedsim.errors import InputError
+from fedsim.system.generators import seeded
+
+
+class Rows:
+    """A Dataset whose records are the rows of some arrays or lists, or of dictionaries of them."""
+
+    def __init__(self, columns: Sequence[Any], which: str) -> None:
+        self._columns = [dict(one) if isinstance(one, Mapping) else one for one in columns]
+        self._leaves = [leaf for one in self._columns for leaf in (one.values() if isinstance(one, dict) else [one])]
+        lengths = [len(leaf) if isinstance(leaf, Sized) else 0 for leaf in self._leaves]
+        if len(set(lengths)) != 1:
+            raise InputError(f"{which}: its parts have {lengths} records. Give the same number in each")
+
+    def __len__(self) -> int:
+        return len(self._leaves[0])
+
+    def __getitem__(self, place: int) -> tuple[Any, ...]:
+        return tuple(self._each(lambda column: getattr(column, "iloc", column)[place]))
+
+    @property
+    def are_numbers(self) -> bool:
+        """Whether all columns are dense tensors, or arrays of numbers."""
+        return all(map(_has_numbers, self._leaves))
+
+    def stacked(self, places: NDArray[np.int64]) -> list[Any]:
+        """Return the batch that `default_collate` makes of these records, if they are numbers."""
+        return self._each(lambda column: torch.as_tensor(column[places]))
+
+    def _each(self, take: Any) -> list[Any]:
+        return [{k: take(v) for k, v in one.items()} if isinstance(one, dict) else take(one) for one in self._columns]
+
+
+def _has_numbers(column: Any) -> bool:
+    if isinstance(column, torch.Tensor):
+        return column.layout == torch.strided
+    return isinstance(column, np.ndarray) and column.dtype.kind in "fiubc"
+
+
+def dataset_of(given: Any, which: str) -> Any:
+    """Return data as a Dataset. A tuple has one array or list for each part of a record, as a `TensorDataset` has."""
+    if type(given) is torch.utils.data.TensorDataset:
+        return Rows(given.tensors, which)
+    if isinstance(given, tuple) or (is_pair(given) and hasattr(given[1], "shape") and len(given[0]) == len(given[1])):
+        return Rows(given, which)
+    refuse_other_than_dataset(given, which)
+    return given
+
+
+def table_of(given: Any, which: str, name: str, label: Label) -> Data:
+    """Return the records of a Dataset or of a tuple of arrays, without reading any."""
+    dataset = dataset_of(given, which)
+    if not len(dataset):
+        raise InputError(f"{which}: it has no records")
+
+    def read(places: list[int]) -> list[Any]:
+        if getattr(dataset, "__getitems__", None):
+            return dataset.__getitems__(places)
+        return [dataset[place] for place in places]
+
+    stacked = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
+    records: Any = Originals(read, np.arange(len(dataset)), label, stacked)
+    columns = hugging_face.columns(dataset)
+    return Data(records, np.full(len(dataset), np.nan), columns, name, "regression")
+
+
+def with_labels(data: Data, partition: str | None) -> Data:
+    """Return data with one label for each record, which a partition can use. Other data have them already.
+
+    Args:
+        partition: the kind of a partition that cannot work without labels, or None if it may.
+
+    Raises:
+        InputError: this partition needs labels, and the records have none.
+    """
+    records = data.features
+    if not isinstance(records, Originals):
+        return data
+    with seeded(0):
+        values = [label_in(records.fetch(np.array([place]))[0], records.label) for place in range(len(data))]
+    try:
+        labels = np.asarray(as_labels(values))
+    except InputError:
+        labels = np.empty(0)
+    if labels.size != len(data):
+        if partition is None:
+            return data
+        raise InputError(
+            f"partition.kind: {partition!r} needs one label for each record, and the records show none. Set label to "
+            "its key or to a function of a record, or use iid or dirichlet_sizes"
+        )
+    labels = labels.reshape(-1)
+    if labels.dtype.kind == "f" and (labels != labels.round()).any():
+        return replace(data, labels=labels)
+    levels, numbers = np.unique(labels, return_inverse=True)
+    if labels.dtype.kind == "i" and 0 <= levels[0] <= levels[-1] < len(data):
+        levels = np.arange(levels[-1] + 1)
+        numbers = labels
+    classes = tuple(map(str, levels.tolist()))
+    return replace(data, labels=numbers, task="binary" if len(classes) == 2 else "multiclass", classes=classes)

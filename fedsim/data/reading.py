@@ -1,0 +1,223 @@
+"""Reads arrays and Datasets as pairs of inputs and labels, and keeps them in memory if they provably never change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence, Sized
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils._pytree import tree_leaves
+
+from fedsim.data import hugging_face
+from fedsim.data.batches import LABELS, Batches
+from fedsim.data.conversion import Inputs, Labels, as_inputs, as_labels, stacked
+from fedsim.data.record_keys import Keys
+from fedsim.errors import InputError
+from fedsim.system.attributes import GENERATORS, Attributes
+from fedsim.system.generators import seeded, states
+from fedsim.system.memory import memory
+
+SHARE = 0.25  # share of the memory up to which all inputs of a Dataset are loaded at once
+TOO_LARGE = "its records are too large for the memory"
+RANDOM = "its Dataset uses random numbers"
+UNSEEDED = "its Dataset returns other records each time"
+BYTES = "named inputs that are bytes count as images, and are divided by 255. To keep them, use step"
+
+
+class Pairs(NamedTuple):
+    """Inputs and labels of all records, and notes for the user."""
+
+    inputs: torch.Tensor | Batches
+    labels: Labels
+    notes: tuple[str, ...] = ()
+
+
+def is_pair(data: Any) -> bool:
+    """Return whether data are a pair of all inputs and all labels, and not a list of two records."""
+    is_two = isinstance(data, tuple | list) and len(data) == 2
+    return is_two and (isinstance(data[0], Mapping) or hasattr(data[0], "shape")) and _has_axis(data[1])
+
+
+def _has_axis(labels: Any) -> bool:
+    return isinstance(labels, list | tuple) or bool(np.ndim(labels))
+
+
+def pairs_of(given: Any, which: str, keys: Keys) -> Pairs:
+    """Return the records of a pair of arrays or of a Dataset. `which` names them in messages."""
+    if is_pair(given):
+        if keys.label is not None:
+            raise InputError(
+                f"Network: label {keys.label!r} names a column of a frame or a key of records, and arrays have none. "
+                "Remove it"
+            )
+        return _of_arrays(*given)
+    if type(given) is torch.utils.data.TensorDataset and len(given.tensors) == 2:
+        return _of_arrays(*given.tensors)
+    refuse_other_than_dataset(given, which)
+    if not len(given):
+        raise InputError(f"{which}: it has no records")
+    # All processes must read the same labels, and the generators of the script must keep their states.
+    with seeded(0):
+        return _of_dataset(given, which, keys)
+
+
+def refuse_other_than_dataset(given: Any, which: str) -> None:
+    """Reject objects whose records cannot be read by number.
+
+    Raises:
+        InputError: the message explains which objects are supported.
+    """
+    if isinstance(given, type):
+        raise InputError(f"{which}: got the class {given.__name__}. Give an object: {given.__name__}(...)")
+    is_stream = isinstance(given, torch.utils.data.IterableDataset)
+    has_records = hasattr(given, "__getitem__") and isinstance(given, Sized)
+    if has_records and not (is_stream or isinstance(given, Mapping | str)):
+        return
+    hint = ""
+    if isinstance(given, Mapping):
+        hint = f"; it contains {', '.join(map(repr, given))}. Pass one of them as train, and another one as test"
+    elif hasattr(given, "dataset"):
+        hint = "; a loader has one as its .dataset"
+    elif is_stream:
+        hint = "; for a stream, list(...) reads all records"
+    raise InputError(
+        f"{which}: got {type(given).__name__}. Give (inputs, labels), a pandas frame, or a Dataset with a length{hint}"
+    )
+
+
+def _of_arrays(inputs: Any, labels: Any) -> Pairs:
+    """Return the records of arrays. Files and bytes are converted batch by batch if they are too large as floats."""
+    may_grow = isinstance(inputs, np.memmap) or _is_bytes(inputs)
+    if may_grow and len(inputs) and _is_too_large(first := as_inputs(inputs[0]), len(inputs)):
+        batches = _batches(lambda places: (as_inputs(inputs[places]), None), len(inputs), first, TOO_LARGE)
+        return Pairs(batches, as_labels(labels))
+    return Pairs(_in_memory(as_inputs(inputs)), as_labels(labels), _notes_on(inputs))
+
+
+def _in_memory(inputs: Inputs) -> torch.Tensor | Batches:
+    if isinstance(inputs, torch.Tensor):
+        return inputs
+    counts = {name: len(values) for name, values in inputs.items()}
+    if len(set(counts.values())) != 1:
+        every = ", ".join(f"{count} of {name}" for name, count in counts.items())
+        raise InputError(f"data: {every or 'no inputs'}. Give the same number of records for each input")
+
+    def read(places: list[int]) -> tuple[Inputs, None]:
+        rows = torch.tensor(places, dtype=torch.int64)
+        return {name: values[rows] for name, values in inputs.items()}, None
+
+    return _batches(read, max(counts.values()), inputs, "it has named inputs")
+
+
+def _batches(read: Callable[[list[int]], Any], count: int, first: Inputs, why: str) -> Batches:
+    if isinstance(first, torch.Tensor):
+        return Batches(read, np.arange(count), why, tuple(first.shape))
+    return Batches(read, np.arange(count), why, names=tuple(first))
+
+
+def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
+    count = len(dataset)
+    bytes_in = {name for source in hugging_face.sources(dataset) for name in hugging_face.byte_columns(source)}
+
+    def record(place: int) -> tuple[Any, Any]:
+        item = dataset[place]
+        if isinstance(item, Mapping):
+            restored = {name: np.asarray(item[name]).astype(np.uint8) for name in bytes_in if name in item}
+            item = keys.pair({**item, **restored}, which)
+        if not isinstance(item, Sequence) or len(item) != 2:
+            raise InputError(f"{which}: its records are {type(item).__name__}. Use pairs of input and label, or step")
+        return item[0], item[1]
+
+    def read(places: list[int]) -> tuple[Inputs, Labels]:
+        inputs, labels = zip(*map(record, places), strict=True)
+        return stacked(list(map(as_inputs, inputs)), places, first), as_labels(labels)
+
+    is_constant = all(map(_is_constant, hugging_face.sources(dataset)))
+    watch = None if is_constant else _Watch(dataset)
+    given = record(0)[0]
+    first = as_inputs(given)
+    notes = _notes_on(given)
+    every = list(range(count))
+    why = watch and watch.reason()
+    if not why and _is_too_large(first, count):
+        why = TOO_LARGE
+    if not why:
+        inputs, labels = read(every)
+        why = watch and (watch.reason() or _why_different(read, inputs, labels))
+        if not why:
+            return Pairs(_in_memory(inputs), labels, notes)
+    if why == UNSEEDED or (watch and watch.has_own_generator()):
+        notes += (
+            f"the records of {which} change without the global generators of torch, NumPy or Python, so the seed "
+            "does not repeat this run. Use these generators in the Dataset",
+        )
+    labels = _known_labels(dataset, record, keys.label)
+    if labels is None:
+        labels = as_labels([record(place)[1] for place in every])
+    return Pairs(_batches(read, count, first, why), labels, notes)
+
+
+def _is_constant(dataset: Any) -> bool:
+    """Return whether the type of a data set shows that it returns the same records every time."""
+    if hugging_face.is_dataset(dataset) and type(dataset).__module__.startswith("datasets."):
+        return not hugging_face.has_transform(dataset)
+    return type(dataset) in (list, tuple, torch.utils.data.TensorDataset)
+
+
+class _Watch:
+    """Notices if reading a Dataset uses random numbers, or changes its attributes."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._attributes = Attributes({"dataset": dataset}, with_arrays=False)
+        self._generators = states()
+
+    def reason(self) -> str | None:
+        """Return why the records that were read so far may differ next time, or None."""
+        if states() != self._generators or self.has_own_generator():
+            return RANDOM
+        return "its Dataset changes its attributes" if self._attributes.changed() else None
+
+    def has_own_generator(self) -> bool:
+        """Return whether the Dataset has used a generator among its attributes."""
+        return any(isinstance(self._attributes.objects.get(path), GENERATORS) for path in self._attributes.changed())
+
+
+def _why_different(read: Callable[[list[int]], Any], inputs: Inputs, labels: Labels) -> str | None:
+    """Read all records again, and return a reason if they differ. Parts limit the memory."""
+    for part in np.array_split(np.arange(len(labels)), -(-len(labels) // 256)):
+        for before, now in zip(tree_leaves((inputs, labels)), tree_leaves(read(part.tolist())), strict=True):
+            first = np.asarray(before[part])
+            if not np.array_equal(first, np.asarray(now), equal_nan=first.dtype.kind == "f"):
+                return UNSEEDED
+    return None
+
+
+def _known_labels(dataset: Any, record: Callable[[int], tuple[Any, Any]], label: str | None) -> Labels | None:
+    """Return the labels from an attribute or column of a Dataset, if there is one. This avoids reading all inputs.
+
+    They only serve partitions and the weights of nodes. A step gets its labels together with its inputs.
+    """
+    columns = hugging_face.columns(dataset)
+    for name in LABELS if label is None else (label,):
+        stored = columns.get(name, getattr(dataset, name, None))
+        if isinstance(stored, Sized) and len(stored) == len(dataset):
+            labels = as_labels(stored)
+            ends = [0, len(dataset) - 1]
+            # A transform may change the labels.
+            seen = as_labels([record(place)[1] for place in ends])
+            if seen.dtype == labels.dtype and np.array_equal(np.asarray(labels[ends]), np.asarray(seen)):
+                return labels
+    return None
+
+
+def _is_too_large(record: Inputs, count: int) -> bool:
+    return count * sum(part.nbytes for part in tree_leaves(record)) > SHARE * memory()
+
+
+def _is_bytes(values: Any) -> bool:
+    return str(getattr(values, "dtype", "")).endswith("uint8")
+
+
+def _notes_on(inputs: Any) -> tuple[str, ...]:
+    return (BYTES,) if isinstance(inputs, Mapping) and any(map(_is_bytes, inputs.values())) else ()

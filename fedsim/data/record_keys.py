@@ -1,0 +1,99 @@
+"""Finds the inputs and the label of records that are dictionaries."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from numbers import Real
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from fedsim.data.batches import LABELS
+from fedsim.errors import InputError
+
+INPUTS = ("image", "img", "x", "input", "inputs", "input_ids", "pixel_values", "text")
+TOKENS = ("attention_mask", "token_type_ids")  # further outputs of a tokenizer, in addition to input_ids
+
+
+class Accepted(NamedTuple):
+    """The arguments of a network's `forward`: their names, and whether it takes any others (`**kwargs`)."""
+
+    names: tuple[str, ...]
+    is_open: bool = False
+
+
+class Keys:
+    """The keys of the inputs and of the label. The first record decides for all.
+
+    Args:
+        label: the key of the label, or None for a usual one.
+        accepted: the arguments of the network.
+        drop: keys that are no inputs.
+        stored: the columns of the data before its transform. A key that the transform adds has priority as the input.
+
+    Attributes:
+        left_out: the other keys.
+    """
+
+    def __init__(
+        self, label: str | None, accepted: Accepted | None, drop: Collection[str], stored: Collection[str] = ()
+    ) -> None:
+        self.label = label
+        self._accepted = accepted
+        self._drop = drop
+        self._stored = stored
+        self.left_out: tuple[str, ...] = ()
+        self._answer = ""
+        self._arguments: dict[str, str] = {}
+
+    def pair(self, item: Mapping[str, Any], which: str) -> tuple[Any, Any]:
+        """Return the input, or the inputs by name, and the label of a record."""
+        if not self._arguments:
+            self._choose(item, which)
+        if lacking := [key for key in (*self._arguments, self._answer) if key not in item]:
+            raise InputError(f"{which}: a record has no key {lacking[0]!r}. Give all records the same keys")
+        inputs = {argument: item[key] for key, argument in self._arguments.items()}
+        return inputs if len(inputs) > 1 else next(iter(inputs.values())), item[self._answer]
+
+    def _choose(self, item: Mapping[str, Any], which: str) -> None:
+        answer = next((key for key in (LABELS if self.label is None else (self.label,)) if key in item), None)
+        others = [key for key in item if key != answer and key not in self._drop]
+        names, is_open = self._accepted or ((), False)
+        candidates = [key for key in (*names[:1], *INPUTS, *names) if key in others]
+        # A tokenized data set often still has its texts.
+        candidates.sort(key=lambda key: (isinstance(item[key], str), key not in names[:1], key in self._stored))
+        if not candidates and len(others) == 1:
+            candidates = others
+        if answer is None or not candidates:
+            raise InputError(
+                f"{which}: records with the keys {', '.join(map(str, item))}; an input (one of {', '.join(INPUTS)}, or"
+                " the only other one) and a label are needed: name it by label=, or use step"
+            )
+        question = candidates[0]
+        tokens = TOKENS if question == "input_ids" and (is_open or not names) else ()
+        arrays = [key for key in others if is_open and _is_array(item[key])]
+        further = [key for key in dict.fromkeys((*TOKENS, *others)) if key in others and key != question]
+        further = [key for key in further if key in (*tokens, *names, *arrays)]
+        # The first argument gets the input, whatever its name is.
+        first = question if question in names or not names or names[0] in further else names[0]
+        self._answer = answer
+        self._arguments = {question: first, **{key: key for key in further}}
+        self.left_out = tuple(key for key in others if key not in self._arguments)
+
+    def notes(self) -> list[str]:
+        """Return a note if another key could have been the input."""
+        added = [key for key in self.left_out if self._stored and key not in self._stored]
+        rivals = [key for key in self.left_out if key in (*INPUTS, *added) and key != "text"]
+        if not rivals:
+            return []
+        return [f"the model gets {', '.join(self._arguments)}, but not {', '.join(rivals)}. To choose, use step"]
+
+
+def _is_array(value: Any) -> bool:
+    """Return whether a value is a tensor with at least one axis, or a list of numbers."""
+    while isinstance(value, list | tuple) and len(value):
+        value = value[0]
+        if isinstance(value, Real):
+            return True
+    return isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 0

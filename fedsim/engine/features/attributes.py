@@ -1,0 +1,27 @@
+"""Python attributes that the steps of a network change. Each node has its own (`system/node_states.py`)."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from fedsim.engine.feature import Feature, Run
+
+
+class NodeAttributes(Feature):
+    """Undoes their changes together with a round, and sends them to the ranks that may run a client next."""
+
+    name: ClassVar[str] = "attributes"
+
+    def join(self, run: Run) -> None:
+        assert run.problem.node_states is not None
+        self._states = run.problem.node_states
+        self._layout = run.layout
+        self._moves = run.algorithm.plays_in_cohorts
+
+    def end_round(self) -> None:
+        self._states.accept()
+        if self._moves:
+            self._states.share(self._layout)
+
+    def undo_round(self) -> None:
+        self._states.undo()

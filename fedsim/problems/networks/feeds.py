@@ -1,0 +1,148 @@
+"""Batches of records on a device. Inputs and labels always come from the same reading."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.utils._pytree import tree_map
+from torch.utils.data import default_collate
+
+from fedsim.data.batches import Batches, Originals, label_in
+from fedsim.data.table import IGNORED, Data
+from fedsim.errors import RunError
+from fedsim.problems.networks.losses import FAILURES
+
+Collate = Callable[[list[Any]], Any]
+
+
+class Feed(ABC):
+    """The batches of one table of records.
+
+    Attributes:
+        inputs: all inputs `[N, ...]` if they are one tensor in memory, and otherwise None.
+        labels: the labels `[N, ...]` that are known beforehand.
+    """
+
+    inputs: torch.Tensor | None = None
+    labels: torch.Tensor
+
+    @abstractmethod
+    def __call__(self, places: torch.Tensor) -> tuple[Any, Any]:
+        """Return the inputs and the labels of the records with these numbers."""
+
+
+class LabelForm(NamedTuple):
+    """How the labels of a table become those that a loss gets.
+
+    Attributes:
+        ignored: the label that the loss ignores.
+        are_numbers: whether classes count as real numbers.
+        has_axis: whether they are a column `[m, 1]`.
+        values: the label of each class, or None for its number.
+    """
+
+    ignored: int = IGNORED
+    are_numbers: bool = False
+    has_axis: bool = False
+    values: NDArray[np.int64] | None = None
+
+
+class Converted(Feed):
+    """Records as tensors. Real numbers get the type `dtype` of the model. A text predicts its next characters."""
+
+    def __init__(self, data: Data, form: LabelForm, dtype: torch.dtype, device: torch.device) -> None:
+        self._data = data
+        self._dtype = dtype
+        self._device = device
+        if data.vocabulary:
+            characters = torch.as_tensor(data.features).to(device, torch.int64)
+            self.inputs = characters[:, :-1].contiguous()
+            self.labels = characters[:, 1:].contiguous()
+            return
+        labels = torch.as_tensor(data.labels if form.values is None else form.values[data.labels])
+        if form.values is None and data.classes[-1:] == (str(form.ignored),):
+            # Partitions need numbers from 0, so records with a negative label form the last class.
+            labels = labels.masked_fill(labels == len(data.classes) - 1, form.ignored)
+        labels = labels.to(device, dtype if data.task == "regression" or form.are_numbers else torch.int64)
+        self.labels = labels[:, None] if form.has_axis else labels
+        if not isinstance(data.features, Batches):
+            self.inputs = self._typed(torch.as_tensor(data.features))
+
+    def __call__(self, places: torch.Tensor) -> tuple[Any, torch.Tensor]:
+        if self.inputs is not None:
+            return self.inputs[places], self.labels[places]
+        records: Any = self._data.features
+        inputs, labels = records.fetch(places.numpy(force=True))
+        typed = {k: self._typed(v) for k, v in inputs.items()} if isinstance(inputs, dict) else self._typed(inputs)
+        return typed, self.labels[places] if labels is None else self._like_known(labels)
+
+    def _typed(self, inputs: torch.Tensor) -> torch.Tensor:
+        if inputs.is_floating_point():
+            return inputs.to(self._device, self._dtype)
+        is_whole = not (inputs.is_complex() or inputs.dtype == torch.bool)
+        return inputs.to(self._device, torch.int64 if is_whole else inputs.dtype)
+
+    def _like_known(self, labels: Any) -> torch.Tensor:
+        """Return labels that were just read in the form of those that are known beforehand."""
+        known = self.labels
+        if isinstance(labels, np.ndarray):
+            labels = torch.tensor(list(map(self._data.class_names.index, labels.tolist())))
+        is_lost = labels.is_floating_point() and not known.is_floating_point()
+        if is_lost or labels[0].numel() != known[0].numel():
+            raise RunError("data: the labels of the Dataset have changed their type or shape. Use step")
+        return labels.to(known).reshape(len(labels), *known.shape[1:])
+
+
+class AsGiven(Feed):
+    """The batches of a DataLoader, for a custom step. The labels only serve custom local losses, and may be None.
+
+    Records of files and frames are pairs of converted inputs and labels.
+    """
+
+    def __init__(self, data: Data, collate: Collate | None, dtype: torch.dtype, device: torch.device) -> None:
+        self._records = data.features
+        self._collate = collate
+        self._device = device
+        self.labels = torch.zeros(len(data), dtype=torch.int64, device=device)
+        if not isinstance(self._records, Originals):
+            form = LabelForm(has_axis=data.has_label_axis, values=data.label_values)
+            self._converted = Converted(data, form, dtype, device if collate is None else torch.device("cpu"))
+
+    def __call__(self, places: torch.Tensor) -> tuple[Any, Any]:
+        records = self._records
+        if not isinstance(records, Originals):
+            return self._of_pairs(places)
+        numbers = places.numpy(force=True)
+        if self._collate is None and records.stacked is not None:
+            batch = self._moved(records.stacked(records.places[numbers]))
+        else:
+            batch = self._moved((self._collate or default_collate)(records.fetch(numbers)))
+        try:
+            return batch, None if callable(records.label) else label_in(batch, records.label)
+        except FAILURES:
+            return batch, None
+
+    def _of_pairs(self, places: torch.Tensor) -> tuple[Any, Any]:
+        if self._collate is None:
+            inputs, labels = self._converted(places)
+            return [inputs, labels], labels
+        pair = self._converted(places.cpu())
+        batch = self._moved(self._collate([tree_map(lambda v, k=k: v[k], pair) for k in range(len(places))]))
+        return batch, label_in(batch, None)
+
+    def _moved(self, value: Any) -> Any:
+        """Return a batch on the device. Graphs, packed sequences and outputs of tokenizers move themselves."""
+        if self._device.type == "cpu":
+            return value
+        if callable(getattr(value, "to", None)):
+            return value.to(self._device)
+        if isinstance(value, Mapping):
+            return {key: self._moved(part) for key, part in value.items()}
+        if isinstance(value, list | tuple):
+            return getattr(value, "_make", type(value))(map(self._moved, value))
+        return value

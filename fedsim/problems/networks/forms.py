@@ -1,0 +1,286 @@
+"""The two ways to say how a model trains: a custom step, or the short form, whose arguments write a default step.
+
+The short form is frozen. It guesses what released versions have documented, and a new kind of model needs `step`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
+
+from fedsim.data.batches import Batches
+from fedsim.data.table import Data
+from fedsim.errors import InputError, few
+from fedsim.problems.networks.classes import Classes, Predict, classes_of
+from fedsim.problems.networks.feeds import AsGiven, Collate, Converted, Feed, LabelForm
+from fedsim.problems.networks.layout import evaluating
+from fedsim.problems.networks.losses import FAILURES, OF_MODEL, Loss, mean_square, refuse_width
+from fedsim.problems.networks.objective import settle
+from fedsim.problems.networks.proof import why_unproved
+from fedsim.problems.networks.reader import Reader, accepted_by
+from fedsim.problems.networks.steps import CustomStep, DefaultStep, Step
+from fedsim.problems.networks.tasks import DECLARED, Task
+from fedsim.system.modules import copied
+
+CPU = torch.device("cpu")
+EVALUATION_BATCH = 256
+BINARY = torch.nn.BCELoss, torch.nn.BCEWithLogitsLoss, F.binary_cross_entropy, F.binary_cross_entropy_with_logits
+
+
+class Custom(NamedTuple):
+    """The arguments `step`, `collate` and `task`."""
+
+    step: Callable[..., Any]
+    collate: Collate | None = None
+    task: str | None = None
+
+
+class Form(ABC):
+    """Creates the step and the batches of a model.
+
+    Attributes:
+        task: the meaning of the step's outputs.
+        class_names: the names of the classes by the number of their output, if the data have names.
+        notes: conversions and omissions that the user should know.
+    """
+
+    task: Task
+
+    def __init__(self, model: torch.nn.Module, data: Data, precision: torch.dtype | None) -> None:
+        self._data = data
+        self._precision = precision
+        self._dtype = next((p.dtype for p in model.parameters() if p.requires_grad), torch.float32)
+        self.class_names = data.class_names or (data.classes if data.label_values is None and data.label else ())
+        self.notes: list[str] = []
+
+    @abstractmethod
+    def step(self, model: torch.nn.Module, function: Any) -> Step:
+        """Return the step of a copy of the model, with the copy of the user's function."""
+
+    @abstractmethod
+    def feed(self, table: Data, device: torch.device) -> Feed:
+        """Return the batches of the training, test or validation records."""
+
+    @abstractmethod
+    def why_plain(self, model: torch.nn.Module, feed: Feed) -> str | None:
+        """Return the reason why no shortcut is allowed, or None."""
+
+    def evaluation_size(self, fitting: int) -> int:
+        """Return the size of the batches of metrics, if `fitting` records need as much memory as a call should."""
+        return EVALUATION_BATCH
+
+    def _create_lazy_layers(self, model: torch.nn.Module, call: Callable[[], Any]) -> None:
+        if any(map(torch.nn.parameter.is_lazy, model.parameters())):
+            # The trial reports a failure.
+            with torch.no_grad(), evaluating(list(model.modules())), suppress(*FAILURES):
+                call()
+
+
+class CustomForm(Form):
+    """The user's step on the batches of a DataLoader."""
+
+    def __init__(self, model: torch.nn.Module, custom: Custom, data: Data, precision: torch.dtype | None) -> None:
+        super().__init__(model, data, precision)
+        self._collate = custom.collate
+        self.task = DECLARED[custom.task]
+        places = torch.arange(4) % len(data)
+        self._create_lazy_layers(model, lambda: self.step(model, custom.step)(*self.feed(data, CPU)(places)))
+
+    def step(self, model: torch.nn.Module, function: Any) -> Step:
+        return CustomStep(model, function, self._precision)
+
+    def feed(self, table: Data, device: torch.device) -> Feed:
+        return AsGiven(table, self._collate, self._dtype, device)
+
+    def why_plain(self, model: torch.nn.Module, feed: Feed) -> str:
+        return "it has a custom step"
+
+
+class ShortForm(Form):
+    """The default step. It is tried on copies of the model, so that the model's state is not used up.
+
+    Args:
+        function: the loss, or the name of the one that fits the labels.
+        asked: the user's argument `loss`.
+        predict: the user's function from outputs to classes, or None.
+        renumbers: whether the whole labels of a frame always become the numbers of their classes.
+    """
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        function: Any,
+        asked: Any,
+        data: Data,
+        precision: torch.dtype | None,
+        predict: Predict | None,
+        renumbers: bool,
+    ) -> None:
+        super().__init__(model, data, precision)
+        self._asked = asked
+        self._names = data.features.names if isinstance(data.features, Batches) else ()
+        self._loss = Loss(function, data)
+        self._labels = LabelForm(self._loss.ignored, are_numbers=asked == "mean_square")
+        self._places = torch.arange(4) % len(data)
+        self._create_lazy_layers(model, lambda: self._reader(model)(self.feed(data, CPU)(self._places)[0]))
+        if data.label_values is not None:
+            self._choose_numbers(model, data.label_values, renumbers)
+        output, labels = self._settle(model, function)
+        self.task = self._task_of(output, labels, predict, type(model).__name__)
+        # The trial's copy of the loss could keep its copy of the model in memory.
+        self._loss = self._loss.like(function, data)
+        self.notes += self._omissions(model)
+        # A loss that reads the model, such as an activation that it has stored, needs the pass of the same records.
+        is_separate = isinstance(function, torch.nn.Module) and model not in function.modules()
+        is_separate = is_separate or copied(model, function, share_frozen=True)[1] is function
+        loss = self._loss
+        needs_all_outputs = not (loss.by_records or loss.of_model or loss.auxiliary or loss.gets_all)
+        self._joins_parts = needs_all_outputs and is_separate and isinstance(output, torch.Tensor)
+
+    def step(self, model: torch.nn.Module, function: Any) -> DefaultStep:
+        return DefaultStep(self._reader(model), self._loss.like(function, self._data), self._joins_parts)
+
+    def feed(self, table: Data, device: torch.device) -> Feed:
+        return Converted(table, self._labels, self._dtype, device)
+
+    def why_plain(self, model: torch.nn.Module, feed: Feed) -> str | None:
+        if isinstance(self._data.features, Batches):
+            return self._data.features.why
+        if self._loss.of_model or self._loss.auxiliary:
+            return "it computes its own loss"
+        if not self._loss.is_mean:
+            return "its loss is no known mean over records"
+        return why_unproved(model, feed(self._places[:1])[0])
+
+    def evaluation_size(self, fitting: int) -> int:
+        return max(EVALUATION_BATCH, fitting)
+
+    def _reader(self, model: torch.nn.Module) -> Reader:
+        return Reader(model, self._names, self._precision)
+
+    def _choose_numbers(self, model: torch.nn.Module, values: Any, renumbers: bool) -> None:
+        """Give the model the whole labels of a frame as they are, unless they exceed its outputs."""
+        counted = values[values != self._loss.ignored]
+        ranks = np.where(values == self._loss.ignored, values, np.searchsorted(counted, values))
+        self._labels = self._labels._replace(values=values)
+        if np.array_equal(ranks, values) or not (renumbers or self._exceeds_outputs(model, counted)):
+            return
+        self._labels = self._labels._replace(values=ranks)
+        pairs = zip(self._data.classes, values, strict=True)
+        self.class_names = tuple(name for name, value in pairs if value != self._loss.ignored)
+        if not renumbers or self._loss.function is mean_square:
+            self.notes.append(
+                f"the labels {few(map(str, counted))} count as classes, so the loss gets the numbers 0 to "
+                f"{len(counted) - 1} in their place. To keep them, use step, or make them floats"
+            )
+
+    def _exceeds_outputs(self, model: torch.nn.Module, labels: Any) -> bool:
+        function = self._loss.function
+        if function in BINARY or type(function) in BINARY:
+            return bool(labels.min() < 0 or labels.max() > 1)
+        with torch.no_grad(), suppress(*FAILURES):
+            twin = copied(model, share_frozen=True)[0].eval()
+            width = self._reader(twin)(self.feed(self._data, CPU)(self._places)[0])[0].numel()
+            return width > 1 and bool(labels.min() < 0 or labels.max() >= width)
+        return True
+
+    def _settle(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor]:
+        """Choose the loss and the shape of its labels, and return the scores and labels `[m, ...]` of some records."""
+        may_be_own = self._asked == OF_MODEL or (self._asked is None and self._reader(model).label_name)
+        prefers_axis = self._data.has_label_axis and (self._loss.is_of_user or may_be_own)
+        for has_axis in (True, False) if prefers_axis else (False,):
+            twin, twin_function = copied(model, function, share_frozen=True)
+            step = DefaultStep(self._reader(twin), Loss(twin_function, self._data), joins_parts=False)
+            self._labels = self._labels._replace(has_axis=has_axis)
+            feed = self.feed(self._data, CPU)
+            try:
+                output, notes = settle(step.read, step.loss, self._asked, feed, self._places)
+            except InputError:
+                if has_axis:
+                    continue
+                raise
+            is_users = step.loss.is_of_user or step.loss.of_model
+            if has_axis and (not is_users or _broadcasts(step, feed)):
+                continue
+            if prefers_axis and is_users and not has_axis:
+                notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
+            self._loss = step.loss
+            self.notes += notes
+            labels = feed(self._places)[1]
+            return output, labels[:, 0] if has_axis else labels
+        raise AssertionError
+
+    def _task_of(self, output: Any, labels: torch.Tensor, predict: Predict | None, model: str) -> Task:
+        """Return how the outputs predict the labels. The loss decides this, unless there is `predict`."""
+        loss = self._loss
+        every = self.feed(self._data, CPU).labels
+        has_axis = self._labels.has_axis
+        refuse_width(output, labels, self._data, model, loss)
+        if not loss.of_model:
+            loss.find_ignored(output, every[:: 1 + every.numel() // (1 << 20)])
+        is_single = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
+        is_binary = bool(((every == 0) | (every == 1) | (every == loss.ignored)).all())
+        has_numbers = labels.is_floating_point() or (is_single and not is_binary)
+        # Binary cross-entropy asks a separate question for each class.
+        is_one_hot = is_single and is_binary and every.dim() > 1 and every.shape[1] > 1
+        is_one_hot = is_one_hot and output.shape == labels.shape and bool((every.sum(dim=1) == 1).all())
+        is_one_hot = is_one_hot and not (loss.function in BINARY or type(loss.function) in BINARY or predict)
+
+        def compared(outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
+            if is_one_hot:
+                return outputs, labels.argmax(dim=1)
+            return outputs, self._loss.targets(labels[:, 0] if has_axis else labels)
+
+        if is_one_hot:
+            return Task(compared, Classes(axis=1), has_accuracy=not labels.is_floating_point())
+        rule = None if has_numbers and predict is None else classes_of(output, loss.targets(labels), loss, predict)
+        if rule is not None:
+            self.notes += [rule.note] if rule.note else []
+            return Task(compared, rule, has_accuracy=True, has_numbers=has_numbers)
+        # Losses of torch need two classes as the numbers 0.0 and 1.0. Such labels have scores such as the AUC.
+        rule = classes_of(output, labels.long(), loss, None) if is_single and is_binary else None
+        return Task(compared, rule, has_numbers=has_numbers)
+
+    def _omissions(self, model: torch.nn.Module) -> Iterator[str]:
+        """Yield notes on the parts of a model that the run leaves out."""
+        loss = self._loss
+        if loss.auxiliary:
+            yield f"the loss includes the model's aux_loss, with the factor {loss.auxiliary:g}"
+        elif loss.has_auxiliary and not loss.gets_all:
+            yield "the model returns an aux_loss, which the loss leaves out. To add it, use step"
+        if lost := [key for key in self._data.left_out if key in accepted_by(model).names]:
+            yield f"the model accepts {few(lost)}, which the data leave out. Pass these keys to as_data as `accepted`"
+
+
+def _broadcasts(step: Step, feed: Feed) -> bool:
+    """Return whether a step compares every output with every label. Two sizes tell records from other axes."""
+    for count in (4, 5):
+        with torch.no_grad(), _Squares(count) as seen:
+            step(*feed(torch.arange(count) % len(feed.labels)))
+        if not seen.has_square:
+            return False
+    return True
+
+
+class _Squares(TorchFunctionMode):
+    """Notices operations that combine a tensor `[m]` with one of the shape `[m, 1]`."""
+
+    def __init__(self, count: int) -> None:
+        super().__init__()
+        self._count = count
+        self.has_square = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        m = self._count
+        shapes = {tuple(one.shape) for one in args if isinstance(one, torch.Tensor)}
+        is_loss = getattr(func, "__name__", "").endswith("_loss")
+        self.has_square |= shapes >= {(m,), (m, 1)} and (is_loss or getattr(result, "shape", None) == (m, m))
+        return result

@@ -1,0 +1,204 @@
+"""The step, a function of a model and a batch that returns the loss. It is the user's function, or the default one."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, NamedTuple, Protocol, runtime_checkable
+
+import torch
+from torch.func import functional_call
+from torch.utils.checkpoint import checkpoint
+
+from fedsim.errors import InputError, RunError
+from fedsim.problems.networks.losses import Loss
+from fedsim.problems.networks.reader import Reader, differentiable, field_of, loss_and_scores_in, scores_in
+from fedsim.system.generators import seeded
+
+Fetch = Callable[[torch.Tensor], tuple[Any, Any]]
+Tensors = Mapping[str, torch.Tensor]
+
+
+class Outcome(NamedTuple):
+    """What a step returns.
+
+    Attributes:
+        loss: the loss of the batch, without axes.
+        outputs, labels: what scores such as the accuracy compare, or None.
+        count: the weight of the loss among the batches of an evaluation, or None for the number of records.
+    """
+
+    loss: torch.Tensor
+    outputs: Any = None
+    labels: Any = None
+    count: Any = None
+
+
+@runtime_checkable
+class AfterStep(Protocol):
+    """A layer that updates its buffers after every step of the optimiser, such as `LoadBalancer`."""
+
+    def after_step(self) -> None:
+        """Update the buffers from the records that this process has passed through the layer."""
+        ...
+
+
+class Step(ABC):
+    """The loss of a model on a batch, which is a pair of inputs and labels.
+
+    Attributes:
+        model: the module.
+        function: the user's code apart from the module.
+        by_records: whether the loss of a batch is known to be the mean of the losses of its records.
+        joins_parts: whether `in_parts` is available.
+        needs_pass: whether the loss needs more of a forward pass than its outputs, so that `loss_of` is no substitute.
+    """
+
+    by_records = joins_parts = False
+    needs_pass = True
+
+    def __init__(self, model: torch.nn.Module, function: Any) -> None:
+        self.model = model
+        self.function = function
+        self._updated = [part for part in model.modules() if hasattr(part, "after_step")]
+
+    @abstractmethod
+    def __call__(self, inputs: Any, labels: Any) -> Outcome:
+        """Pass a batch through the model."""
+
+    @abstractmethod
+    def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
+        """Return the outputs for some inputs, optionally with other parameters and buffers."""
+
+    @abstractmethod
+    def loss_of(self, outputs: Any, labels: Any) -> torch.Tensor:
+        """Return the loss of a batch with these outputs, or that of each record if `by_records`."""
+
+    def amounts(self, labels: torch.Tensor) -> torch.Tensor:
+        """Return the weight of each record in a mean, float64 `[m]`, from the labels that are known beforehand."""
+        return torch.ones(len(labels), dtype=torch.float64, device=labels.device)
+
+    def weighted(self, inputs: Any, labels: Any, weights: torch.Tensor) -> torch.Tensor:
+        """Return the sum of the records' losses with these `weights`. This needs `by_records`."""
+        raise NotImplementedError
+
+    def in_parts(self, fetch: Fetch, parts: Sequence[torch.Tensor]) -> Outcome:
+        """Return the outcome of a batch of which the model reads one part at a time, and the loss all outputs."""
+        raise NotImplementedError
+
+    def loss_at(self, tensors: Tensors, inputs: Any, labels: Any) -> torch.Tensor:
+        """Return the loss of a batch with other parameters."""
+        return _with_tensors(self.model, tensors, lambda: self(inputs, labels).loss)
+
+    def after_step(self) -> None:
+        """Let layers that are in training mode update their buffers."""
+        for layer in self._updated:
+            if layer.training and isinstance(layer, AfterStep):
+                layer.after_step()
+
+
+class CustomStep(Step):
+    """The user's function `step(model, batch)`. Its inputs are the whole batch, which fedsim does not interpret."""
+
+    def __init__(self, model: torch.nn.Module, function: Callable[..., Any], precision: torch.dtype | None) -> None:
+        super().__init__(model, function)
+        device = next(model.parameters()).device.type
+        self._precision = partial(torch.autocast, device, precision, cache_enabled=False) if precision else nullcontext
+        self._differentiable = differentiable(model)
+
+    def __call__(self, inputs: Any, labels: Any) -> Outcome:
+        with self._precision(), self._differentiable():
+            result = self.function(self.model, inputs)
+        fields: dict[str, Any] = dict(result) if isinstance(result, Mapping) else {"loss": result}
+        loss = fields.get("loss")
+        if not isinstance(loss, torch.Tensor) or loss.dim():
+            got = f"has the shape {list(loss.shape)}" if isinstance(loss, torch.Tensor) else f"is {type(loss).__name__}"
+            raise InputError(
+                f"problem.step: its loss {got}. Return a tensor without axes, or a dictionary with such a loss, and "
+                "optionally outputs, labels and count"
+            )
+        if unknown := [key for key in fields if key not in Outcome._fields]:
+            raise InputError(
+                f"problem.step: it returned the key {unknown[0]!r}. Use loss, outputs, labels and count, and define "
+                "further metrics in record.scores"
+            )
+        return Outcome(**fields)
+
+    def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
+        return _with_tensors(self.model, tensors or {}, lambda: self(inputs, None).outputs)
+
+    def loss_of(self, outputs: Any, labels: Any) -> torch.Tensor:
+        raise RunError("loss: only the step knows its loss. Give model.loss the unchanged outputs of model(inputs)")
+
+
+class DefaultStep(Step):
+    """The model reads the inputs, and a loss compares its result with the labels, unless the model has its own loss."""
+
+    def __init__(self, read: Reader, loss: Loss, joins_parts: bool) -> None:
+        super().__init__(read.model, loss.function)
+        self.read = read
+        self.loss = loss
+        self.by_records = loss.by_records
+        self.joins_parts = joins_parts
+        self.needs_pass = bool(loss.of_model or loss.auxiliary or loss.gets_all)
+
+    def __call__(self, inputs: Any, labels: Any) -> Outcome:
+        loss = self.loss
+        count = loss.amounts(labels).sum() if loss.some else None
+        if loss.of_model:
+            value, scores = loss_and_scores_in(self.read.result(inputs, labels if self.read.label_name else None))
+            assert value is not None
+            return Outcome(loss.if_labelled(value.mean(), labels), scores, labels, count)
+        result = self.read.result(inputs)
+        scores = scores_in(result)
+        value = loss(result if loss.gets_all and not isinstance(result, torch.Tensor) else scores, labels)
+        if loss.auxiliary and (term := field_of(result, "aux_loss")) is not None:
+            value = value + loss.auxiliary * term
+        return Outcome(value, scores, labels, count)
+
+    def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
+        return self.read(inputs, tensors)
+
+    def loss_of(self, outputs: Any, labels: Any) -> torch.Tensor:
+        if self.by_records and not self.loss.some:
+            return self.loss.each(outputs, labels)
+        return self.loss(outputs, self.loss.targets(labels) if self.loss.shifts else labels)
+
+    def amounts(self, labels: torch.Tensor) -> torch.Tensor:
+        return self.loss.amounts(labels)
+
+    def weighted(self, inputs: Any, labels: Any, weights: torch.Tensor) -> torch.Tensor:
+        by_label = weights * self.amounts(labels).to(weights)
+        factor = weights.sum() / by_label.sum().clamp(min=torch.finfo(weights.dtype).eps ** 2)
+        return factor * (by_label * self.loss.each(self.read(inputs), labels)).sum()
+
+    def in_parts(self, fetch: Fetch, parts: Sequence[torch.Tensor]) -> Outcome:
+        def read(part: torch.Tensor, seed: int) -> tuple[torch.Tensor, torch.Tensor]:
+            # The backward pass repeats this call, and needs the same dropout and the same records.
+            with seeded(seed):
+                inputs, labels = fetch(part)
+                return self.read(inputs), labels
+
+        call: Any = partial(checkpoint, read, use_reentrant=False) if torch.is_grad_enabled() else read
+        pieces = map(call, parts, torch.randint(1 << 31, (len(parts),)).tolist())
+        outputs, labels = map(torch.cat, zip(*pieces, strict=True))
+        return Outcome(self.loss(outputs, labels), outputs, labels, self.amounts(labels).sum())
+
+
+class _Call(torch.nn.Module):
+    """A module that contains a model, and whose forward pass is any function."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, function: Callable[[], Any]) -> Any:
+        return function()
+
+
+def _with_tensors(model: torch.nn.Module, tensors: Tensors, function: Callable[[], Any]) -> Any:
+    """Call a function while the model has other parameters and buffers."""
+    named = {f"model.{name}": tensor for name, tensor in tensors.items()}
+    return functional_call(_Call(model), named, (function,), tie_weights=False)

@@ -1,0 +1,148 @@
+"""What the outputs of a step mean, and the predictions that follow from the outcomes of some batches."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from fedsim.api.problem import Predictions
+from fedsim.data.table import IGNORED
+from fedsim.errors import InputError
+from fedsim.problems.networks.classes import Classes
+from fedsim.problems.networks.steps import Outcome
+
+Pair = tuple[Any, Any]
+
+
+@dataclass(frozen=True)
+class Task:
+    """The meaning of outputs and labels.
+
+    Attributes:
+        compared: function of the outputs and labels of a step that returns them as scores need them. Labels that do not
+            count become -100.
+        rule: how outputs predict classes, or None if they do not.
+        has_accuracy: whether runs record the accuracy by default.
+        has_numbers: whether the outputs predict real numbers.
+    """
+
+    compared: Callable[[Any, Any], Pair]
+    rule: Classes | None = None
+    has_accuracy: bool = False
+    has_numbers: bool = False
+
+    @property
+    def kinds(self) -> tuple[str, ...]:
+        """The result of `Problem.answer_kinds`."""
+        kinds = {"classes": self.rule, "scores": self.rule and self.rule.predict is None, "numbers": self.has_numbers}
+        return tuple(kind for kind, applies in kinds.items() if applies) or ("loss",)
+
+
+def _tensors(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    if not (isinstance(outputs, torch.Tensor) and isinstance(labels, torch.Tensor)):
+        raise InputError(
+            f"problem.task: {task} needs two tensors, but the step returns {type(outputs).__name__} as outputs and "
+            f"{type(labels).__name__} as labels. Return {{'loss': ..., 'outputs': ..., 'labels': ...}}"
+        )
+    return outputs, labels
+
+
+def _misfit(task: str, outputs: torch.Tensor, labels: torch.Tensor, advice: str) -> InputError:
+    return InputError(
+        f"problem.task: got {task}, but the step returns outputs {list(outputs.shape)} and labels {list(labels.shape)}"
+        f" of the type {str(labels.dtype).removeprefix('torch.')}. {advice}"
+    )
+
+
+def _of_classes(outputs: Any, labels: Any) -> Pair:
+    """Return one row for each position, because the records of other batches may have other lengths."""
+    outputs, labels = _tensors("classes", outputs, labels)
+    fits = outputs.dim() > 1 and outputs.shape[1] > 1 and outputs[:, 0].shape == labels.shape
+    if not fits or labels.is_floating_point():
+        advice = "Return the scores of the classes on axis 1, and the numbers of the right classes without this axis"
+        raise _misfit("classes", outputs, labels, advice)
+    return outputs.movedim(1, -1).reshape(-1, outputs.shape[1]), labels.reshape(-1).long()
+
+
+def _one_for_each(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    outputs, labels = _tensors(task, outputs, labels)
+    if outputs.squeeze().shape != labels.squeeze().shape:
+        raise _misfit(task, outputs, labels, "Return one output for each label")
+    labels = torch.atleast_1d(labels[:, 0] if labels.shape[1:] == (1,) else labels)
+    return outputs.reshape(labels.shape), labels
+
+
+def _of_binary(outputs: Any, labels: Any) -> Pair:
+    outputs, labels = _one_for_each("binary", outputs, labels)
+    if not ((labels == 0) | (labels == 1) | (labels.double() == IGNORED)).all():
+        raise _misfit("binary", outputs, labels, "Return the labels 0 and 1, and -100 for those that do not count")
+    return outputs, labels.long()
+
+
+def _of_numbers(outputs: Any, labels: Any) -> Pair:
+    outputs, labels = _one_for_each("numbers", outputs, labels)
+    return outputs, labels.double()
+
+
+DECLARED: dict[str | None, Task] = {
+    "classes": Task(_of_classes, Classes(axis=1), has_accuracy=True),
+    "binary": Task(_of_binary, Classes(), has_accuracy=True),
+    "numbers": Task(_of_numbers, has_numbers=True),
+    None: Task(lambda outputs, labels: (outputs, labels)),
+}
+"""The tasks of a custom step, by name."""
+
+
+class Answers:
+    """Collects the outcomes of a model on some batches, and keeps their outputs only if `with_outputs` is true."""
+
+    def __init__(self, task: Task, with_outputs: bool = False) -> None:
+        self._task = task
+        self._with_outputs = with_outputs
+        self._outputs: list[torch.Tensor] = []
+        self._labels: list[torch.Tensor] = []
+        self._classes: list[torch.Tensor] = []
+        self._total = self._count = 0.0
+
+    def add(self, outcome: Outcome) -> None:
+        """Add a batch, whose `count` is known."""
+        outputs, labels = self._task.compared(outcome.outputs, outcome.labels)
+        rule = self._task.rule
+        if isinstance(labels, torch.Tensor) and labels.dim() and (rule or self._with_outputs):
+            self._labels.append(labels.cpu())
+            if rule is not None:
+                self._classes.append(rule(outputs, labels).cpu())
+            if self._with_outputs and isinstance(outputs, torch.Tensor) and outputs.dim():
+                self._outputs.append((outputs.float() if outputs.dtype == torch.bfloat16 else outputs).cpu())
+        loss = float(outcome.loss)
+        # The mean over no label is nan in torch. Such a batch has no loss, but its model has not diverged.
+        is_undefined = math.isnan(loss) and rule is not None and bool((labels == IGNORED).all())
+        if float(outcome.count) and not is_undefined:
+            self._total += float(outcome.count) * loss
+            self._count += float(outcome.count)
+
+    @property
+    def loss(self) -> float:
+        """The mean loss, or 0 if no label counts."""
+        return self._total / self._count if self._count else 0.0
+
+    def predictions(self) -> Predictions:
+        """Return the answers for all batches."""
+        labels = _joined(self._labels) if self._labels else torch.zeros(1)
+        outputs = _joined(self._outputs) if self._outputs else None
+        rule = self._task.rule
+        scores = None if rule is None or outputs is None else rule.scores(outputs, labels)
+        losses = torch.full((len(labels),), self.loss, dtype=torch.float64)
+        weights = torch.full_like(losses, self._count / max(len(labels), 1))
+        return Predictions(outputs, labels, _joined(self._classes) if self._classes else None, scores, losses, weights)
+
+
+def _joined(parts: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return the rows of all parts, or all their numbers if the parts have different shapes."""
+    if len({part.shape[1:] for part in parts}) > 1:
+        return torch.cat([part.reshape(-1) for part in parts])
+    return parts[0] if len(parts) == 1 else torch.cat(list(parts))

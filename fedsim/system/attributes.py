@@ -1,0 +1,225 @@
+"""The Python state of an object: its attributes, and the containers, arrays and generators that they reach."""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from copy import deepcopy
+from itertools import chain
+from operator import is_
+from types import FunctionType, MethodType
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedsim.system.modules import ATOMS, LONGEST, DetachedCopies, has_attributes, is_unwritten, on_write
+
+State = dict[tuple[str, str], Any]
+"""Changed values by the path of their owner and the name of the attribute. The name is empty for a whole content."""
+REMOVED = ...  # the value of an attribute that was deleted
+
+GENERATORS = torch.Generator, np.random.Generator, np.random.RandomState, random.Random
+HOOKS = "_forward_hooks", "_forward_pre_hooks"
+_TABLES = "_parameters", "_buffers", "_modules"
+# Recurrent layers compute these lists again when they need them.
+_DERIVED = "_flat_weights", "_flat_weight_refs"
+_UNWATCHED = frozenset((*vars(torch.nn.Module()), *_DERIVED)) - {*HOOKS, "_non_persistent_buffers_set"}
+
+
+class Attributes:
+    """Watches everything that some objects reach through attributes and containers, and can undo its changes.
+
+    The values of parameters and buffers are not watched, only which tensors they are.
+
+    Args:
+        roots: the objects by name.
+        with_arrays: whether to watch the numbers in other tensors and arrays.
+
+    Attributes:
+        objects: all objects that existed at the start, by their paths.
+    """
+
+    def __init__(self, roots: dict[str, Any], with_arrays: bool = True) -> None:
+        self._with_arrays = with_arrays
+        self.objects: dict[str, Any] = {}
+        self._by_id: dict[int, Any] = {}
+        self._tables: dict[str, dict[Any, Any]] = {}  # attributes by name
+        self._containers: dict[str, Any] = {}
+        self._values: dict[str, Any] = {}  # arrays and generators
+        for name, root in roots.items():
+            if isinstance(root, torch.nn.Module):
+                for path, tensor in chain(root.named_parameters(name), root.named_buffers(name)):
+                    self._is_new(tensor, path)
+        for name, root in roots.items():
+            self._find(root, name)
+        self._holders = self._tables | self._containers | self._values
+        self._initial = {path: _content(holder) for path, holder in self._holders.items()}
+        self._sized = [*self._tables.values(), *self._containers.values()]
+        self._lengths = list(map(len, self._sized))
+        short = [holder for holder in self._sized if 0 < len(holder) <= LONGEST]
+        self._views = [holder.values() if isinstance(holder, dict) else holder for holder in short]
+        self._items = list(chain.from_iterable(self._views))
+
+    def _is_new(self, value: Any, path: str) -> bool:
+        if isinstance(value, ATOMS) or id(value) in self._by_id:
+            return False
+        self.objects[path] = self._by_id[id(value)] = value
+        return True
+
+    def _find(self, value: Any, path: str) -> None:
+        if not self._is_new(value, path) or isinstance(value, FunctionType | MethodType):
+            return
+        if isinstance(value, torch.nn.Module):
+            self._find_in_module(value, path)
+        elif isinstance(value, torch.Tensor | np.ndarray):
+            if self._with_arrays and _is_writable(value):
+                self._values[path] = value
+        elif isinstance(value, GENERATORS):
+            self._values[path] = value
+        elif isinstance(value, dict | list | deque | set | tuple):
+            if not isinstance(value, tuple):
+                self._containers[path] = value
+            if len(value) <= LONGEST and not isinstance(value, set):
+                for place, part in enumerate(value.values() if isinstance(value, dict) else value):
+                    self._find(part, f"{path}[{place}]")
+        elif has_attributes(value):
+            self._tables[path] = vars(value)
+            for name, part in vars(value).items():
+                self._find(part, f"{path}.{name}")
+
+    def _find_in_module(self, module: torch.nn.Module, path: str) -> None:
+        self._tables[path] = vars(module)
+        # TorchScript keeps these tables outside of Python.
+        self._tables |= {f"{path}.{name}": t for name in _TABLES if isinstance(t := getattr(module, name), dict)}
+        for name, part in (*module._modules.items(), *vars(module).items()):
+            if name not in _UNWATCHED:
+                self._find(part, f"{path}.{name}")
+
+    def changed(self) -> list[str]:
+        """Return the paths of the objects that differ from the start."""
+        paths = [path for path, value in self._values.items() if not _has_content(value, self._initial[path])]
+        # This is the usual case after a step, and needs no loop in Python.
+        has_lengths = list(map(len, self._sized)) == self._lengths
+        if has_lengths and all(map(is_, chain.from_iterable(self._views), self._items)):
+            return paths
+        sized = chain(self._tables.items(), self._containers.items())
+        return paths + [path for path, holder in sized if not _has_content(holder, self._initial[path])]
+
+    def take(self) -> State:
+        """Return all changes since the start, and undo them."""
+        state: State = {}
+        for path in self.changed():
+            holder = self._holders[path]
+            initial = self._initial[path]
+            if path in self._tables:
+                names = [name for name in holder | initial if name not in _DERIVED]
+                now = {name: holder.get(name, REMOVED) for name in names}
+                state |= {(path, name): v for name, v in now.items() if v is not initial.get(name, REMOVED)}
+            else:
+                state[path, ""] = _content(holder)
+            _write(holder, initial)
+        return self._copy(state)
+
+    def restore(self) -> None:
+        """Undo all changes since the start."""
+        for path in self.changed():
+            _write(self._holders[path], self._initial[path])
+
+    def put(self, state: State) -> None:
+        """Apply the changes that `take` has returned. Later changes do not affect `state`."""
+        for (path, name), value in self._copy(state).items():
+            if not name:
+                _write(self._holders[path], value)
+            elif value is REMOVED:
+                del self._tables[path][name]
+            else:
+                self._tables[path][name] = value
+
+    def _copy(self, state: State) -> State:
+        """Return a state with copies of all objects that did not exist at the start."""
+        if all(isinstance(value, ATOMS) for value in state.values()):
+            return state
+        memo = dict(self._by_id)
+        copies = dict(state)
+        with DetachedCopies():
+            for key, value in state.items():
+                try:
+                    copies[key] = deepcopy(value, memo)
+                except (TypeError, RuntimeError):  # Files and iterators have no copies.
+                    continue
+        return copies
+
+
+def name_of(key: tuple[str, str]) -> str:
+    """Return the name of an entry of a state, as a user would write it."""
+    path, name = key
+    for table in _TABLES:
+        path = path.removesuffix(f".{table}")
+    return f"{path}.{name}" if name else path
+
+
+def _is_writable(array: Any) -> bool:
+    if isinstance(array, np.ndarray):
+        return array.flags.writeable and not array.dtype.hasobject and not isinstance(array, np.memmap)
+    # Results of operations are assigned again, and never written.
+    return array.layout == torch.strided and not array.requires_grad
+
+
+def _content(holder: Any) -> Any:
+    if isinstance(holder, torch.Tensor):
+        return on_write(holder)
+    if isinstance(holder, np.ndarray):
+        return holder.copy()
+    if isinstance(holder, np.random.Generator):
+        return holder.bit_generator.state
+    if isinstance(holder, random.Random):
+        return holder.getstate()
+    if isinstance(holder, torch.Generator | np.random.RandomState):
+        return holder.get_state()
+    return dict(holder) if isinstance(holder, dict) else list(holder)
+
+
+def _has_content(holder: Any, content: Any) -> bool:
+    if isinstance(holder, torch.Tensor):
+        is_same = is_unwritten(holder) and holder.shape == content.shape
+        return is_same or torch.equal(holder, content)
+    if isinstance(holder, (np.ndarray, *GENERATORS)):
+        return _are_equal(holder if isinstance(holder, np.ndarray) else _content(holder), content)
+    if len(holder) != len(content):
+        return False
+    if isinstance(holder, dict):
+        return all(map(is_, holder.values(), content.values())) and list(holder) == list(content)
+    return all(map(is_, holder, content))
+
+
+def _are_equal(one: Any, other: Any) -> bool:
+    if isinstance(one, dict):
+        return all(map(_are_equal, one.values(), other.values()))
+    if isinstance(one, tuple):
+        return all(map(_are_equal, one, other))
+    if isinstance(one, np.ndarray | torch.Tensor):
+        return np.asarray(one).tobytes() == np.asarray(other).tobytes()
+    return one == other
+
+
+def _write(holder: Any, content: Any) -> None:
+    if isinstance(holder, torch.Tensor):
+        if holder.shape == content.shape:
+            holder.copy_(content)
+        else:
+            holder.data = content.clone()
+    elif isinstance(holder, np.ndarray):
+        holder[...] = content
+    elif isinstance(holder, np.random.Generator):
+        holder.bit_generator.state = content
+    elif isinstance(holder, random.Random):
+        holder.setstate(content)
+    elif isinstance(holder, torch.Generator | np.random.RandomState):
+        holder.set_state(content)
+    else:
+        holder.clear()
+        if isinstance(holder, dict | set):
+            holder.update(content)
+        else:
+            holder.extend(content)

@@ -1,0 +1,203 @@
+"""The Python state of every node's model, and its encoding for other ranks and for checkpoints, without pickle."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.errors import few
+from fedsim.system.attributes import HOOKS, REMOVED, Attributes, State, name_of
+
+Bytes = NDArray[np.uint8]
+SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
+MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
+
+
+class NodeStates:
+    """What the steps of each node have changed in the attributes of a model. Every rank has the states of all nodes.
+
+    Attributes:
+        attributes: the attributes of the model that computes for all nodes.
+        viewer: the node whose model is being evaluated, or None for a common model.
+        version: a number that changes whenever a state changes.
+    """
+
+    def __init__(self, attributes: Attributes) -> None:
+        self.attributes = attributes
+        self.viewer: int | None = None
+        self.version = 0
+        self.clear()
+
+    def clear(self) -> None:
+        """Give all nodes the initial state, for a new run."""
+        self._states: dict[int, State] = {}
+        self._accepted: dict[int, State] = {}  # earlier states of the nodes that have changed since `accept`
+        self._unshared: set[int] = set()
+        self._lowest: int | None = None
+        self._names: dict[str, None] = {}
+        self._unsent: dict[str, None] = {}
+        self.version += 1
+
+    def of(self, node: int | None) -> State:
+        """Return the state of a node. A common model (None) has that of the lowest node that has any."""
+        if node is None:
+            if self._lowest is None:
+                self._lowest = min(self._states, default=0)
+            node = self._lowest
+        return self._states.get(node, {})
+
+    def keep(self, node: int, state: State) -> None:
+        """Store the state of a node after its step."""
+        if state or node in self._states:
+            self._accepted.setdefault(node, self.of(node))
+            self._unshared.add(node)
+            self._set(node, state)
+
+    def _set(self, node: int, state: State) -> None:
+        if state:
+            self._states[node] = state
+        else:
+            self._states.pop(node, None)
+        self._names |= {name_of(key): None for key in state if not key[0].endswith(HOOKS)}
+        self._lowest = None
+        self.version += 1
+
+    def accept(self) -> None:
+        """Make the current states those to which `undo` returns."""
+        self._accepted = {}
+
+    def undo(self) -> None:
+        """Forget the steps since `accept`."""
+        for node, state in self._accepted.items():
+            self._unshared.add(node)
+            self._set(node, state)
+        self.accept()
+
+    @contextmanager
+    def viewing(self, node: int | None) -> Iterator[None]:
+        """Let evaluations in this context use the state of a node."""
+        self.viewer = node
+        try:
+            yield
+        finally:
+            self.viewer = None
+
+    def share(self, layout: Any) -> None:
+        """Send the changed states to the other ranks of a run's `layout`, and receive theirs. All ranks call this."""
+        if layout.size > 1:
+            for rank, message in enumerate(layout.transport.all_gather(self._encoded(self._unshared))):
+                if rank != layout.rank:
+                    self.load(message)
+        self._unshared = set()
+
+    def saved(self) -> Bytes | None:
+        """Return all states for a checkpoint, or None if there are none."""
+        return self._encoded(self._states) if self._states else None
+
+    def load(self, encoded: Bytes) -> None:
+        """Set the states that `saved` or another rank has encoded."""
+        objects = self.attributes.objects
+        nodes, unsent = json.loads(encoded.tobytes())
+        self._unsent |= dict.fromkeys(unsent)
+        for node, entries in nodes:
+            self._set(node, {(path, name): _decoded(value, objects) for path, name, value in entries})
+
+    def _encoded(self, nodes: Iterable[int]) -> Bytes:
+        states = [(node, self.of(node)) for node in sorted(nodes)]
+        paths = {id(value): path for path, value in self.attributes.objects.items()} if states else {}
+        entries = [(node, self._entries(state, paths)) for node, state in states]
+        return np.frombuffer(json.dumps([entries, list(self._unsent)]).encode(), np.uint8).copy()
+
+    def _entries(self, state: State, paths: dict[int, str]) -> list[Any]:
+        # Libraries install hooks in their first pass, and set a flag. Without its hooks, a model must lose the flag.
+        has_hooks = any(path.endswith(HOOKS) for path, _ in state)
+        entries = []
+        for key, value in state.items():
+            try:
+                if has_hooks and not key[0].endswith(HOOKS):
+                    raise TypeError
+                entries.append([*key, _encoded(value, paths)])
+            except TypeError:
+                if not key[0].endswith(HOOKS):
+                    self._unsent[name_of(key)] = None
+        return entries
+
+    def notes(self) -> list[str]:
+        """Return what the reader of a run should know about these states."""
+        notes = []
+        if self._names:
+            notes.append(
+                f"every node has separate values of {few(self._names)}, and the mean model uses those of the lowest "
+                "node. To average them, use register_buffer"
+            )
+        if self._unsent:
+            notes.append(
+                f"checkpoints and other processes do not get {few(self._unsent)}. If a step needs their earlier "
+                "values, store numbers, text, tensors or containers of these"
+            )
+        return notes
+
+
+def _encoded(value: Any, paths: dict[int, str]) -> Any:
+    """Return a value as JSON data. Objects that the model had at the start are given by their `paths`.
+
+    Raises:
+        TypeError: the value has no encoding.
+    """
+    kind = type(value)
+    if value is None or kind in (bool, int, float, str):
+        return value
+    if value is REMOVED:
+        return ["removed"]
+    if id(value) in paths:
+        return ["known", paths[id(value)]]
+    if isinstance(value, torch.Tensor) and not value.requires_grad and value.layout == torch.strided:
+        numbers = value.cpu().contiguous().reshape(-1).clone().view(torch.uint8).numpy()
+        dtype = str(value.dtype).removeprefix("torch.")
+        return ["tensor", b64encode(numbers.data).decode(), dtype, value.shape, value.device.type]
+    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcU":
+        return ["array", b64encode(value.tobytes()).decode(), value.dtype.str, value.shape, kind is np.ndarray]
+    if kind is SimpleNamespace:
+        return ["namespace", _encoded(vars(value), paths)]
+    if kind is deque:
+        return ["deque", _encoded(list(value), paths), value.maxlen]
+    if kind in SEQUENCES.values():
+        return [kind.__name__, *(_encoded(item, paths) for item in value)]
+    if kind in MAPPINGS.values():
+        return [kind.__name__, *(_encoded(part, paths) for item in value.items() for part in item)]
+    raise TypeError(kind.__name__)
+
+
+def _decoded(data: Any, objects: dict[str, Any]) -> Any:
+    """Return the value that `_encoded` has encoded."""
+    match data:
+        case ["removed"]:
+            return REMOVED
+        case ["known", path]:
+            return objects[path]
+        case ["tensor", text, dtype, shape, device]:
+            tensor = torch.empty(shape, dtype=getattr(torch, dtype))
+            tensor.view(-1).view(torch.uint8).copy_(torch.tensor(np.frombuffer(b64decode(text), np.uint8)))
+            return tensor.to(device)
+        case ["array", text, dtype, shape, is_array]:
+            array = np.frombuffer(b64decode(text), dtype).reshape(shape).copy()
+            return array if is_array else array[()]
+        case ["namespace", attributes]:
+            return SimpleNamespace(**_decoded(attributes, objects))
+        case ["deque", items, length]:
+            return deque(_decoded(items, objects), length)
+        case [kind, *encoded]:
+            items = [_decoded(item, objects) for item in encoded]
+            if kind in SEQUENCES:
+                return SEQUENCES[kind](items)
+            return MAPPINGS[kind](dict(zip(items[::2], items[1::2], strict=True)))
+    return data
