@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
@@ -21,12 +22,15 @@ def export(
     folder: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
     file: Annotated[Path, typer.Argument(help="The file to write, such as model.pt.")],
     node: Annotated[
-        int | None,
-        typer.Option(help="Number of the node whose model is written (default: the mean model of all nodes)."),
+        str | None,
+        typer.Option(help="Number or name of the node whose model is written (default: the mean model of all nodes)."),
     ] = None,
     best: Annotated[bool, typer.Option("--best", help="Write the best mean model (see `keep` in scenarios).")] = False,
 ) -> None:
-    """Write the state_dict of a trained network to a file. For other problems, write the vector x."""
+    """Write the state_dict of a trained network to a file. For other problems, write the vector x.
+
+    If the classes have names, FILE.classes.json lists them in the order of the outputs.
+    """
     import torch
 
     from fedsim.results.result import load_run
@@ -34,7 +38,10 @@ def export(
     run = load_run(folder)
     if best and node is not None:
         raise InputError("--best selects the mean model of all nodes. Remove --node")
-    model = run.model("best" if best else "mean" if node is None else node)
+    if node is None:
+        model = run.model("best" if best else "mean")
+    else:
+        model = run.model(int(node) if node.removeprefix("-").isdecimal() else node)
     if isinstance(model, torch.nn.Module):
         tensors = model.state_dict()
     else:
@@ -42,6 +49,11 @@ def export(
     with writing(file), file.open("wb") as opened:
         torch.save(tensors, opened)
     print(f"{len(tensors)} tensors, {sum(t.numel() for t in tensors.values()):,} numbers: {file}")
+    if run.classes != list(map(str, range(len(run.classes)))):
+        names = file.with_name(f"{file.name}.classes.json")
+        with writing(names):
+            names.write_text(json.dumps(run.classes, ensure_ascii=False), encoding="utf-8")
+        print(f"{len(run.classes)} classes: {names}")
 
 
 def plot(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 import fedsim
-from fedsim.columns import COSTS, count_of
+from fedsim.columns import COSTS, count_of, declare_scores
 from fedsim.components.parse import read_written_yaml
 from fedsim.errors import InputError, printable
 from fedsim.files import abandoned
@@ -75,7 +75,9 @@ class Result(_Folder):
     @cached_property
     def facts(self) -> dict[str, Any]:
         """The content of `run.json`: status, versions, machine, seed, digest, constants, totals, provenance."""
-        return RunFolder(self.folder).read_run()
+        facts = RunFolder(self.folder).read_run()
+        declare_scores(facts.get("scores", {}))
+        return facts
 
     @cached_property
     def metrics(self) -> pd.DataFrame:
@@ -221,7 +223,7 @@ class Result(_Folder):
         }
 
     def model(self, which: Which = "mean") -> torch.nn.Module | NDArray[Any]:
-        """Return a trained model: the `"mean"` of all nodes, the model of a node (by number), or `"best"` (see `keep`).
+        """Return a trained model: the `"mean"` of all nodes, a node's (by number or name), or `"best"` (see `keep`).
 
         For a network, this is its module in evaluation mode. If another script trained a custom class, the module only
         contains the tensors (`state_dict()`) and cannot compute outputs. For a black box, it is the point in your
@@ -233,6 +235,13 @@ class Result(_Folder):
         from fedsim.results.models import read_model
 
         return read_model(self.folder, which)
+
+    @property
+    def classes(self) -> list[str]:
+        """The names of the classes in the order of the model's outputs. It may be empty if the labels are numbers."""
+        from fedsim.results.models import class_names
+
+        return class_names(self.facts)
 
 
 @dataclass(frozen=True)

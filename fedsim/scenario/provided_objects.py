@@ -8,6 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.columns import declare_scores
 from fedsim.components.factory import build, described_in, with_keys
 from fedsim.errors import InputError
 from fedsim.scenario.fingerprint import fingerprint
@@ -92,14 +93,24 @@ def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
 def score_functions(sections: dict[str, Any]) -> dict[str, Any]:
     """Return the Python functions in `record.scores`, and replace them in `sections` by texts with their hashes."""
     scores = sections.get("record", {}).get("scores")
-    if isinstance(scores, Mapping):
-        functions = {k: v for k, v in scores.items() if isinstance(v, Provided)}
-    else:
-        functions = {}
-    if functions:
-        texts = {name: f"{OF_SCRIPT} {function.fingerprint[:16]}" for name, function in functions.items()}
-        sections["record"] = {**sections["record"], "scores": {**scores, **texts}}
-    return {name: function.value for name, function in functions.items()}
+    if not isinstance(scores, Mapping):
+        return {}
+    functions = {}
+    texts = dict(scores)
+    for name, score in scores.items():
+        function = score.get("function") if isinstance(score, Mapping) else score
+        if isinstance(function, Provided):
+            functions[name] = function.value
+            text = f"{OF_SCRIPT} {function.fingerprint[:16]}"
+            texts[name] = {**score, "function": text} if isinstance(score, Mapping) else text
+    sections["record"] = {**sections["record"], "scores": texts}
+    declare_scores(score_directions(scores))
+    return functions
+
+
+def score_directions(scores: Mapping[str, Any]) -> dict[str, str | None]:
+    """Return the key `best` of every score in `record.scores`, or None if it has none."""
+    return {name: score.get("best") if isinstance(score, Mapping) else None for name, score in scores.items()}
 
 
 def _changed(name: str, given: Provided, base: Path) -> Any:

@@ -61,7 +61,7 @@ def on_write(tensor: torch.Tensor) -> torch.Tensor:
     # Memory that NumPy or a file knows must not move.
     if type(tensor) is torch.Tensor and tensor.layout == torch.strided and tensor.untyped_storage().resizable():
         with suppress(RuntimeError):
-            return torch._lazy_clone(tensor)
+            return torch._lazy_clone(tensor)  # pyright: ignore[reportPrivateImportUsage]
     return tensor.clone()
 
 

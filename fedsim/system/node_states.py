@@ -7,6 +7,7 @@ from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from copy import copy
 from types import SimpleNamespace
 from typing import Any
 
@@ -99,6 +100,20 @@ class NodeStates:
                     self.load(message)
         self._unshared = set()
 
+    def snapshot(self) -> NodeStates:
+        """Return a copy that later runs on the same problem leave alone."""
+        twin = copy(self)
+        twin._states = dict(self._states)
+        twin._unsent = {}
+        return twin
+
+    def apply_to(self, model: torch.nn.Module, node: int | None) -> None:
+        """Give a copy of the initial model the attributes of a node, or those of the common model."""
+        attributes = Attributes({"model": model})
+        paths = {id(value): path for path, value in self.attributes.objects.items()}
+        entries = self._entries({key: v for key, v in self.of(node).items() if key[0].startswith("model")}, paths)
+        attributes.put({(path, name): _decoded(value, attributes.objects) for path, name, value in entries})
+
     def saved(self) -> Bytes | None:
         """Return all states for a checkpoint, or None if there are none."""
         return self._encoded(self._states) if self._states else None
@@ -166,6 +181,11 @@ def _encoded(value: Any, paths: dict[int, str]) -> Any:
         return ["tensor", b64encode(numbers.data).decode(), dtype, value.shape, value.device.type]
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcU":
         return ["array", b64encode(value.tobytes()).decode(), value.dtype.str, value.shape, kind is np.ndarray]
+    return _encoded_container(value, paths)
+
+
+def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
+    kind = type(value)
     if kind is SimpleNamespace:
         return ["namespace", _encoded(vars(value), paths)]
     if kind is deque:

@@ -55,6 +55,30 @@ def network(make, inputs="numbers", **more):
     return problem
 
 
+class Counting(nn.Linear):
+    """A layer with Python state: a number, and a tensor of its last step."""
+
+    calls, last = 0, 0.0
+
+    def forward(self, x):
+        outputs = super().forward(x) + self.last / (1 + self.calls)
+        if self.training:
+            self.calls, self.last = self.calls + 1, outputs.detach().mean(0)
+        return outputs
+
+
+def step(model, batch):
+    outputs = model(batch["x"])
+    return {"loss": nn.functional.cross_entropy(outputs, batch["y"]), "outputs": outputs, "labels": batch["y"]}
+
+
+def collate(records):
+    return dict(zip("xy", torch.utils.data.default_collate(records), strict=True))
+
+
+STEP = {"step": step, "collate": collate, "task": "classes"}
+
+
 def normed():
     return nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, 3))
 
@@ -150,6 +174,9 @@ CASES = {
     "fedavg-norm": case({**FEDAVG, "participants": 3}, problem=network(normed)),
     "fedavg-local-norm": case({**FEDAVG, "participants": 3}, problem=network(normed, local=["BatchNorm1d"])),
     "fedavg-local-head": case({**FEDAVG, "participants": 3}, problem=network(plain, local=["2"])),
+    "step": case({**FEDAVG, "participants": 3}, problem=network(normed, **STEP)),
+    "step-frozen": case(DSGD, RING, network(frozen, **STEP)),
+    "step-attributes": case({**FEDAVG, "participants": 3}, problem=network(lambda: Counting(6, 3), **STEP)),
     "frozen": case(FEDAVG, problem=network(frozen)),
     "dataset": case(FEDAVG, problem=network(plain, "dataset")),
     "dropout": case(FEDAVG, problem=network(lambda: nn.Sequential(nn.Dropout(0.2), nn.Linear(6, 3)))),

@@ -6,17 +6,37 @@ from torch import nn
 
 
 class Layers(nn.Module):
-    """A small network whose batch norm, dropout and frozen layer are optional."""
+    """A small network whose batch norm, dropout, frozen layer and counter of steps are optional."""
 
-    def __init__(self, features, outputs, norm=False, dropout=0.0, frozen=False):
+    def __init__(self, features, outputs, norm=False, dropout=0.0, frozen=False, counts=False):
         super().__init__()
+        self.steps = 0 if counts else None
         self.first = nn.Linear(features, 4).requires_grad_(not frozen)
         self.norm = nn.BatchNorm1d(4) if norm else nn.Identity()
         self.drop = nn.Dropout(dropout) if dropout else nn.Identity()
         self.middle, self.head = nn.Linear(4, 4), nn.Linear(4, outputs)
 
     def forward(self, x):
+        if self.steps is not None:
+            x = counted(self, x)
         return self.head(torch.tanh(self.middle(self.drop(torch.tanh(self.norm(self.first(x)))))))
+
+
+def counted(model, x):
+    """Scale the inputs by a Python attribute, which every training step changes."""
+    model.steps += model.training
+    return x * (1 + 1 / (1 + model.steps))
+
+
+def step(model, batch):
+    """Return a loss that is no mean over records, with outputs and labels."""
+    outputs = model(batch[0])
+    return {"loss": loss_of_batch(outputs, batch[1]), "outputs": outputs, "labels": batch[1]}
+
+
+def collate(records):
+    """Return the records of a batch in the reverse order."""
+    return torch.utils.data.default_collate(records[::-1])
 
 
 def train(model, data, rng):

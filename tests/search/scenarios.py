@@ -34,7 +34,7 @@ VALUES = {
     "client": [f"{CUSTOM}:train"],
     "participants": [3, 1, {"kind": "poisson", "rate": 0.6}, {"kind": "poisson", "rate": 0.15}, f"{CUSTOM}:choose"],
     "augment": [f"{CUSTOM}:jitter"],
-    "arguments": [{"norm": True}, {"dropout": 0.3}, {"frozen": True}, {"norm": True, "dropout": 0.3}],
+    "arguments": [{"norm": True}, {"dropout": 0.3}, {"frozen": True}, {"norm": True, "dropout": 0.3}, {"counts": True}],
     "local": [["head"], ["norm"], ["norm", "head"]],
     "hidden": [[3], [3, 3]],
     "size": [4, 2, 5, 1],
@@ -53,6 +53,7 @@ VALUES = {
     "at": [[0.4], [2]],
     "metrics": [["loss", "stationarity"], ["suboptimality", "relative_error", "consensus"], ["consensus"]],
     "loss": [f"{CUSTOM}:loss_of_records", f"{CUSTOM}:loss_of_batch", "cross_entropy", "multi_margin_loss"],
+    "problem.step": [f"{CUSTOM}:step"],
     "predict": [f"{CUSTOM}:largest"],
     "parameters": [["head.*"]],
     "tune_layers": [["head"]],
@@ -80,7 +81,7 @@ NOT_DRAWN = {
     *("workers", "command", "app", "config", "node_config"),  # They start processes, or need Flower.
     *("file", "corpus", "column", "partition.records", "matrix"),  # They only say how the input is given.
     *("curvatures", "centres", "values", "starts", "comparator"),  # arrays whose shape depends on other keys
-    *("data", "function", "value", "scores"),  # `DATA`, `FUNCTIONS` and `TOGETHER` have their values.
+    *("data", "function", "value", "scores", "collate"),  # `DATA`, `FUNCTIONS` and `TOGETHER` have their values.
 }
 FUNCTIONS = {"function": f"{CUSTOM}:bowl", "ranking": f"{CUSTOM}:rank"}
 SET_ASIDE = {"problem.partition.held_out": 0.25, "problem.partition.validation": 0.25}
@@ -98,6 +99,9 @@ TOGETHER = [
     {"algorithm.eta": 1e30, "algorithm.step": 1e30, "algorithm.optimiser.step": 1e30},  # These runs diverge.
     SET_ASIDE | {"problem.partition.unseen": 1},
     SET_ASIDE | {"record.scores": {"cost": f"{CUSTOM}:cost"}},
+    SET_ASIDE
+    | {"record.scores": {"cost": {"function": f"{CUSTOM}:cost", "best": "highest"}}, "keep.best": "test_cost"},
+    SET_ASIDE | {"problem.step": f"{CUSTOM}:step", "problem.collate": f"{CUSTOM}:collate", "problem.task": "classes"},
     *(SET_ASIDE | {"record.metrics": ["loss", *names]} for names in SCORES),
 ]
 # Values without which a plain scenario would diverge or take long. They are used if its kind has the key.

@@ -57,7 +57,9 @@ class Form(ABC):
         self._data = data
         self._precision = precision
         self._dtype = next((p.dtype for p in model.parameters() if p.requires_grad), torch.float32)
-        self.class_names = data.class_names or (data.classes if data.label_values is None and data.label else ())
+        # A last class of negative labels only serves partitions.
+        are_numbers = all(name == str(k) or (k and name.startswith("-")) for k, name in enumerate(data.classes))
+        self.class_names = data.class_names or (() if are_numbers or data.label_values is not None else data.classes)
         self.notes: list[str] = []
 
     @abstractmethod

@@ -226,10 +226,11 @@ class Observer:
 
     @property
     def facts(self) -> dict[str, Any]:
-        """Facts for interpreting the metrics: the step size in `stationarity`."""
+        """Facts for interpreting the metrics: the step size in `stationarity`, and the directions of custom scores."""
+        facts: dict[str, Any] = {"scores": self._scores.directions} if self._scores.custom else {}
         if "stationarity" in self.names and self._step is not None:
-            return {"stationarity_step": self._step}
-        return {}
+            facts["stationarity_step"] = self._step
+        return facts
 
     def __call__(self, x: torch.Tensor, skipped: Collection[str] = ()) -> dict[str, float | None]:
         """Return the metrics by name, in the requested order. A metric without a value, or a skipped one, is None.
@@ -361,7 +362,7 @@ class Observer:
             return mean
         return torch.cat([mean[:, : -self._private].expand(len(rows), -1), rows[:, -self._private :]], dim=1)
 
-    def _local_metric(self, name: str, node: str, x: torch.Tensor) -> float:
+    def _local_metric(self, name: str, node: str, x: torch.Tensor) -> float | None:
         """Return the mean over nodes of a metric of their own models, that of one node, or one of `OVER_NODES`."""
         values = self._local[name](x).double()
         if node in OVER_NODES:

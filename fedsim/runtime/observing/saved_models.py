@@ -77,7 +77,7 @@ class Keeper:
         are_equal = self._are_equal(models)
         tensors, fixed = p.problem.tensors()
         # Under a launcher, every process runs the user's script, which may use the model at its end.
-        remember(self._folder, p.problem.module)
+        remember(self._folder, p.problem.module, p.problem.node_states)
         if p.layout.rank == 0:
             write_mean(self._folder, self._common(mean), tensors, fixed, p.layout.n * are_equal)
         # A sweep has many runs, and nodes of a graph that approach one model would fill its disk.

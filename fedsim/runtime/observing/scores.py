@@ -20,13 +20,13 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.problem import Predictions
-from fedsim.columns import SCORED, column_of
+from fedsim.columns import SCORED, column_of, declare_scores, score_in
 from fedsim.components import registry
 from fedsim.data.table import IGNORED
 from fedsim.errors import InputError, RunError, did_you_mean, own_line
 from fedsim.parallel.transport import as_bytes
 from fedsim.problems.held_out import accuracy_of, loss_of
-from fedsim.scenario.provided_objects import OF_SCRIPT
+from fedsim.scenario.provided_objects import OF_SCRIPT, score_directions
 from fedsim.system.generators import seeded
 
 if TYPE_CHECKING:
@@ -115,19 +115,35 @@ class Scores:
     """Computes scores of models. All ranks call it together.
 
     Args:
-        custom: the key `record.scores`: functions `(outputs, labels) -> number` by name, or their names.
+        custom: the key `record.scores`: functions `(outputs, labels) -> number` by name, or their names, each
+            optionally as `{function: ..., best: ...}`.
         base: folder of the files in these names.
+        objects: the functions of a script, which replace those in `custom`.
+
+    Attributes:
+        directions: `highest`, `lowest` or None for each custom score.
 
     Raises:
         InputError: a custom score has an unusable name, or is no function.
     """
 
-    def __init__(self, problem: Problem, layout: Layout, custom: Mapping[str, Any], base: Path) -> None:
+    def __init__(
+        self,
+        problem: Problem,
+        layout: Layout,
+        custom: Mapping[str, Any],
+        base: Path,
+        objects: Mapping[str, Any] | None = None,
+    ) -> None:
         self._problem = problem
         self._layout = layout
         kinds = ("", *problem.answer_kinds())
         self._functions = {name: function for name, (needs, function) in BUILT_IN.items() if needs in kinds}
-        for name, function in custom.items():
+        self.directions = score_directions(custom)
+        declare_scores(self.directions)
+        self._guesses: list[str] = []
+        for name, score in custom.items():
+            function = (objects or {}).get(name, score["function"] if isinstance(score, Mapping) else score)
             if str(function).startswith(OF_SCRIPT):
                 raise InputError(
                     f"record.scores.{name}: it was a function of a script, which the folder does not contain. Run the "
@@ -147,8 +163,18 @@ class Scores:
 
     @property
     def notes(self) -> list[str]:
-        """Notes on the scores that were undefined for some clients at the last observation."""
-        return list(self._undefined.values())
+        """Notes on guessed directions, and on the scores that were undefined at the last observation."""
+        return [*self._guesses, *self._undefined.values()]
+
+    def note_guesses(self, deciding: Sequence[str]) -> None:
+        """Add a note for each custom score without a direction in these metrics, by which a run decides."""
+        for name in dict.fromkeys(score["score"] for score in map(score_in, deciding) if score):
+            if name in self.directions and self.directions[name] is None:
+                best = "highest" if column_of(f"test_{name}").higher_is_better else "lowest"
+                self._guesses.append(
+                    f"record.scores.{name}: by its name, the {best} value counts as best. Declare this as "
+                    f"{{function: ..., best: {best}}}"
+                )
 
     def knows(self, name: str) -> bool:
         """Return whether this is the name of a score, and prepare to compute it.

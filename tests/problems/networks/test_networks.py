@@ -368,7 +368,7 @@ def test_outputs_and_labels_of_unlike_shapes_are_refused(loss):
         (
             lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 2)),
             {},
-            "returns 2 scores for each record, .* has 3 classes",
+            "there is a label 2, and classes are numbered from 0",
         ),
     ],
 )
