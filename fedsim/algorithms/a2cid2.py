@@ -79,8 +79,8 @@ class GossipSGD(DynamicsAlgorithm):
         momentum: heavy-ball factor in [0, 1). With 0, the nodes need no momentum buffer.
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
 
-    Reference: Lian, Zhang, Zhang & Liu, *Asynchronous Decentralized Parallel SGD*, ICML 2018, in the continuous-time
-    form of Nabli, Belilovsky & Oyallon, NeurIPS 2023 (their baseline).
+    Reference: Lian, Zhang, Zhang & Liu, *Asynchronous Decentralized Parallel Stochastic Gradient Descent*, ICML 2018,
+    in the continuous-time form of Nabli, Belilovsky & Oyallon, NeurIPS 2023 (their baseline).
     """
 
     kind: ClassVar[str] = "gossip_sgd"

@@ -10,15 +10,28 @@ import torch
 from pydantic import Field
 
 from fedsim.algorithms.gradient_method import BoundedStep, GradientMethod
-from fedsim.api.algorithm import Draws, Oracle, Setting, SyncAlgorithm
+from fedsim.algorithms.spaces import balanced_penalty
+from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.ranges import Count, Positive
 from fedsim.api.requests import Mix, Rows
 from fedsim.api.traits import Traits
+
+BALANCED = "sqrt(L mu / (l2 ln)), with the extreme positive eigenvalues of the Laplacian"
 
 
 def neighbours(setting: Setting) -> torch.Tensor:
     """Return the number of neighbours of each node, `[n, 1]`."""
     return torch.from_numpy(np.bincount(setting.edges.ravel(), minlength=setting.n).astype(float))[:, None]
+
+
+def penalty_of(method: ADMM | DLM, setting: Setting) -> float:
+    """Return the penalty of a method as a number."""
+    if method.penalty != "auto":
+        return method.penalty
+    setting.require(f"{method.called} with penalty: auto", "edges", "laplacian", "L", "mu")
+    assert setting.L
+    assert setting.mu
+    return balanced_penalty(setting.L, setting.mu, setting.laplacian_eigenvalues)
 
 
 @dataclass
@@ -40,16 +53,16 @@ class MultiplierState:
 class ADMM(SyncAlgorithm):
     """Decentralised ADMM, in which every node solves a local optimisation problem in each round.
 
-    Use it if the local problems can be solved exactly. It converges to the minimiser for any `penalty` c > 0, so there
-    is no step size to tune. In each round, the nodes exchange their models with their neighbours and then solve:
+    Use it if the local problems can be solved exactly. It converges to the minimiser for any `penalty` c > 0, but
+    slowly if c does not fit the scale of the problem. In each round, the nodes exchange their models and then solve:
 
         a = a + c Lap x;    x+ = argmin_u f_i(u) + <a, u> + c sum_j ||u - (x_i + x_j) / 2||^2        j: neighbours
 
     Lap is the graph's Laplacian, and a starts at 0. A solve is counted as a dual gradient.
 
     Attributes:
-        penalty: penalty parameter c. In programs with a penalty rho and a relaxation of 1/2, the same method has
-            `rho = 2 c`.
+        penalty: penalty parameter c. `auto` is `sqrt(L mu / (l2 ln))`, with the extreme positive eigenvalues of Lap. In
+            programs with a penalty rho and a relaxation of 1/2, the same method has `rho = 2 c`.
 
     Reference: Shi, Ling, Yuan, Wu & Yin, *On the linear convergence of the ADMM in decentralized consensus
     optimization*, IEEE Trans. Signal Process. 62(7), 2014.
@@ -66,12 +79,16 @@ class ADMM(SyncAlgorithm):
     paper: ClassVar[str] = "Shi et al., IEEE Trans. Signal Process. 2014"
     needs: ClassVar[tuple[str, ...]] = ("edges", "laplacian", "L")
 
-    penalty: Positive = 1.0
+    penalty: Positive | Auto = 1.0
     _degrees: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Store the number of neighbours of each node."""
-        return super().resolve(setting).derived(_degrees=neighbours(setting))
+        """Replace `penalty: auto`, and store the number of neighbours of each node."""
+        return super().resolve(setting).derived(penalty=penalty_of(self, setting), _degrees=neighbours(setting))
+
+    def constants(self, setting: Setting) -> tuple[Constant, ...]:
+        """Return the penalty."""
+        return (Constant("penalty", float(self.penalty), f"with auto, {BALANCED}"),)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> MultiplierState:
         return MultiplierState(x0, torch.zeros_like(x0))
@@ -79,9 +96,10 @@ class ADMM(SyncAlgorithm):
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
         """Run one round: one exchange, one solve."""
         apart = await Mix(s.x, "laplacian")
-        both = 2 * self.penalty * self._degrees[f.nodes].to(s.x)
-        a = s.a + self.penalty * apart
-        return MultiplierState(f.local_prox(s.x - (self.penalty * apart + a) / both, 1 / both), a)
+        penalty = float(self.penalty)
+        both = 2 * penalty * self._degrees[f.nodes].to(s.x)
+        a = s.a + penalty * apart
+        return MultiplierState(f.local_prox(s.x - (penalty * apart + a) / both, 1 / both), a)
 
 
 @dataclass(frozen=True)
@@ -98,7 +116,7 @@ class DLM(BoundedStep):
     Attributes:
         eta: step size, below EXTRA's bound `2 / (L + 2 c lmax(Lap))`. By default (`auto`), it is half of this bound,
             which requires gradients of all records.
-        penalty: penalty parameter c.
+        penalty: penalty parameter c. `auto` is the same as for `admm`.
 
     The options `batch` and `estimator` work as in `extra`.
 
@@ -116,12 +134,18 @@ class DLM(BoundedStep):
     bound: ClassVar[str] = "2 / (L + 2 c lmax(Lap))"
     state: ClassVar[Any] = MultiplierState
 
-    penalty: Positive = 0.5
+    penalty: Positive | Auto = 0.5
+
+    def resolve(self, setting: Setting) -> Self:
+        """Replace `penalty: auto`, and then `eta: auto`, which depends on it."""
+        if self.penalty == "auto":
+            return self.derived(penalty=penalty_of(self, setting)).resolve(setting)
+        return super().resolve(setting)
 
     def largest_step(self, setting: Setting) -> float | None:
         if setting.L is None:
             return None
-        return 2 / (setting.L + 2 * self.penalty * setting.laplacian_eigenvalues[1])
+        return 2 / (setting.L + 2 * float(self.penalty) * setting.laplacian_eigenvalues[1])
 
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
         """Run one round: one gradient, one exchange."""
@@ -168,8 +192,8 @@ class LTADMM(GradientMethod):
 
     The options `batch` and `estimator` work as in `extra`. With `estimator: {kind: saga}`, the method is LT-ADMM-VR.
 
-    Reference: Ren, Bastianello, Johansson & Parisini, *Communication-efficient stochastic distributed learning*, arXiv
-    2501.13516 (2025).
+    Reference: Ren, Bastianello, Johansson & Parisini, *Communication-efficient stochastic distributed learning*, IEEE
+    Trans. Autom. Control, 2026 (arXiv 2501.13516).
 
     Differences from the paper: the paper has a variable `z_ij` for each edge and sends a different message to each
     neighbour. Only the sums matter: `s_i` is the sum of `z_ij`, and `t_i` that of `z_ji`. A node can therefore send the
@@ -180,7 +204,7 @@ class LTADMM(GradientMethod):
     kind: ClassVar[str] = "lt_admm"
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("dim", exact=True, assumes="smooth")
-    paper: ClassVar[str] = "Ren, Bastianello, Johansson & Parisini, arXiv 2501.13516"
+    paper: ClassVar[str] = "Ren, Bastianello, Johansson & Parisini, IEEE Trans. Autom. Control 2026"
     needs: ClassVar[tuple[str, ...]] = ("edges", "laplacian")
 
     local_steps: Count = 3

@@ -58,7 +58,7 @@ class ADOMPlus(SyncAlgorithm):
         multi_consensus: replace G by `I - (I - G)^T` with `T = ceil(chi ln 2)`, and chi by 2. Each product with G then
             takes T mixing steps instead of one.
 
-    Reference: Kovalev, Gasanov, Richtarik & Gasnikov, *Lower Bounds and Optimal Algorithms for Smooth and Strongly
+    Reference: Kovalev, Gasanov, Gasnikov & Richtárik, *Lower Bounds and Optimal Algorithms for Smooth and Strongly
     Convex Decentralized Optimization Over Time-Varying Networks*, NeurIPS 2021, Algorithm 1 and section 4.
 
     Differences from the DADAO authors' code: their code starts y and m at random values, whereas fedsim starts both at

@@ -39,14 +39,19 @@ class CBO(SyncAlgorithm):
         drift: speed towards the consensus point.
         graph: compute c from each node and its neighbours, instead of from all nodes at a server.
 
-    Reference: Riedl, Klock, Geldhauser & Fornasier, *Gradient is All You Need?*, arXiv 2306.09778, with anisotropic
-    noise.
+    Reference: Pinnau, Totzeck, Tse & Martin, *A consensus-based model for global optimization and its mean-field
+    limit*, Math. Models Methods Appl. Sci. 27(1), 2017. The noise is anisotropic, as in Riedl, Klock, Geldhauser &
+    Fornasier, *Gradient is All You Need?*, arXiv 2306.09778.
 
-    Checked against an independent NumPy program. With a server and the same noise, it agrees with CBXpy 1.0.4.
+    Checked against an independent NumPy program. With a server and the same noise, the particles agree with CBXpy
+    1.0.4.
+
+    Differences from CBXpy: its `optimize` multiplies alpha by 1.05 in each step, and returns the best particle. fedsim
+    has a constant alpha.
     """
 
     kind: ClassVar[str] = "cbo"
-    paper: ClassVar[str] = "Riedl et al., arXiv 2306.09778"
+    paper: ClassVar[str] = "Pinnau et al., Math. Models Methods Appl. Sci. 2017"
     provenance: ClassVar[Provenance] = "reconstruction"
     needs: ClassVar[tuple[str, ...]] = ("values", "no local layers", "no statistics")
     goals: ClassVar[tuple[str, ...]] = ("minimum",)

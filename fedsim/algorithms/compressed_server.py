@@ -133,11 +133,11 @@ class DIANA(CompressedGradients):
     The options `eta`, `batch` and `participants` work as in `ef21`.
 
     Reference: Mishchenko, Gorbunov, Takac & Richtarik, *Distributed learning with compressed gradient differences*,
-    arXiv 1901.09269.
+    Optimization Methods and Software, 2024 (arXiv 1901.09269).
     """
 
     kind: ClassVar[str] = "diana"
-    paper: ClassVar[str] = "Mishchenko, Gorbunov, Takac & Richtarik, arXiv 1901.09269"
+    paper: ClassVar[str] = "Mishchenko et al., Optimization Methods and Software 2024"
 
     compress: Compression = DRAWN
     alpha: Share | Auto = "auto"

@@ -29,8 +29,9 @@ class Continuized(DynamicsAlgorithm):
     constants are `eta = sqrt(mu_g/Rmax) sqrt(mu/L)`, `gamma = mu/(2 Rmax)` and `gamma' = sqrt(L mu/(2 mu_g Rmax))`. If
     the actual rates add up to `s`, the same process runs `s` times as fast: only `eta` is multiplied by `s`.
 
-    Reference: Even, Berthier, Bach, Flammarion, Gaillard, Hendrikx, Massoulie & Taylor, *A Continuized View on Nesterov
-    Acceleration*, NeurIPS 2021, appendix H.
+    Reference: Even, Berthier, Bach, Flammarion, Hendrikx, Gaillard, Massoulié & Taylor, *Continuized Accelerations of
+    Deterministic and Stochastic Gradient Descents, and of Gossip Algorithms*, NeurIPS 2021 (arXiv 2106.07644),
+    appendix H.
 
     Differences from the paper: the constants are those of the DADAO authors' code, which moves a factor 2 of eq. (63)
     to the numerator. That code supports only uniform edge rates, whereas fedsim supports any rates.

@@ -57,7 +57,8 @@ class DADAO(DynamicsAlgorithm):
             default (`auto`), it follows from the formulas above.
 
     Reference: Nabli & Oyallon, *Decentralized Asynchronous Optimization with DADAO allows Decoupling and Acceleration*,
-    JMLR 26(207), 2025: eq. (3), Algorithm 2, Lemma 12, Theorem 4; ICML 2023.
+    JMLR 26(207), 2025: eq. (3), Algorithm 2, Lemma 12, Theorem 4. An earlier version is *DADAO: Decoupled Accelerated
+    Decentralized Asynchronous Optimization*, ICML 2023.
 
     Differences from the paper: Lemma 12 prints `eta_t` without the factor `1/sqrt(2 chi1 chi2)`, and `alpha` as half of
     `delta`. The proof (and Lemma 14) needs the values above. The printed rate of Theorem 4 is too large by a factor

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Self
 
 import torch
 
 from fedsim import Mean, Rows, SyncAlgorithm
-from fedsim.api.algorithm import Draws, Oracle, Provenance
-from fedsim.api.ranges import Positive
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.ranges import NonNegativeFloat, Positive
 
 
 @dataclass
@@ -30,14 +30,15 @@ class DANE(SyncAlgorithm):
     A round has two means. The local problems are solved to machine precision, and count as `dual_gradients`.
 
     Attributes:
-        mu: weight of the proximal term. Increase it if the clients' data differ.
+        mu: weight of the proximal term. Increase it if the clients' data differ. With 0, the problem must have dual
+            gradients.
         eta: weight of the mean gradient.
 
     Reference: Shamir, Srebro & Zhang, *Communication-Efficient Distributed Optimization using an Approximate
     Newton-type Method*, ICML 2014.
 
-    Checked against an independent NumPy program, and by reading the code of Li, Cen, Chen & Chi for Network-DANE,
-    which has the same local problem with eta = 1.
+    Checked against an independent NumPy program, and against the code of Li, Cen, Chen & Chi for Network-DANE with eta
+    = 1. fedsim has no inexact local solver, so the method cannot train networks.
     """
 
     kind: ClassVar[str] = "dane"
@@ -46,13 +47,18 @@ class DANE(SyncAlgorithm):
     needs: ClassVar[tuple[str, ...]] = ("gradient", "L")
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
 
-    mu: Positive
+    mu: NonNegativeFloat
     eta: Positive = 1.0
+
+    def resolve(self, setting: Setting) -> Self:
+        setting.require(f"{self.called} with mu: 0", *(() if self.mu else ("dual", "mu")))
+        return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
         return State(x0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         g = f.gradient(s.x)
-        solved = f.local_prox(s.x + (g - self.eta * await Mean(g)) / self.mu, 1 / self.mu)
+        correction = g - self.eta * await Mean(g)
+        solved = f.local_prox(s.x + correction / self.mu, 1 / self.mu) if self.mu else f.dual_gradient(correction)
         return State((await Mean(solved)).expand_as(solved).contiguous())

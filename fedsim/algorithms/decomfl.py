@@ -46,8 +46,11 @@ class DeComFL(SyncAlgorithm):
     Reference: Li, Ying, Liu, Dong & Yang, *Achieving Dimension-Free Communication in Federated Learning via
     Zeroth-Order Optimization*, ICLR 2025.
 
-    Checked against an independent NumPy program, whose estimator agrees with the authors' code. Their server also sends
-    the seeds of the directions, whereas shared random numbers are free here.
+    Checked against an independent NumPy program, and against the authors' code with the same directions, on a tiny
+    problem with full batches. fedsim has only forward differences, and neither momentum nor weight decay.
+
+    Differences from the authors' code: that code uses central differences by default. Its server also sends the seeds
+    of the directions, whereas shared random numbers are free in fedsim.
     """
 
     kind: ClassVar[str] = "decomfl"

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import torch
 
-from fedsim.api.algorithm import Draws, Oracle, Sampling, SyncAlgorithm
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Sampling, SyncAlgorithm
 from fedsim.api.ranges import Count, Fraction
 from fedsim.api.requests import Mix, Rows
 from fedsim.api.step_sizes import StepSize
@@ -36,10 +36,13 @@ class DFedAvg(SyncAlgorithm):
         batch: sampling of records for each step: `{size: B}`. By default, gradients use all records.
 
     Reference: Sun, Li & Wang, *Decentralized federated averaging*, IEEE TPAMI 2023, without quantisation.
+
+    Checked against a loop with `torch.optim.SGD` only. No code of the authors was found.
     """
 
     kind: ClassVar[str] = "dfedavg"
     paper: ClassVar[str] = "Sun, Li & Wang, IEEE TPAMI 2023"
+    provenance: ClassVar[Provenance] = "reconstruction"
     traits: ClassVar[Traits | None] = Traits("dim", exact=False, assumes="smooth", changing=True)
     needs: ClassVar[tuple[str, ...]] = ("edges", "mixing")
 

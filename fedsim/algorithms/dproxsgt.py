@@ -93,8 +93,8 @@ class DProxSGT(WithUpdateRule):
             the options momentum, nesterov and weight_decay, `{kind: adam}` and `{kind: adamw}`.
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records,
             or 1 record with an estimator other than `plain`.
-        order: order of steps and mixing. `atc` is the paper's. `semi_atc` (`x = W prox(x - eta h)`) and `diging`
-            (`x = prox(W x - eta h)`) take the step along `h`, so that a round needs only one message.
+        order: order of steps and mixing. `atc` needs two messages in a round. `semi_atc` (`x = W prox(x - eta h)`)
+            and `diging` (`x = prox(W x - eta h)`) take the step along `h`, and need only one.
         estimator: variance reduction, which removes the noise of stochastic gradients in the limit: `{kind: saga}`,
             `{kind: svrg}` or `{kind: sarah}`. The default `plain` has none.
         gossip: number of mixing steps per exchange (K in ProxGT-SA). `auto` is `ceil(1 / (1 - rho))`.
@@ -196,13 +196,16 @@ class GradientTracking(DProxSGT):
     The options work as in `dproxsgt`. With `estimator: {kind: saga}` the method is GT-SAGA, with `svrg` GT-SVRG, and
     with `sarah` GT-SARAH.
 
-    Reference: Pu & Nedic, *Distributed stochastic gradient tracking methods*, Mathematical Programming 2021; Qu & Li
-    2018 for exact gradients; Nedic, Olshevsky & Shi, *Achieving geometric convergence for distributed optimization over
+    Reference: Pu & Nedic, *Distributed stochastic gradient tracking methods*, Mathematical Programming 2021; Xu, Zhu,
+    Soh & Xie, CDC 2015 (Aug-DGM), for the default `order: atc`; Qu & Li, *Harnessing smoothness to accelerate
+    distributed optimization*, IEEE Trans. Control Netw. Syst. 5(3), 2018, for exact gradients;
+    Nedic, Olshevsky & Shi, *Achieving geometric convergence for distributed optimization over
     time-varying graphs*, SIAM J. Optim. 27(4), 2017, for DIGing; Xin, Khan & Kar, *Variance-reduced decentralized
     stochastic optimization with accelerated convergence*, IEEE Trans. Signal Process. 68, 2020, for SAGA and SVRG.
 
     Differences from the papers: the papers start y at the first gradients. In fedsim, y and g- start at 0, and y
-    becomes the first gradients in the first round (with `atc`, these are also mixed).
+    becomes the first gradients in the first round (with `atc`, these are also mixed). The other orders often need fewer
+    communications, so `baselines` tunes the order.
     """
 
     kind: ClassVar[str] = "gradient_tracking"

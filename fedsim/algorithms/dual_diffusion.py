@@ -40,8 +40,8 @@ class DualDiffusion(SyncAlgorithm):
     Reference: Alghunaim, Yan & Sayed, *A Multi-Agent Primal-Dual Strategy for Composite Optimization over Distributed
     Features*, EUSIPCO 2020.
 
-    Checked against an independent NumPy program only. The paper takes a proximal step on the coupling term, which is a
-    part of `f_i` here.
+    Checked against an independent NumPy program only. fedsim lacks the paper's main feature, a non-smooth coupling term
+    with a proximal step: the coupling must be a smooth part of `f_i`.
     """
 
     kind: ClassVar[str] = "dual_diffusion"

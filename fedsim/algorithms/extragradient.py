@@ -39,7 +39,8 @@ class Extragradient(SyncAlgorithm):
     Reference: Beznosikov, Dvurechensky, Koloskova, Samokhin, Stich & Gasnikov, *Decentralized Local Stochastic
     Extra-Gradient for Variational Inequalities*, NeurIPS 2022.
 
-    Checked against an independent NumPy program only. The paper has no constraints, and therefore no P.
+    Checked against an independent NumPy program only. No code of the authors was found. The paper has no constraints,
+    and therefore no P. fedsim lacks its case with a server.
     """
 
     kind: ClassVar[str] = "extragradient"

@@ -44,9 +44,13 @@ class FedNest(SyncAlgorithm):
     Reference: Tarzanagh, Li, Thrampoulidis & Oymak, *FedNest: Federated Bilevel, Minimax, and Compositional
     Optimization*, ICML 2022.
 
-    Checked against an independent NumPy program. The paper samples one term of the series, and fedsim uses the whole
-    sum, which is its expectation. The authors' code takes powers of each client's own Hessian. Its p is the same for
-    two terms, and differs by 6 % for three.
+    Checked against an independent NumPy program, and against the authors' classes on a tiny network. fedsim uses the
+    whole sum of the series, which is the expectation of the paper's sampled term. It lacks minimax problems, the
+    sampling of clients, and LFedNest, and has one count of local steps for both levels.
+
+    Differences from the authors' code: that code takes powers of each client's own Hessian, and a running mean of p
+    over all calls. Its step is the same for two terms, and differs by 6 % for three and by 29 % for its default of six.
+    By default, it has 5 local epochs, 5 outer steps and 10 % of the clients.
     """
 
     kind: ClassVar[str] = "fednest"

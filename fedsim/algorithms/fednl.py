@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any, ClassVar, Self
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Literal, Self
 
 import torch
 
@@ -43,17 +43,25 @@ class FedNL(SyncAlgorithm):
         D_i = hess f_i(x) - H_i,   l_i = |D_i|_F,   S_i = rank_r(D_i)
         x = x - (H + mean l_i I)^-1 mean g_i,   H_i = H_i + S_i,   H = H + mean S_i
 
+    With `option: 1`, the step is `[H]_mu^-1 mean g_i` instead, where `[H]_mu` raises the eigenvalues of H to at least
+    mu. This often needs half as many rounds, and l_i is not sent.
+
     A round sends `2 dim + 1 + r (dim + 1)` numbers for each client. The start uploads the triangles of the Hessians.
 
     Attributes:
         rank: rank r of the corrections.
         spectral: use the spectral norm for l_i, as the authors' code does.
+        option: the step of the paper's option 1 or 2. Option 1 needs strong convexity.
 
     Reference: Safaryan, Islamov, Qian & Richtárik, *FedNL: Making Newton-Type Methods Applicable to Federated
-    Learning*, ICML 2022, option 2 with alpha = 1.
+    Learning*, ICML 2022, with alpha = 1.
 
-    Checked against an independent NumPy program, whose losses with `spectral: true` are those of the authors' code.
-    That code counts neither l_i nor the eigenvalues as sent.
+    Checked against independent NumPy programs for both options. With option 2 and `spectral: true`, the losses are
+    those of the authors' code.
+
+    Differences from the authors' code: that code uses option 1 by default, and counts neither l_i nor the eigenvalues
+    as sent. It also has Top-K and Rand-K, a line search, cubic regularisation, partial participation and compression in
+    both directions.
     """
 
     kind: ClassVar[str] = "fednl"
@@ -64,11 +72,20 @@ class FedNL(SyncAlgorithm):
 
     rank: Count = 1
     spectral: bool = False
+    option: Literal[1, 2] = 2
+    _mu: float = field(default=0.0, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
         if self.rank > setting.dim:
             raise InputError(f"algorithm.rank: got {self.rank} for {setting.dim} parameters. Use at most {setting.dim}")
-        return super().resolve(setting)
+        if self.option == 2:
+            return super().resolve(setting)
+        if self.spectral:
+            raise InputError(
+                "algorithm.spectral: option 1 does not use the error l_i. Remove spectral, or use option 2"
+            )
+        setting.require(f"{self.called} with option: 1", "mu")
+        return super().resolve(setting).derived(_mu=setting.mu)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
         h = hessians(f, x0)
@@ -80,16 +97,20 @@ class FedNL(SyncAlgorithm):
         d = s.x.shape[1]
         values, vectors = torch.linalg.eigh((hessians(f, s.x) - s.learned.view(-1, d, d)).nan_to_num())
         error = torch.linalg.vector_norm(values, torch.inf if self.spectral else 2, dim=1, keepdim=True)
+        error = error[:, : int(self.option == 2)]
         top = values.abs().topk(self.rank).indices
         message = Packed(
             decoded, f.gradient(s.x), error, values.gather(1, top), vectors.take_along_dim(top[:, None], 2)
         )
 
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
-            g, shift, correction = uploads.mean(dim=0).split([d, 1, d * d])
+            g, shift, correction = uploads.mean(dim=0).split([d, error.shape[1], d * d])
+            if self.option == 1:
+                curvatures, axes = torch.linalg.eigh(s.mean.view(d, d).nan_to_num())
+                return (axes @ (g @ axes / curvatures.clamp(min=self._mu)))[None], s.mean + correction
             # A singular matrix gives numbers that are not finite, which end the run with a message.
             step = torch.linalg.solve_ex(s.mean.view(d, d) + shift * torch.eye(d).to(g), g).result
             return step[None], s.mean + correction
 
         step, mean = await Serve(message, server)
-        return State(s.x - step, s.learned + message.dense[:, d + 1 :], mean)
+        return State(s.x - step, s.learned + message.dense[:, -d * d :], mean)

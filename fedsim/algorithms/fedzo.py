@@ -80,8 +80,8 @@ class FedZO(OnValues):
 
     A client makes `T (Q + 1)` queries per round. It sends and receives dim numbers in one exchange.
 
-    Reference: Fang et al., *Communication-efficient stochastic zeroth-order optimization for federated learning*, 2022;
-    as the baseline of Shu, Lin, Dai & Low, arXiv 2308.04077.
+    Reference: Fang et al., *Communication-efficient stochastic zeroth-order optimization for federated learning*, IEEE
+    Trans. Signal Process. 70, 5058-5073, 2022; as the baseline of Shu, Lin, Dai & Low, arXiv 2308.04077.
 
     Differences from the FZooS authors' code: in fedsim, directions are Gaussian and the estimate is unbiased. In their
     code, directions are orthonormal, and the mean of the estimate is the gradient divided by dim. Adam hides this
@@ -90,7 +90,7 @@ class FedZO(OnValues):
 
     kind: ClassVar[str] = "fedzo"
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
-    paper: ClassVar[str] = "Fang et al., 2022; as in arXiv 2308.04077"
+    paper: ClassVar[str] = "Fang et al., IEEE Trans. Signal Process. 2022; as in arXiv 2308.04077"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -161,6 +161,9 @@ class FiniteDifferenceSGD(FedZO):
             records. By default, they are all records.
 
     The other options work as in `fedzo`.
+
+    Reference: Nesterov & Spokoiny, Foundations of Computational Mathematics, 2017, for the estimates. The steps are
+    plain SGD.
     """
 
     kind: ClassVar[str] = "fd_sgd"

@@ -46,8 +46,9 @@ class FLTrust(SyncAlgorithm):
 
     Reference: Cao, Fang, Liu & Gong, *FLTrust: Byzantine-robust Federated Learning via Trust Bootstrapping*, NDSS 2021.
 
-    Checked against an independent NumPy program, and by reading a public implementation by others, which adds 1e-9 to
-    each norm. The records of the server remain a term of the objective.
+    Checked against an independent NumPy program, and against SAFEFL with one local step, on a tiny problem with full
+    batches. That library is not by the authors, and adds 1e-9 to each norm. In fedsim, the records of the server remain
+    a term of the objective.
     """
 
     kind: ClassVar[str] = "fltrust"

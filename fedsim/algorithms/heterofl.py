@@ -60,9 +60,13 @@ class HeteroFL(SyncAlgorithm):
     Reference: Diao, Ding & Tarokh, *HeteroFL: Computation and Communication Efficient Federated Learning for
     Heterogeneous Clients*, ICLR 2021.
 
-    Checked against an independent NumPy program, whose aggregation agrees with the authors' code to 2e-7. fedsim has
-    neither their static batch norm nor their masking of absent labels. On a cluster, the gradient of a submodel takes
-    the time of the whole model.
+    Checked against an independent NumPy program, and against the authors' code without its clipping, on a tiny problem
+    with full batches. If all rates are below 1, fedsim also evaluates the units that no client trains. On a cluster,
+    the gradient of a submodel takes the time of the whole model.
+
+    Differences from the authors' code: that code has static batch norm, masks absent labels, and can change the rates
+    in every round. It clips gradients at 1, and uses momentum 0.9, weight decay 5e-4 and epochs. No options reproduce
+    it.
     """
 
     kind: ClassVar[str] = "heterofl"

@@ -50,8 +50,11 @@ class HierarchicalFedAvg(SyncAlgorithm):
 
     Reference: Liu, Zhang, Song & Letaief, *Client-Edge-Cloud Hierarchical Federated Learning*, ICC 2020.
 
-    Checked against an independent NumPy program, and by reading the authors' code. That code weights the models by
-    their numbers of records, whereas `problem.weights` scales the gradients here. Both agree for clients of equal size.
+    Checked against an independent NumPy program, and against the authors' code, on a tiny problem with full batches.
+    fedsim has no sampling of clients and no momentum, and needs a graph.
+
+    Differences from the authors' code: that code weights the models by their numbers of records, whereas
+    `problem.weights` scales the gradients in fedsim. Both agree for clients of equal size.
     """
 
     kind: ClassVar[str] = "hierarchical_fedavg"

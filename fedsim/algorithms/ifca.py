@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Self
 import torch
 
 from fedsim.algorithms.personalised import Personalised
-from fedsim.api.algorithm import Draws, Model, Oracle, Setting
+from fedsim.api.algorithm import Draws, Model, Oracle, Provenance, Setting
 from fedsim.api.ranges import Count, Finite, Positive
 from fedsim.api.requests import Collect, Shared
 from fedsim.errors import InputError
@@ -46,12 +46,16 @@ class IFCA(Personalised):
     Reference: Ghosh, Chung, Yin & Ramchandran, *An efficient framework for clustered federated learning*, NeurIPS 2020,
     with model averaging.
 
-    Differences from the authors' code: it initialises the models independently, and assigns clients by their test loss
-    in an evaluation.
+    Checked against the authors' program for MNIST, on a tiny problem with full batches. fedsim lacks the averaging of
+    gradients, which their synthetic study uses.
+
+    Differences from the authors' code: that code initialises the models independently (see `starts`), and assigns
+    clients by their test loss in an evaluation.
     """
 
     kind: ClassVar[str] = "ifca"
     paper: ClassVar[str] = "Ghosh, Chung, Yin & Ramchandran, NeurIPS 2020"
+    provenance: ClassVar[Provenance] = "reconstruction"
     shares_buffers: ClassVar[bool] = False
     scalars: ClassVar[int] = 1
     scalars_are: ClassVar[str] = "number of the cluster"

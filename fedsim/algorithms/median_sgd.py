@@ -39,15 +39,17 @@ class MedianSGD(SyncAlgorithm):
         by_coordinate: clip every coordinate, instead of the norm.
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
 
-    Reference: Schaipp, Garrigos, Simsekli & Gower, *SGD with Clipping is Secretly Estimating the Median Gradient*,
-    arXiv 2402.12828.
+    Reference: Schaipp, Garrigos, Simsekli & Gower, *Tracking the Median of Gradients with a Stochastic Proximal Point
+    Method*, TMLR 2025 (arXiv 2402.12828).
 
-    Checked against an independent NumPy program only. With clipping by norm, it equals `fedavg` with one local step of
-    one client and `robust: {kind: clipping}`, whose radius is `eta tau`.
+    Checked against an independent NumPy program only. No code of the authors was found. That the clients take turns is
+    a choice of fedsim. If their data differ, the method approaches their median, and not the minimiser, also with small
+    steps. With clipping by norm, it equals `fedavg` with one local step of one client and `robust: {kind: clipping}`,
+    whose radius is `eta tau`.
     """
 
     kind: ClassVar[str] = "median_sgd"
-    paper: ClassVar[str] = "Schaipp et al., arXiv 2402.12828"
+    paper: ClassVar[str] = "Schaipp et al., TMLR 2025"
     provenance: ClassVar[Provenance] = "reconstruction"
     needs: ClassVar[tuple[str, ...]] = ("gradient", "common start")
 

@@ -78,7 +78,7 @@ class DPSGD(DPGD):
         x -= eta (sum_p w_p (1/(q n_p)) sum_{i in B_p} clip(grad l(x, z_i), C) + noise + l2 x)
 
     The privacy accounting uses privacy loss distributions for Poisson sampling. The privacy relation must therefore be
-    `zero_out` or `add_remove`.
+    `zero_out`, which is the default for this method, or `add_remove`.
 
     Attributes:
         batch_rate: probability q that a record is in the batch.
@@ -136,15 +136,15 @@ class DPSRM(PrivateAlgorithm):
         clipping: `flat` clips the whole gradient. `per_layer` clips every layer separately, with the radius C /
             sqrt(layers).
 
-    Reference: the method is similar to DP-SRM of Wang et al., *Efficient privacy-preserving stochastic nonconvex
-    optimization*, arXiv 1910.13659.
+    Reference: the method is similar to DP-SRM of Wang, Jayaraman, Evans & Gu, *Efficient privacy-preserving stochastic
+    nonconvex optimization*, UAI 2023 (arXiv 1910.13659).
 
     Differences from the paper: gradient differences are clipped as in DIFF2. The paper assumes that they are bounded.
     """
 
     kind: ClassVar[str] = "dp_srm"
     only_sums: ClassVar[bool] = True
-    paper: ClassVar[str] = "Wang et al., arXiv 1910.13659 (in the style of)"
+    paper: ClassVar[str] = "Wang et al., UAI 2023 (in the style of)"
     provenance: ClassVar[Provenance] = "reconstruction"
     radii: ClassVar[tuple[str, ...]] = ("clip_grad", "clip_diff")
 

@@ -10,7 +10,7 @@ import torch
 from torch.nn.functional import cosine_similarity, one_hot, pad
 
 from fedsim.algorithms.personalised import Personalised, PersonalState
-from fedsim.api.algorithm import Draws, Model, Oracle, Setting
+from fedsim.api.algorithm import Draws, Model, Oracle, Provenance, Setting
 from fedsim.api.ranges import NonNegativeFloat, Positive
 from fedsim.api.requests import Rows, Shared, Sum
 from fedsim.errors import InputError
@@ -55,12 +55,17 @@ class MOON(OnFeatures):
 
     Reference: Li, He & Song, *Model-contrastive federated learning*, CVPR 2021.
 
-    Differences from the authors' code: its projection network belongs into your model. When a client participates for
-    the first time, its last model is the initial one.
+    Checked against the authors' code and against PFLlib, on a tiny problem with full batches in which all clients
+    participate. fedsim keeps one old model for each client, and no buffer of several.
+
+    Differences from the authors' code: that code adds a projection network, which in fedsim belongs into your model. If
+    a client participates for the first time, its last model is an independent random network in that code, and the
+    initial model in fedsim. That code has momentum 0.9 and weight decay 1e-5.
     """
 
     kind: ClassVar[str] = "moon"
     paper: ClassVar[str] = "Li, He & Song, CVPR 2021"
+    provenance: ClassVar[Provenance] = "reconstruction"
 
     gamma: NonNegativeFloat = 1.0
     temperature: Positive = 0.5
@@ -112,12 +117,17 @@ class FedProto(OnFeatures):
 
     Reference: Tan et al., *FedProto: Federated prototype learning across heterogeneous clients*, AAAI 2022.
 
-    Differences from the paper: the server takes the plain mean, as in the authors' code, and keeps the prototype of a
-    class that no participant has. The code collects the features during the last epoch instead of after it.
+    Checked against the authors' code and against PFLlib, on a tiny problem with full batches. In fedsim, all clients
+    have the same architecture. The server takes the plain mean, as the authors' code does, and keeps the prototype of a
+    class that no participant has.
+
+    Differences from the authors' code: that code collects the features during the last epoch, and fedsim after it. It
+    looks for the nearest prototype only among the client's own classes. No options reproduce it exactly.
     """
 
     kind: ClassVar[str] = "fedproto"
     paper: ClassVar[str] = "Tan et al., AAAI 2022"
+    provenance: ClassVar[Provenance] = "reconstruction"
     shares_buffers: ClassVar[bool] = False
 
     gamma: NonNegativeFloat = 1.0

@@ -129,8 +129,8 @@ class DecentralizedSGD(WithUpdateRule):
         order: `step_first` is the formula above. `mix_first` is `x = W x - eta g`, the formula of the paper, which has
             no proximal step.
 
-    Reference: Lian et al., *Can decentralized algorithms outperform centralized algorithms?*, NeurIPS 2017, Algorithm
-    1.
+    Reference: Lian et al., *Can Decentralized Algorithms Outperform Centralized Algorithms? A Case Study for
+    Decentralized Parallel Stochastic Gradient Descent*, NeurIPS 2017, Algorithm 1.
     """
 
     kind: ClassVar[str] = "decentralized_sgd"

@@ -50,8 +50,11 @@ class SignSGD(SyncAlgorithm):
     Reference: Bernstein, Zhao, Azizzadenesheli & Anandkumar, *signSGD with Majority Vote is Communication Efficient and
     Fault Tolerant*, ICLR 2019.
 
-    Checked against an independent NumPy program, and by reading the authors' code. That code applies weight decay after
-    the vote, whereas `l2` is a part of the gradient here.
+    Checked against an independent NumPy program, and against the authors' optimiser, on a tiny problem with full
+    batches.
+
+    Differences from the authors' code: that code applies weight decay after the vote, whereas `l2` is a part of the
+    gradient in fedsim.
     """
 
     kind: ClassVar[str] = "sign_sgd"

@@ -40,8 +40,11 @@ class ZORankSGD(SyncAlgorithm):
     Reference: Tang, Rybin & Chang, *Zeroth-Order Optimization Meets Human Feedback: Provable Learning via Ranking
     Oracles*, ICLR 2024, which has a single node.
 
-    Checked against an independent NumPy program, which lists all pairs. These give the point of rank j the weight
-    `2j - m - 1`. The authors' code has `2j - m - 2`, and adds a line search.
+    Checked against an independent NumPy program, which lists all pairs, and against the authors' code with the same
+    directions. The pairs give the point of rank j the weight `2j - m - 1`.
+
+    Differences from the authors' code: that code has the weight `2j - m - 2`. Its direction has the factor mu, so its
+    `stepsize` is `eta / mu`. It adds a line search, and averages the directions while this search fails.
     """
 
     kind: ClassVar[str] = "zo_rank_sgd"

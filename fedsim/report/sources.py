@@ -21,7 +21,7 @@ DIFFERENCES = re.compile(r"\bDifferences( (from|to) [^:]+)?:.*")
 MEANING = {
     "paper": "written from the paper",
     "authors' code": "follows the authors' code",
-    "reconstruction": "a reconstruction: paper and code leave parts of it open",
+    "reconstruction": "written without access to the paper, and checked as its description says",
 }
 
 

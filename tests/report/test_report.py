@@ -257,7 +257,7 @@ def test_page_says_where_algorithms_come_from(steps, tmp_path):
         facts = {"algorithm": "dadao", "provenance": "reconstruction", "guarantee": bound, "notes": ["c is 1.5"]}
         _edit(one.folder / "run.json", facts)
     text = page_of(tmp_path / "s").text
-    assert "a reconstruction" in text
+    assert "written without access to the paper" in text
     assert "Differences from the paper: Lemma 12 prints" in text
     assert "Theorem 4; a slope only, since these hypotheses are broken: f is not convex" in text
     assert "Note: c is 1.5" in text
