@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import difflib
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from sysconfig import get_path
-from traceback import FrameSummary, extract_tb, format_list
+from traceback import FrameSummary, extract_tb, format_exception_only, format_list
 from typing import Any
 
 Mistake = tuple[tuple[str, ...], str]  # path of a key, and description of the error
@@ -115,6 +117,19 @@ def own_line(error: BaseException) -> str:
     """Return file and line at which the user code failed. This is the innermost call outside of all libraries."""
     last = (_own_calls(error) or extract_tb(error.__traceback__))[-1]
     return f"{last.filename}, line {last.lineno}"
+
+
+@contextmanager
+def with_user_traceback() -> Iterator[None]:
+    """Let IPython show only the user's own lines of an error that has passed through code of the user."""
+    try:
+        yield
+    except Exception as error:
+        calls = _own_calls(error)
+        if calls and not isinstance(error, FedsimError):
+            # Unlike a function of its own, this one can be pickled with the error.
+            vars(error)["_render_traceback_"] = partial(list, [*format_list(calls), *format_exception_only(error)])
+        raise
 
 
 def _own_calls(error: BaseException) -> list[FrameSummary]:

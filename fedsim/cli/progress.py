@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.cli.compilation import compilation_explained, write_to_stderr
 from fedsim.columns import column_of
+from fedsim.system.debuggers import before_debugging
 
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
@@ -39,7 +40,7 @@ def shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
         TimeRemainingColumn(),
         TextColumn("{task.fields[facts]}"),
     )
-    with Bar(*columns, console=Console(stderr=True), transient=True) as bar:
+    with Bar(*columns, console=Console(stderr=True), transient=True) as bar, before_debugging(bar.stop):
         tasks: dict[str, Any] = {}
         compiling: list[Any] = []
 
@@ -71,7 +72,7 @@ def cells_shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]
             yield _cell_lines() if wanted else None
         return
     display = _SweepDisplay()
-    with display.live, compilation_explained(write_to_stderr):
+    with display.live, before_debugging(display.live.stop), compilation_explained(write_to_stderr):
         yield display
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from copy import copy
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import networkx as nx
 import numpy as np
@@ -18,85 +18,107 @@ from fedsim.api.problem import Problem
 from fedsim.api.requests import Gathered, Request, Routed
 from fedsim.certify.answer import at_once
 from fedsim.engine.events.run import gradients_taken
-from fedsim.engine.features.buffers import BUFFERS
+from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.runner import Runner
-from fedsim.engine.streams import RoundDraws, Streams
-from fedsim.errors import InputError, RunError
+from fedsim.engine.states import parts_of
+from fedsim.engine.streams import START, RoundDraws, Streams
+from fedsim.errors import BrokenRule, Diverged, InputError, RunError
 from fedsim.invariants.report import Report, generators, no_own_generators
 from fedsim.topology.topology import Topology
 
+if TYPE_CHECKING:
+    from fedsim.engine.oracle import BlockOracle
+    from fedsim.engine.rounds.coroutines import Player
+    from fedsim.runtime.prepared import Prepared
+    from fedsim.scenario.scenario import Scenario
+
 BLOCKS = (1, 2, 3, 7)
+FIRST_STEPS = 4  # that are repeated from a common start
+SEEDS = 4  # of the points and counts at which the functions of an asynchronous method are called
+Load = Callable[[dict[str, Any]], "Scenario"]
 State = dict[str, NDArray]
 Argument = torch.Tensor | dict[str, torch.Tensor]
 HINT = "; a row may read other rows through requests only, and its result may not depend on how many share a call"
 
 
-class _Play:
-    """Creates runs of one algorithm on one problem, in the same way as a scenario does.
+class _Trials:
+    """Creates runs of one scenario, in the same way as `run` does, but with other engines and starting points.
+
+    Args:
+        load: returns the scenario with these overrides.
+        is_strict: whether to reject changes in place, too, which need not affect a result.
 
     Attributes:
-        apart: whether nodes start from different points with very different norms. From a common point, the checks
-            could not detect a row that reads another row, because both are equal.
+        start: the kind of the starting points, or None for those of the scenario. From a common point, the checks
+            could not detect a row that reads another row, because both are equal. With `normal`, nodes therefore start
+            from different points with very different norms.
+        notes: the notes of the last run of `states`.
     """
 
-    def __init__(self, algorithm: Algorithm, problem: Problem, topology: Topology | None, seed: int) -> None:
-        wheel = Topology.from_networkx(nx.wheel_graph(problem.n) if problem.n > 3 else nx.path_graph(problem.n))
-        if algorithm.pools_records:
-            # The engine moves the records to one node, and only a run on all nodes shows whether rows are independent.
-            algorithm = algorithm.derived(pools_records=False)
-        self.server = isinstance(algorithm, ServerAlgorithm)
-        usual = Topology.server(problem.n) if self.server else wheel
-        self.objects = {"topology": topology or usual, "problem": problem, "algorithm": algorithm}
-        self.rounds = isinstance(algorithm, SyncAlgorithm)
-        self._seed = seed
+    def __init__(self, load: Load, is_strict: bool = True) -> None:
+        self._load = load
+        self._is_strict = is_strict
         self._shared: dict[str, Any] = {}
-        self.apart = True
+        self.start: str | None = None
+        self.notes: list[str] = []
+        self.prepared = self._prepared({})
+        self.nodes = self.prepared.layout.nodes
+
+    def _prepared(self, engine: dict[str, Any]) -> Prepared:
+        from fedsim.runtime.build import prepare
+        from fedsim.runtime.runners import kind_of
+
+        # In a job with several processes, each process checks the class separately.
+        overrides: dict[str, Any] = {f"engine.{key}": value for key, value in {"transport": "local", **engine}.items()}
+        if self.start is not None:
+            overrides["start"] = {"kind": self.start}
+        prepared = prepare(self._load(overrides), self._shared)
+        if not prepared.algorithm.pools_records:
+            return prepared
+        # The engine moves the records to one node, and only a run on all nodes shows whether rows are independent.
+        algorithm = prepared.algorithm.derived(pools_records=False)
+        return replace(prepared, algorithm=algorithm, kind=kind_of(algorithm, prepared.scenario))
 
     def runner(self, **engine: Any) -> Runner:
-        from fedsim.runtime.build import prepare
-        from fedsim.scenario.load import load_study
-
-        scenario = {
-            **self.objects,
-            "seed": self._seed,
-            "start": {"kind": "normal" if self.apart else "common_normal"},
-            "schedule": {"kind": "rounds" if self.rounds else "cluster" if self.server else "poisson", "horizon": 1},
-            # In a job with several processes, each process checks the class separately.
-            "engine": {"transport": "local", **engine},
-        }
-        if self.server:
-            compute = {"gradient_seconds": 0.1, "speed": {"lognormal": 0.5}}
-            scenario["cluster"] = {"compute": compute, "links": {"upload": 100}}
-        prepared = prepare(load_study(scenario).runs[0], self._shared)
-        self.prepared = prepared
-        self.nodes = prepared.layout.nodes
-        made = prepared.runner()
-        if self.rounds:
-            generators = made.feature("global_generators")  # pyright: ignore[reportAttributeAccessIssue]
-            if generators is not None:
-                generators.is_active = False
-            network: Any = made._network  # pyright: ignore[reportAttributeAccessIssue]
-            watch = vars(made)["_watch"] = _Watched(network.answer)
-            network.answer = watch.answer
-        x0: Any = vars(made)["_x0"]
-        if self.apart:
-            x0.mul_(torch.from_numpy(_sizes(len(self.nodes))[self.nodes]))
-        before = x0.clone()
-        with no_own_generators(), _one_law():
-            made.start()
-        if _bits(x0) != _bits(before):
+        """Return a new run after its start."""
+        self.prepared = self._prepared(engine)
+        runner = self.prepared.runner()
+        if isinstance(runner, Rounds):
+            if global_generators := runner.feature("global_generators"):
+                global_generators.is_active = False
+            if self._is_strict:
+                _watch_for_changes(runner.player)
+        x0: Any = vars(runner)["_x0"]
+        if self.start == "normal":
+            x0.mul_(torch.from_numpy(_sizes(len(self.nodes))[self.nodes]).to(x0))
+        before = _bits(x0)
+        with _guarded():
+            runner.start()
+        if self._is_strict and _bits(x0) != before:
             raise AssertionError("start modified the points x0 that it was given; they are read-only")
-        return made
+        return runner
 
     def states(self, length: int, **engine: Any) -> list[State]:
-        """Simulate up to `length`. Return state, output and counts at the start and after every unit of length."""
-        made = self.runner(**engine)
-        found = []
-        for until in range(length + 1):
-            with no_own_generators(), _one_law():
-                made.advance(until)
-            found.append(_state(made))
-        return found
+        """Return state, output and counts at the start and after every unit of length, until the run diverges."""
+        runner = self.runner(**engine)
+        states = []
+        with suppress(Diverged):
+            for until in range(length + 1):
+                with _guarded():
+                    runner.advance(until)
+                states.append(_state(runner))
+        self.notes = runner.notes()
+        return states
+
+    def first_states(self, starts: Sequence[str | None], length: int) -> list[State]:
+        """Return `states` from the first of these starts that the algorithm accepts, and from which it stays finite."""
+        for self.start in starts[:-1]:
+            with suppress(InputError):
+                states = self.states(length)
+                if len(states) > length:
+                    return states
+        self.start = starts[-1]
+        return self.states(length)
 
 
 def _sizes(n: int) -> NDArray[np.float64]:
@@ -105,100 +127,111 @@ def _sizes(n: int) -> NDArray[np.float64]:
 
 
 @contextmanager
-def _one_law() -> Iterator[None]:
-    """Explain the error if blocks send different requests: the control flow depends on rows."""
+def _guarded() -> Iterator[None]:
+    """Turn the errors of a run that name a broken rule into failed checks, and reject separate random generators."""
     try:
-        yield
+        with no_own_generators():
+            yield
     except RunError as error:
-        if "blocks disagree" not in str(error):
+        if not isinstance(error, BrokenRule) and "blocks disagree" not in str(error):
             raise
-        raise AssertionError(str(error)) from error
+        raise AssertionError(str(error).removeprefix("algorithm: ")) from error
 
 
-def check_algorithm(
-    algorithm: Algorithm, problem: Problem, topology: Topology | None, length: int, seed: int
-) -> Report:
-    """Run an algorithm up to `length` in all ways that must give identical results. See `fedsim.testing.check`."""
-    play = _Play(algorithm, problem, topology, seed)
-    report = Report(f"algorithm {algorithm.called} on {problem.kind}")
+def default_topology(algorithm: Algorithm | None, n: int) -> Topology:
+    """Return the graph on which an algorithm is checked by default: a wheel, or a server for those that need one."""
+    if isinstance(algorithm, ServerAlgorithm):
+        return Topology.server(n)
+    return Topology.from_networkx(nx.wheel_graph(n) if n > 3 else nx.path_graph(n))
+
+
+def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Report:
+    """Run a scenario up to `length` in all ways that must give identical results. See `fedsim.testing.check`.
+
+    Args:
+        load: returns the scenario with these overrides.
+        length: rounds, or units of time.
+        starts: kinds of starting points, in the order of preference. None stands for those of the scenario.
+    """
+    trials = _Trials(load)
+    p = trials.prepared
+    if not p.kind.has_models:
+        raise InputError("testing.check: a Flower app has no rules to check. Use fedsim.check")
     with generators(1):
-        try:
-            whole = play.states(length)
-        except InputError:  # the algorithm may need a common initial model
-            play.apart = False
-            whole = play.states(length)
-    if isinstance(algorithm, SyncAlgorithm):
-        _check_blocks(play, whole, report, length)
-        _check_states(play, report)
-    elif isinstance(algorithm, EventAlgorithm):
-        check_functions(algorithm, problem, seed, problem.n)
+        whole = trials.first_states(starts, length)
+    report = Report(f"algorithm {p.algorithm.called} on {p.problem.kind}", notes=list(trials.notes))
+    unit = "rounds" if p.kind.in_rounds else "units of time"
+    if len(whole) <= length:
+        report.notes.append(
+            f"the run diverges after {max(len(whole) - 1, 0)} {unit}. Reduce the step size, or look for a wrong sign"
+            " with fedsim.steps"
+        )
+        length = len(whole) - 1
+    if length < 1:
+        raise Diverged(f"testing.check: {report.notes[-1]}")
+    report.subject += f", {length} {unit}"
+    if isinstance(p.algorithm, SyncAlgorithm):
+        _check_blocks(trials, whole, report, length, starts[-1])
+    elif isinstance(p.algorithm, EventAlgorithm):
+        for seed in range(p.scenario.seed, p.scenario.seed + SEEDS):
+            check_functions(p.algorithm, p.problem, seed, p.problem.n)
         functions = "start, flow, point, gradient, message, gossip and local_model"
         report.held.append(
             f"{functions} give identical results in any block of rows, and do not change their arguments"
         )
-    elif not play.server:
-        _check_players(play, whole, report, length)
+    elif p.kind.gossips and p.platform is None:
+        _check_players(trials, whole, report, length, starts[-1])
     with generators(2):
-        _same(play, whole, play.states(length), "if the global random generators are in another state")
+        _same(trials, whole, trials.states(length), "if the global random generators are in another state")
     report.held.append("the global random generators are not used")
-    straight = play.runner()
+    straight = trials.runner()
     straight.advance(length)
-    _same(play, whole[-1:], [_state(straight)], "if the run is not observed")
-    _same(play, whole[-1:], [_state(_resumed(play, length))], "if the run is saved half way and resumed")
+    _same(trials, whole[-1:], [_state(straight)], "if the run is not observed")
+    _same(trials, whole[-1:], [_state(_resumed(trials, length))], "if the run is saved and resumed")
     report.held.append("observing, saving and resuming do not change the result")
-    proved = at_once(play.prepared)
+    proved = at_once(trials.prepared)
     report.certificate = "" if proved is None else proved.text()
     return report
 
 
-def _check_blocks(play: _Play, whole: list[State], report: Report, length: int) -> None:
+def _check_blocks(trials: _Trials, whole: list[State], report: Report, length: int, common: str | None) -> None:
     for block in BLOCKS:
         how = f"in blocks of {block} rows than in one of all rows{HINT}"
-        _same(play, whole, play.states(length, block=block), how)
-    _same_from_one_point(play, length, f"in blocks of 1 row{HINT}", block=1)
+        _same(trials, whole, trials.states(length, block=block), how)
+    _same_from(common, trials, length, f"in blocks of 1 row{HINT}", block=1)
     report.held.append(f"blocks of {', '.join(map(str, BLOCKS))} and all rows give identical results and counts")
     report.held.append("rounds do not change the answers to requests")
+    report.held.append("rounds do not change the state that they receive")
 
 
-def _check_players(play: _Play, whole: list[State], report: Report, length: int) -> None:
+def _check_players(trials: _Trials, whole: list[State], report: Report, length: int, common: str | None) -> None:
     how = "by the plain loop than by the fast player"
-    _same(play, whole, play.states(length, player="plain"), how)
-    _same_from_one_point(play, length, how, player="plain")
+    _same(trials, whole, trials.states(length, player="plain"), how)
+    _same_from(common, trials, length, how, player="plain")
     report.held.append("the plain loop and the fast runner give identical results and counts")
 
 
-def _same_from_one_point(play: _Play, length: int, how: str, **engine: Any) -> None:
-    """Repeat a comparison with a common start, from which some algorithms omit an exchange."""
-    if play.apart:
-        play.apart = False
-        _same(play, play.states(length), play.states(length, **engine), how)
-        play.apart = True
-
-
-def _check_states(play: _Play, report: Report) -> None:
-    """Check that rounds do not modify the previous state, which is needed if a round exceeds a budget."""
-    runner: Any = play.runner()
-    for until in (1, 2):
-        # Rounds may delete fields of the state, but not modify their values.
-        before = [copy(state) for state in runner._states]
-        bits = runner.save()
-        runner.advance(until)
-        runner._states, after = before, runner._states
-        for name, value in runner.save().items():
-            # The buffers and personal layers of a network are saved like fields, but belong to the engine.
-            if name.startswith("state.") and name != f"state.{BUFFERS}" and value.tobytes() != bits[name].tobytes():
-                raise AssertionError(f"{name[6:]} of the state that round {until - 1} was given was modified in place")
-        runner._states = after
-    report.held.append("rounds do not change the state that they receive")
+def _same_from(start: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
+    """Repeat the first steps of a comparison from a common start, from which some algorithms omit an exchange."""
+    usual = trials.start
+    if start != usual:
+        trials.start = start
+        length = min(length, FIRST_STEPS)
+        _same(trials, trials.states(length), trials.states(length, **engine), how)
+        trials.start = usual
 
 
 def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int) -> None:
     """Check that some rounds give identical results for any block size."""
-    play = _Play(algorithm, problem, None, 0)
-    whole = play.states(rounds)
+    from fedsim.scenario.load import load_study
+
+    scenario = {"topology": default_topology(algorithm, problem.n), "problem": problem, "algorithm": algorithm}
+    scenario |= {"schedule": {"horizon": 1}}
+    trials = _Trials(lambda overrides: load_study(scenario, overrides=overrides).runs[0], is_strict=False)
+    whole = trials.first_states(("normal", "common_normal"), rounds)
     for block in BLOCKS[:3]:
         how = f"in blocks of {block} rows than in one of all rows"
-        _same(play, whole, play.states(rounds, block=block), how)
+        _same(trials, whole, trials.states(rounds, block=block), how)
 
 
 def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows: int) -> None:
@@ -262,33 +295,35 @@ def _part(argument: Argument, rows: slice) -> Argument:
     return argument.clone()
 
 
-def _resumed(play: _Play, length: int) -> Runner:
-    first, second = play.runner(), play.runner()
-    first.advance(length // 2)
-    second.load(first.save())
-    second.advance(length)
-    return second
+def _resumed(trials: _Trials, length: int) -> Runner:
+    """Return a run that was saved and resumed after half of its length, and again before its last step."""
+    runner = trials.runner()
+    for until in dict.fromkeys((length // 2, length - 1)):
+        runner.advance(until)
+        saved = {name: np.array(array) for name, array in runner.save().items()}
+        runner = trials.runner()
+        runner.load(saved)
+    runner.advance(length)
+    return runner
 
 
 def _state(runner: Runner) -> State:
     state = {name: np.array(value) for name, value in runner.final().items()}
-    watch = vars(runner).get("_watch")
-    if isinstance(watch, _Watched):
-        watch.refuse_modified()
     counts = {f"count of {name}": np.array([value]) for name, value in runner.counts.as_dict().items()}
-    return {**state, "output": runner.outputs().numpy().copy(), **counts}
+    output = runner.outputs().numpy().copy()
+    runner.state_metrics()
+    return {**state, "output": output, **counts}
 
 
-def _same(play: _Play, expected: list[State], got: list[State], how: str) -> None:
-    unit = "round" if play.rounds else "time"
-    for now, (one, other) in enumerate(zip(expected, got, strict=True)):
+def _same(trials: _Trials, expected: list[State], got: list[State], how: str) -> None:
+    unit = "round" if trials.prepared.kind.in_rounds else "time"
+    for now, (one, other) in enumerate(zip(expected, got, strict=False)):
         for name, value in one.items():
             if value.tobytes() != other[name].tobytes():
-                if len(expected) > 1:
-                    when = f"after {unit} {now}"
-                else:
-                    when = "at the end"
-                raise AssertionError(f"{_difference(name, value, other[name], play.nodes)} {when} {how}")
+                when = f"after {unit} {now}" if len(expected) > 1 else "at the end"
+                raise AssertionError(f"{_difference(name, value, other[name], trials.nodes)} {when} {how}")
+    if len(got) < len(expected):
+        raise AssertionError(f"the run diverges in {unit} {len(got)} {how}")
 
 
 def _difference(name: str, one: NDArray, other: NDArray, nodes: NDArray[np.int64]) -> str:
@@ -305,26 +340,36 @@ def _difference(name: str, one: NDArray, other: NDArray, nodes: NDArray[np.int64
     return f"{name}{where} is different (by {size:.2g}, {len(rows)} of {len(one)} rows)"
 
 
-class _Watched:
-    """Detects modified results of requests, whether torch or other code has modified them."""
+def _watch_for_changes(player: Player) -> None:
+    """Let a player compare the bits of states and answers after every round. NumPy changes no version of torch."""
+    play = player.play
+    answer = player.answer
+    watched: list[tuple[str, torch.Tensor | NDArray[Any], int, bytes]] = []
 
-    def __init__(self, answer: Callable[[list[Request]], list[Any]]) -> None:
-        self._answer = answer
-        self._given: list[tuple[str, torch.Tensor | NDArray[Any], int, bytes]] = []
+    def watch(name: str, value: Any) -> None:
+        watched.extend((name, part, _version(part), _bits(part)) for part in _parts(value))
 
-    def answer(self, requests: list[Request]) -> list[Any]:
-        self.refuse_modified()
-        answers = self._answer(requests)
-        what = type(requests[0]).__name__
-        self._given = [(what, part, _version(part), _bits(part)) for each in answers for part in _parts(each)]
+    def watched_answer(requests: list[Request]) -> list[Any]:
+        answers = answer(requests)
+        for one in answers:
+            watch(f"the answer to {type(requests[0]).__name__}", one)
         return answers
 
-    def refuse_modified(self) -> None:
-        for what, part, version, bits in self._given:
+    def watched_play(step: int, begin: Any, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
+        watched.clear()
+        for f in oracles:
+            f.may_overwrite = False
+        for state in given if step != START else ():
+            for name, value, _ in parts_of(state):
+                watch(f"{type(state).__name__}.{name}", value)
+        states = play(step, begin, given, oracles)
+        when = "at the start" if step == START else f"in round {step}"
+        for name, part, version, bits in watched:
             if (_version(part), _bits(part)) != (version, bits):
-                raise AssertionError(
-                    f"the answer to {what} was modified in place; answers are read-only, other rows may share them"
-                )
+                raise AssertionError(f"{name} was modified in place {when}; states and answers are read-only")
+        return states
+
+    vars(player).update(play=watched_play, answer=watched_answer)
 
 
 def _parts(answer: Any) -> list[torch.Tensor | NDArray[Any]]:

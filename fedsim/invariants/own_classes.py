@@ -19,6 +19,7 @@ from fedsim.api.algorithm import Algorithm, EventAlgorithm, SyncAlgorithm
 from fedsim.api.problem import Problem
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import MissingModel
+from fedsim.system.debuggers import unseen
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
@@ -37,7 +38,9 @@ def broken_bits(p: Prepared) -> str | None:
 
     Only custom problems and algorithms are checked, because the built-in ones have tests.
     """
-    for what, found in (("problem", _of_problem(p.problem)), ("algorithm", _of_algorithm(p.algorithm, p.problem))):
+    with unseen():
+        findings = {"problem": _of_problem(p.problem), "algorithm": _of_algorithm(p.algorithm, p.problem)}
+    for what, found in findings.items():
         if found is not None:
             return f"the result may depend on engine.block and on the number of processes. Custom {what}: {found}"
     return None

@@ -24,6 +24,13 @@ from fedsim.problems.build import build
 BLOCKS = (1, 2, 3, 7)
 TIGHT = 1e-9  # relative tolerance between two ways to compute the same numbers
 POWER_STEPS = 30
+NODES = 11  # by default
+DEFAULT_PROBLEM = {
+    "kind": "ridge",
+    "l2": 0.1,
+    "data": {"kind": "synthetic_regression", "samples": 10, "dim": 7, "heterogeneity": 1.0},
+    "partition": {"kind": "dirichlet_sizes", "alpha": 5.0, "min_size": 5},
+}
 Rows = Callable[[NDArray[np.int64]], torch.Tensor]
 
 
@@ -68,11 +75,9 @@ def check_rows(problem: Problem, x: torch.Tensor) -> None:
             _same("gradient", gradient(part), whole[torch.from_numpy(part)], part, f"in the block of nodes {part}")
 
 
-def default_problem(n: int = 11) -> Problem:
+def default_problem(n: int = NODES) -> Problem:
     """Return a small problem that supports all algorithms. It has records, L, mu, an optimum and dual gradients."""
-    data = {"kind": "synthetic_regression", "samples": 10, "dim": 7, "heterogeneity": 1.0}
-    sizes = {"kind": "dirichlet_sizes", "alpha": 5.0, "min_size": 5}
-    return build({"kind": "ridge", "l2": 0.1, "data": data, "partition": sizes}, n, 1, Path())
+    return build(DEFAULT_PROBLEM, n, 1, Path())
 
 
 class _Subject:

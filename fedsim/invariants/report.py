@@ -22,13 +22,17 @@ class Report:
     subject: str
     held: list[str] = field(default_factory=list)
     certificate: str = ""
+    notes: list[str] = field(default_factory=list)
+    others: list[Report] = field(default_factory=list)  # of further variants of a scenario
 
     def __str__(self) -> str:
         if self.certificate:
             proved = [f"  {self.certificate}. `fedsim certify` can prove more"]
         else:
             proved = []
-        return "\n".join([self.subject, *(f"  holds: {sentence}" for sentence in self.held), *proved])
+        held = [f"  holds: {sentence}" for sentence in self.held]
+        notes = [f"  note: {note}" for note in self.notes]
+        return "\n".join([self.subject, *held, *notes, *proved, *map(str, self.others)])
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from fedsim.api.algorithm import (
     Algorithm,
     SyncAlgorithm,
 )
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.parallel.layout import Layout
 from fedsim.parallel.machine import Device, within_memory
 from fedsim.runtime.setting import RunSetting
@@ -70,6 +71,11 @@ class Prepared:
     platform: Platform | None = None
     gossip: GossipTime | None = None
     siblings: Siblings | None = None
+
+    @property
+    def has_custom_classes(self) -> bool:
+        """Whether the algorithm or the problem is the class of a user."""
+        return not (comes_with_fedsim(self.algorithm) and comes_with_fedsim(self.problem))
 
     def runner(self) -> Runner:
         """Return a new runner at the starting point of the scenario."""

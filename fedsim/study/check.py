@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import asdict
-from os import PathLike
 from typing import TYPE_CHECKING, Any
 
 from fedsim.api.algorithm import DynamicsAlgorithm
@@ -18,9 +18,11 @@ from fedsim.runtime.previews.rank_costs import as_lines, spread
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.run_json import guarantee_of, provenance
 from fedsim.runtime.runners import node_rates_of
-from fedsim.scenario.load import Study, load_study
+from fedsim.scenario.load import Study
+from fedsim.study.loading import Source, study_of
 from fedsim.study.plan import announce, surveyed
 from fedsim.study.variants import map_variants, notes
+from fedsim.system.debuggers import unseen
 from fedsim.topology.weights import WeightSequence
 
 if TYPE_CHECKING:
@@ -31,12 +33,13 @@ ENDLESS = 1e12  # rounds that take days even at a microsecond each
 
 
 def check(
-    scenario: str | PathLike[str] | Mapping[str, Any] | Study,
+    scenario: Source = None,
     *,
     overrides: Sequence[str] = (),
     short: bool = False,
     precision: float = 1e-6,
     ranks: int | None = None,
+    **sections: Any,
 ) -> list[dict[str, Any]]:
     """Validate a scenario, and return constants, expected costs and guarantees for each variant.
 
@@ -46,6 +49,7 @@ def check(
         short: as for `run`.
         precision: relative precision for the expected costs.
         ranks: also predict memory and traffic of each process, for this number of processes.
+        sections: as for `run`, including `topology`, `problem` and `algorithm`.
 
     Raises:
         InputError: the scenario cannot be run.
@@ -53,11 +57,7 @@ def check(
     if not 0 < precision < 1:
         raise InputError(f"check: got the precision {precision:g}. Use a number between 0 and 1")
     prepare_machine()
-    if isinstance(scenario, Study):
-        study = scenario
-    else:
-        study = load_study(scenario, overrides=overrides, short=short)
-    study = surveyed(study)
+    study = surveyed(scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short))
     if study.is_open:
         announce(study, has_plan=True)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
@@ -66,6 +66,11 @@ def check(
 
 def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[str, Any]:
     """Return the facts of one prepared run as plain data."""
+    with unseen() if p.has_custom_classes else nullcontext():
+        return _described(p, precision, ranks)
+
+
+def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, Any]:
     rehearse(p)
     s = p.setting
     guarantee = guarantee_of(p)

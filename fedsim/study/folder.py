@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.errors import Diverged, InputError
+from fedsim.errors import Diverged, InputError, with_user_traceback
 from fedsim.files import UNWRITABLE, unwritable
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
@@ -119,7 +119,8 @@ def attach_folder_to_errors(root: Path, own: bool) -> Iterator[None]:
     """
     try:
         try:
-            yield
+            with with_user_traceback():
+                yield
         except OSError as error:
             if error.errno not in UNWRITABLE:
                 raise

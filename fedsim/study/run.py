@@ -30,6 +30,7 @@ from fedsim.scenario.shipped import located
 from fedsim.study.driver import end_study, report_to, run_study, simulate
 from fedsim.study.extend import extend, finish_swaps, longer_scenario
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
+from fedsim.study.loading import study_of
 from fedsim.study.pending import has_ended, read_pending_run
 from fedsim.study.plan import announce
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
@@ -81,9 +82,6 @@ def run(
     connected()
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
     sections |= {name: value for name, value in given.items() if value is not None}
-    if isinstance(scenario, Mapping):
-        sections = {**scenario, **sections}
-        scenario = None
     if isinstance(scenario, str | PathLike):
         scenario = located(scenario)
     if isinstance(scenario, Path) and scenario.is_dir():
@@ -91,17 +89,7 @@ def run(
         with _guarded(scenario, changes):
             study, earlier = _runs_of(scenario, changes, short)
             return _run(study, folder, progress, earlier)
-    if isinstance(scenario, Study):
-        if sections or overrides or short:
-            raise InputError("run: a loaded study cannot be changed. Pass sections, overrides and short to load_study")
-        study = scenario
-    elif scenario is None:
-        study = load_study(sections, overrides=overrides, short=short)
-    else:
-        study = load_study(
-            scenario, overrides={**sections, **parsed(overrides)}, short=short, base=_base_of(Path(scenario))
-        )
-    return _run(study, folder, progress, {})
+    return _run(study_of(scenario, sections, overrides, short), folder, progress, {})
 
 
 def _guarded(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextManager[None]:
@@ -151,15 +139,6 @@ def _idle_cores() -> int:
         return 1
     limit = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
     return max(1, min(free_cores(), MOST_THREADS, int(limit) if limit.isdigit() else MOST_THREADS))
-
-
-def _base_of(scenario: Path) -> Path | None:
-    """Return the folder of the files that a scenario names, if a run has written the scenario.
-
-    Otherwise return None: the files are next to the scenario.
-    """
-    written = scenario.name == SCENARIO and (scenario.parent / RUN).exists()
-    return Result(scenario.parent).base if written else None
 
 
 def _refuse_missing_ranks(study: Study, size: int) -> None:

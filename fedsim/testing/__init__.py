@@ -5,9 +5,9 @@ An algorithm gives the same numbers on every engine if it satisfies these invari
 - A row reads other rows through requests only.
 - The control flow depends only on the round and on shared values.
 - Random numbers come from the streams that the engine passes to the algorithm.
-- Results of requests are read-only.
+- States and results of requests are read-only.
 
-fedsim checks the invariants with short runs: in blocks of 1, 2, 3, 7 and all rows, with initial models that differ
+fedsim checks the invariants with several runs: in blocks of 1, 2, 3, 7 and all rows, with initial models that differ
 strongly, with different states of the global random generators, and with and without an interruption. It cannot detect
 a violation that does not change the numbers of these runs. For problems, it also checks that the gradient belongs to
 the loss, that L and mu are valid bounds, and that the optimum is a minimiser.
@@ -15,51 +15,158 @@ the loss, that L and mu are valid bounds, and that the optimum is a minimiser.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import math
+from collections.abc import Mapping, Sequence
+from os import PathLike
+from pathlib import Path
+from typing import Any
 
-from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm, EventAlgorithm, ServerAlgorithm, SyncAlgorithm
-from fedsim.api.problem import Problem
+from fedsim.api.algorithm import Algorithm, ServerAlgorithm, SyncAlgorithm
+from fedsim.api.problem import Problem, ProblemSpec
+from fedsim.components import factory, registry
 from fedsim.errors import InputError
-from fedsim.invariants.algorithms import check_algorithm
-from fedsim.invariants.problems import check_problem, default_problem
+from fedsim.invariants.algorithms import check_algorithm, default_topology
+from fedsim.invariants.problems import DEFAULT_PROBLEM, NODES, check_problem, default_problem
 from fedsim.invariants.report import Report
 from fedsim.parallel.machine import prepare
-
-if TYPE_CHECKING:
-    from fedsim.topology.topology import Topology
+from fedsim.runtime import build
+from fedsim.scenario.overrides import parsed
+from fedsim.scenario.scenario import Scenario
+from fedsim.study.loading import study_of
+from fedsim.system.debuggers import unseen
 
 __all__ = ["Report", "check", "default_problem"]
 
+SHORT = 4  # length of the runs of built-in and asynchronous methods
+LONG = 100  # rounds of a custom method, which may do something only in some of them
+LONGEST = 1000  # of a scenario's own horizon
+CLUSTER = {"compute": {"gradient_seconds": 0.1, "speed": {"lognormal": 0.5}}, "links": {"upload": 100}}
+
 
 def check(
-    candidate: Algorithm | Problem | type[Algorithm] | type[Problem],
-    problem: Problem | None = None,
-    topology: Topology | None = None,
+    candidate: Any = None,
+    problem: Any = None,
+    topology: Any = None,
     *,
-    length: int = 4,
-    seed: int = 0,
+    length: int | None = None,
+    seed: int | None = None,
+    overrides: Sequence[str] | dict[str, Any] = (),
+    short: bool = False,
+    **sections: Any,
 ) -> Report:
     """Check a custom algorithm or problem, and return a report of the invariants that hold.
 
     Args:
-        candidate: an algorithm or a problem, or its class if the class needs no arguments.
-        problem: problem for checking an algorithm. The default is ridge regression with 11 nodes, 5 to 15 records per
-            node, and dimension 7.
-        topology: graph for checking an algorithm. The default is a wheel with one node for each node of the problem.
-        length: length of the runs, in rounds or in units of virtual time.
-        seed: seed of all random numbers.
+        candidate: an algorithm or a problem: an object, a section, or a class that needs no arguments. It can also be
+            a whole scenario, as a file or a dictionary. The algorithms of all its variants are then checked.
+        problem: problem for checking an algorithm, as for `run`. The default is ridge regression with 5 to 15 records
+            per node, and dimension 7.
+        topology: graph, as for `run`. The default is a wheel with the nodes of the problem, or else with 11 nodes.
+        length: length of the runs, in rounds or in units of virtual time. The default is the horizon of a scenario, up
+            to 1,000. Without one, it is 100 for custom synchronous methods, and 4 for others.
+        seed: seed of all random numbers, by default 0.
+        overrides: as for `run`.
+        short: as for `run`.
+        sections: further sections, as for `run`.
 
     Raises:
         AssertionError: an invariant is violated. The message names it, the place, and the size of the difference.
         InputError: the candidate is neither an algorithm nor a problem, or does not support this problem.
     """
     prepare()
-    if isinstance(candidate, type):
-        made = candidate()
-    else:
-        made = candidate
-    if isinstance(made, Problem):
-        return check_problem(made, seed)
-    if not isinstance(made, SyncAlgorithm | DynamicsAlgorithm | EventAlgorithm | ServerAlgorithm):
-        raise InputError(f"testing.check: got {type(made).__name__}. Give a fedsim Algorithm or Problem")
-    return check_algorithm(made, problem or default_problem(), topology, length, seed)
+    given = {"problem": problem, "topology": topology, "seed": seed, **sections}
+    sections = {name: value for name, value in given.items() if value is not None}
+    candidate = candidate() if isinstance(candidate, type) else candidate
+    role = _role(candidate)
+    if role == "scenario" and isinstance(candidate, Mapping | None):
+        sections = {**(candidate or {}), **sections}
+        candidate = None
+    elif role != "scenario":
+        sections[role] = candidate
+        candidate = None
+    with unseen():
+        if role == "problem":
+            return check_problem(_problem(sections), seed or 0)
+        has_start = candidate is not None or "start" in sections
+        if candidate is None:
+            sections = _completed(sections, length)
+        return _check_variants(candidate, sections, parsed(overrides), short, length, has_start)
+
+
+def _role(candidate: Any) -> str:
+    """Return whether the candidate is an `algorithm`, a `problem` or a `scenario`."""
+    if isinstance(candidate, Algorithm):
+        return "algorithm"
+    if isinstance(candidate, Problem | ProblemSpec):
+        return "problem"
+    if isinstance(candidate, Mapping) and "kind" in candidate:
+        kind = candidate["kind"]
+        is_problem = kind in registry.kinds("problem")
+        if isinstance(kind, type) or ":" in str(kind):
+            cls = registry.find("algorithm", kind, Path.cwd())
+            is_problem = isinstance(cls, type) and issubclass(cls, Problem)
+        return "problem" if is_problem else "algorithm"
+    if isinstance(candidate, Mapping | str | PathLike | None):
+        return "scenario"
+    raise InputError(
+        f"testing.check: got {type(candidate).__name__}. Give a fedsim Algorithm or Problem, a section, or a scenario"
+    )
+
+
+def _problem(sections: dict[str, Any]) -> Problem:
+    """Return the problem of the sections."""
+    if isinstance(sections["problem"], Problem):
+        return sections["problem"]
+    plain = _completed({"algorithm": {"kind": "decentralized_sgd", "eta": 0.1}, **sections}, 1)
+    scenario = study_of(None, plain, (), False).runs[0]
+    _, _, problem = build.prepare_problem(scenario, {})
+    return problem
+
+
+def _completed(sections: dict[str, Any], length: int | None) -> dict[str, Any]:
+    """Return the sections with defaults for those that are missing."""
+    algorithm = sections.get("algorithm")
+    if isinstance(algorithm, Mapping):
+        algorithm = factory.build("algorithm", algorithm, Path.cwd())
+    defaults: dict[str, Any] = {"schedule": {"horizon": length or _usual_length(algorithm)}}
+    if "problem" not in sections:
+        defaults |= {"problem": DEFAULT_PROBLEM, "data_seed": 1}
+    if "topology" not in sections:
+        defaults["topology"] = default_topology(algorithm, getattr(sections.get("problem"), "n", None) or NODES)
+    if isinstance(algorithm, ServerAlgorithm):
+        defaults["cluster"] = CLUSTER
+    return defaults | sections
+
+
+def _usual_length(algorithm: Any) -> int:
+    is_custom = isinstance(algorithm, SyncAlgorithm) and not registry.comes_with_fedsim(algorithm)
+    return LONG if is_custom else SHORT
+
+
+def _check_variants(
+    file: Any,
+    sections: dict[str, Any],
+    overrides: dict[str, Any],
+    short: bool,
+    length: int | None,
+    has_start: bool,
+) -> Report:
+    """Check the first run of every variant, and return one report."""
+    study = study_of(file, sections, overrides, short)
+    first_runs = {run.of or run.variant: place for place, run in reversed(list(enumerate(study.runs)))}
+    reports = []
+    for place in sorted(first_runs.values()):
+        run = study.runs[place]
+        repeatable = dict(overrides)
+        if run.schedule.get("kind") == "live":
+            repeatable["schedule"] = {"horizon": run.schedule["horizon"]}
+        if run.privacy:
+            repeatable["privacy.secure_noise"] = False
+
+        def load(changes: dict[str, Any], place: int = place, repeatable: dict[str, Any] = repeatable) -> Scenario:
+            return study_of(file, sections, repeatable | changes, short).runs[place]
+
+        starts = (None,) if has_start else ("normal", "common_normal", None)
+        reports.append(check_algorithm(load, length or min(math.ceil(run.schedule["horizon"]), LONGEST), starts))
+    reports[0].others = reports[1:]
+    return reports[0]

@@ -275,7 +275,7 @@ BREAKERS = [
     (ReadsOtherRows, r"of node \d+ is different .* after round 1 in blocks of 1 rows .* through requests only"),
     (UsesTorchRand, r"global generator of torch was used. Use `rng`"),
     (UsesNumpyRandom, r"global generator of NumPy was used"),
-    (WritesToAnswers, r"the answer to Mean was modified in place; answers are read-only"),
+    (WritesToAnswers, r"the answer to Mean was modified in place in round 0; states and answers are read-only"),
     (RemembersElsewhere, r"different .* in blocks of 1 rows"),
     (WritesBehindTorch, r"the answer to Mix was modified in place"),
     (WritesToTheStart, r"start modified the points x0"),

@@ -87,6 +87,11 @@ class PooledRounds(Runner):
         """No array has a row for each node."""
         return frozenset()
 
+    @property
+    def first_state(self) -> Any:
+        """The state of the single node, as the engine stores it."""
+        return self._rounds.first_state
+
     def start(self) -> None:
         self._rounds.start()
 

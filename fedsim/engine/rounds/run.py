@@ -347,9 +347,9 @@ class Rounds(Runner):
         return {name: v.whole(self._layout.rows) if isinstance(v, Kept) else v for name, v in self.fields().items()}
 
     @property
-    def state_class(self) -> type:
-        """The dataclass of the algorithm's state."""
-        return type(self._states[0])
+    def first_state(self) -> Any:
+        """The state of the first block, as the engine stores it."""
+        return self._states[0]
 
     def fields(self) -> dict[str, NDArray | Kept]:
         return states.fields_of(self._states) | self._features.merged("fields")

@@ -16,6 +16,7 @@ import numpy as np
 
 from fedsim.api.rows import alike
 from fedsim.columns import column_of
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import InputError
 from fedsim.parallel.transport import as_bytes
 
@@ -91,7 +92,17 @@ class Growth:
             began += f" {self._lowest:.3g}."
         elif math.isfinite(self._lowest):
             began = f"Up to {self._p.kind.clock} {self._last_at:g}, {self._metric} did not grow (see record.every)."
-        return " ".join(filter(None, (began, self._place, _advice(self._p))))
+        return " ".join(filter(None, (began, self._place, _advice(self._p) + _hint_for_authors(self._p))))
+
+
+def _hint_for_authors(p: Prepared) -> str:
+    """Return a sentence on the other likely cause if the method is a custom one."""
+    if comes_with_fedsim(p.algorithm):
+        return ""
+    return (
+        f". Or {p.algorithm.called} has an error, such as a wrong sign. To see its state after every round, write"
+        " `for step in fedsim.steps(...)` with the arguments of this run"
+    )
 
 
 def _advice(p: Prepared) -> str:

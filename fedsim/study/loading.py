@@ -1,0 +1,45 @@
+"""Loads the study that the arguments of `run`, `steps` or a check describe."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+from fedsim.errors import InputError
+from fedsim.results.folder import RUN, SCENARIO
+from fedsim.results.result import Result
+from fedsim.scenario.load import Study, load_study
+from fedsim.scenario.overrides import parsed
+from fedsim.scenario.shipped import located
+
+Source = str | PathLike[str] | Mapping[str, Any] | Study | None
+
+
+def study_of(
+    scenario: Source, sections: Mapping[str, Any], overrides: Sequence[str] | Mapping[str, Any], short: bool
+) -> Study:
+    """Return the study of a file or a dictionary, whose sections are replaced by `sections`. See `fedsim.run`.
+
+    Raises:
+        InputError: the scenario is invalid.
+    """
+    if isinstance(scenario, Study):
+        if sections or overrides or short:
+            raise InputError("run: a loaded study cannot be changed. Pass sections, overrides and short to load_study")
+        return scenario
+    if not isinstance(scenario, str | PathLike):
+        content = {**(scenario or {}), **sections} if isinstance(scenario, Mapping | None) else scenario
+        return load_study(content, overrides=overrides, short=short)
+    changes = {**sections, **parsed(overrides)} if sections else overrides
+    return load_study(scenario, overrides=changes, short=short, base=_base_of(located(scenario)))
+
+
+def _base_of(scenario: Path) -> Path | None:
+    """Return the folder of the files that a scenario names, if a run has written the scenario.
+
+    Otherwise return None: the files are next to the scenario.
+    """
+    written = scenario.name == SCENARIO and (scenario.parent / RUN).exists()
+    return Result(scenario.parent).base if written else None

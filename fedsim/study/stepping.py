@@ -1,0 +1,108 @@
+"""Runs a scenario step by step, without a folder, so that a script can look at every state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+
+from fedsim.engine.rounds.pooled import PooledRounds
+from fedsim.engine.rounds.run import Rounds
+from fedsim.errors import InputError, few, with_user_traceback
+from fedsim.parallel.collectives import connected
+from fedsim.parallel.machine import prepare as prepare_machine
+from fedsim.runtime.build import prepare
+from fedsim.runtime.play import observations
+from fedsim.study.loading import Source, study_of
+
+if TYPE_CHECKING:
+    from fedsim.engine.runner import Runner
+    from fedsim.runtime.prepared import Prepared
+
+
+@dataclass(frozen=True)
+class Step:
+    """One observation of a run.
+
+    Attributes:
+        round: number of completed rounds, or None for an asynchronous method.
+        time: the time of an asynchronous method, or None.
+        state: a copy of the algorithm's state. Row i of a field belongs to node i.
+        metrics: the metrics and the costs so far, by the names of their columns in `Result.metrics`.
+        notes: the notes on the course of the run so far, such as a change in place.
+    """
+
+    round: int | None
+    time: float | None
+    state: Any
+    metrics: Mapping[str, Any]
+    notes: Sequence[str]
+
+
+def steps(
+    scenario: Source = None,
+    *,
+    overrides: Sequence[str] | dict[str, Any] = (),
+    short: bool = False,
+    **sections: Any,
+) -> Iterator[Step]:
+    """Run a scenario in this process, and yield a `Step` after the start and at every later observation.
+
+    By default, every round is observed (`record.every`). The numbers are those of `run`, and nothing is written.
+
+    Args:
+        scenario: as for `run`.
+        overrides: as for `run`.
+        short: as for `run`.
+        sections: as for `run`, including `topology`, `problem` and `algorithm`.
+
+    Raises:
+        InputError: the input is invalid, or it describes several runs.
+        Diverged: a value is not finite any more. The loop has seen all steps before that one.
+    """
+    prepare_machine()
+    if connected().size > 1:
+        raise InputError("steps: a state with the rows of all nodes needs a single process. Start without a launcher")
+    for name in ("folder", "progress"):
+        if sections.pop(name, None) is not None:
+            raise InputError(f"steps: got {name}, but it writes nothing, and your loop sees every step. Remove {name}")
+    study = study_of(scenario, {name: value for name, value in sections.items() if value is not None}, overrides, short)
+    if len(study.runs) != 1 or study.tuning:
+        raise InputError(
+            f"steps: the scenario has several runs ({few(run.folder for run in study.runs)}). Remove variants and sweep,"
+            " and set seeds: 1, or pass the scenario.yaml in the folder of one run"
+        )
+    prepared = prepare(study.runs[0])
+    if not prepared.kind.has_models:
+        raise InputError("steps: only a Flower app knows its state. Use fedsim.run")
+    return _steps(prepared)
+
+
+def _steps(p: Prepared) -> Iterator[Step]:
+    with with_user_traceback():
+        runner = p.runner()
+        try:
+            for row in observations(p, runner):
+                yield Step(row.get("round"), row.get("time"), _state(p, runner), row, runner.notes())
+        finally:
+            runner.close()
+
+
+def _state(p: Prepared, runner: Runner) -> Any:
+    """Return a copy of the state, in the algorithm's own class if it has rounds."""
+    by_node = np.argsort(p.layout.nodes)
+    arrays = {name: rows[by_node] if name in runner.row_names else rows for name, rows in runner.final().items()}
+    values: dict[str, Any] = {name: torch.from_numpy(np.array(array)) for name, array in arrays.items()}
+    if not isinstance(runner, Rounds | PooledRounds):
+        return SimpleNamespace(**values)
+    own = runner.first_state
+    state = object.__new__(type(own))
+    for field in fields(own):
+        value = getattr(own, field.name)
+        is_number = value is None or isinstance(value, int | float | str)
+        object.__setattr__(state, field.name, value if is_number else values[field.name])
+    return state

@@ -1,0 +1,73 @@
+"""Keeps the prints and breakpoints in the code of users out of trials, and tells displays when a debugger starts."""
+
+from __future__ import annotations
+
+import io
+import logging
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from typing import Any
+
+# The streams and hooks belong to the whole process, so two threads would restore them in the wrong order.
+_HIDING = threading.RLock()
+
+
+@contextmanager
+def unseen() -> Iterator[None]:
+    """Hide prints, logs and warnings, and skip all breakpoints. Use it for trials that are not the user's run."""
+    import pdb
+
+    with (
+        _HIDING,
+        redirect_stdout(_nowhere()),
+        redirect_stderr(_nowhere()),
+        warnings.catch_warnings(action="ignore"),
+        _replaced(sys, "breakpointhook", _nothing),
+        _replaced(pdb, "set_trace", _nothing),
+    ):
+        level = logging.root.manager.disable
+        tracer = sys.gettrace()
+        logging.disable()
+        # A debugger finds the breakpoints that are set on lines by tracing.
+        sys.settrace(None)
+        try:
+            yield
+        finally:
+            sys.settrace(tracer)
+            logging.disable(level)
+
+
+@contextmanager
+def before_debugging(prepare: Callable[[], None]) -> Iterator[None]:
+    """Call a function whenever pdb, or a debugger that is derived from it, is about to take the terminal."""
+    import pdb
+
+    create = pdb.Pdb.__init__
+
+    def prepare_and_create(*arguments: Any, **options: Any) -> None:
+        prepare()
+        create(*arguments, **options)
+
+    with _replaced(pdb.Pdb, "__init__", prepare_and_create):
+        yield
+
+
+def _nowhere() -> io.TextIOWrapper:
+    return io.TextIOWrapper(io.BytesIO(), encoding="utf-8", errors="replace")
+
+
+def _nothing(*_: Any, **__: Any) -> None:
+    pass
+
+
+@contextmanager
+def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
+    original = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
