@@ -7,7 +7,7 @@ PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
 ASIDE  := -n 2 --dist worksteal --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
-.PHONY: quickstart test test-slow search lint docs bench clean
+.PHONY: quickstart test test-slow search search-methods lint docs bench clean
 
 # A stamp, so that the environment is made once and refreshed when the pins change.
 $(VENV)/.installed: pyproject.toml constraints.txt
@@ -39,6 +39,9 @@ test-slow: $(VENV)/.test
 # Random combinations of features, from a new seed, until Ctrl-C. SEARCH="--count 300" limits them.
 search: $(VENV)/.test
 	PYTHONPATH=tests $(BIN)/python -m search $(SEARCH)
+
+search-methods: $(VENV)/.test
+	PYTHONPATH=tests $(BIN)/python -m search.methods $(SEARCH)
 
 lint: $(VENV)/.test
 	$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/pyright --threads 2

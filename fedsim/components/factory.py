@@ -19,6 +19,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, fields, is_dataclass, make_dataclass, replace
 from functools import cache, partial
@@ -66,7 +67,9 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     if not isinstance(spec, Mapping | str):
         raise refusal([(at, f"got {quoted(spec)}. Write a section with keys")])
     values = {"kind": spec} if isinstance(spec, str) else dict(spec)
-    kind = values.pop("kind", None)
+    kind = as_data(values.pop("kind", None))
+    if _is_object(section, kind, base) and not values:
+        return registry.find(section, str(kind), base)
     meant = registry.in_full(section, str(kind))
     if meant:
         keys = registry.ALIASES[section][str(kind)].keys
@@ -78,6 +81,40 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
             raise refusal(twice)
         values |= keys
     return make(chosen(section, kind, base, at), values, base, at)
+
+
+def _is_object(section: str, kind: Any, base: Path) -> bool:
+    """Return whether a kind stands for a finished component of a script, and not for a class."""
+    if not str(kind).startswith(registry.OF_SCRIPT) or section not in registry.BASES:
+        return False
+    with suppress(InputError):
+        value = registry.find(section, kind, base)
+        return isinstance(value, registry.base_of(section)) and not isinstance(value, type)
+    return False
+
+
+def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value))) -> Any:
+    """Return a value as a file would have it. Functions and custom components get names (`registry.name_of`).
+
+    Args:
+        value: any value of a section.
+        mark: returns a text that distinguishes an object from others.
+    """
+    if isinstance(value, Mapping):
+        return {key: as_data(inner, mark) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [as_data(inner, mark) for inner in value]
+    if isinstance(value, type) or not is_dataclass(value):
+        return registry.name_of(value, mark(value)) if callable(value) else value
+    has_base = any(cls.__module__.startswith("fedsim.") for cls in type(value).__mro__)
+    if not registry.comes_with_fedsim(value) and (has_base or callable(value)):
+        return {"kind": registry.name_of(value, mark(value))}
+    keys = {"kind": vars(type(value))["kind"]} if vars(type(value)).get("kind") else {}
+    for key, one in zip(_keys(type(value)), (one for one in fields(value) if one.init), strict=True):
+        given = getattr(value, one.name)
+        if given is not None or one.default is not None:
+            keys[key] = given.tolist() if hasattr(given, "tolist") else as_data(given, mark)
+    return keys
 
 
 def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
@@ -92,8 +129,6 @@ def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
             given = MISSING
         else:
             given = f"got {quoted(kind)}. Use a name"
-        if isinstance(kind, type):
-            given = f"got the class {kind.__name__}. Replace the section by an object of this class, or name its file"
         raise refusal([(where, f"{given}; known: {', '.join(registry.kinds(section))}")])
     try:
         cls = registry.find(section, kind, base)
@@ -132,15 +167,14 @@ def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()
     """
     from pydantic import ValidationError
 
-    functions = {key: value for key, value in values.items() if callable(value)}  # A file refers to them by name.
-    named = {key: f"{value.__module__}:{getattr(value, '__name__', '')}" for key, value in functions.items()}
-    given = json.dumps([_whole({**values, **named})], default=str)
+    given = json.dumps([_whole(as_data(values))], default=str)
     try:  # For JSON, pydantic has a strict mode, which does not accept texts or truth values as numbers.
         made = adapter(cls).validate_json(given, context={"base": base})[0]
     except ValidationError as error:
         raise refusal(_mistakes(error, cls, json.loads(given), at)) from None
-    for key, value in functions.items():
-        object.__setattr__(made, key, value)
+    for key, value in values.items():
+        if callable(value) and isinstance(getattr(made, key, None), str):
+            object.__setattr__(made, key, value)
     return made
 
 

@@ -73,8 +73,8 @@ def steps(
     study = study_of(scenario, {name: value for name, value in sections.items() if value is not None}, overrides, short)
     if len(study.runs) != 1 or study.tuning:
         raise InputError(
-            f"steps: the scenario has several runs ({few(run.folder for run in study.runs)}). Remove variants and sweep,"
-            " and set seeds: 1, or pass the scenario.yaml in the folder of one run"
+            f"steps: the scenario has several runs ({few(run.folder for run in study.runs)}). Remove variants and"
+            " sweep, and set seeds: 1, or pass the scenario.yaml in the folder of one run"
         )
     prepared = prepare(study.runs[0])
     if not prepared.kind.has_models:

@@ -6,6 +6,7 @@ An option or a feature needs one line in `CASES`.
 
 import torch
 from golden.cases import CASES as GOLDEN
+from search.generated import OnGraph, Sampled
 from torch import nn
 
 import fedsim
@@ -26,6 +27,7 @@ CLUSTER = {"compute": {"gradient_seconds": 0.1, "speed": {"lognormal": 1.0}}, "l
 FEDAVG = {"kind": "fedavg", "local_steps": 2, "optimiser": SGD, "batch": B}
 DILOCO = {"kind": "diloco", "local_steps": 4, "batch": B, "optimiser": {"kind": "adamw", "step": 0.01}}
 DSGD = {"kind": "decentralized_sgd", "eta": 0.1}
+TRAITS = {name: [0, 1] for name in ("state in place", "draws", "parts", "collect", "serve", "gather")}
 USER = {"unit": "user", "epsilon": 8.0, "delta": 1e-3}
 
 
@@ -130,6 +132,10 @@ def of_golden_cases():
 HELD = mlp(partition={"kind": "iid", "held_out": 0.3}, data={"kind": "digits"}, hidden=[3])
 CASES = {
     **dict(of_golden_cases()),
+    **{
+        f"custom-{method.__name__}": case(method(0.1, 0.5, TRAITS), topology, network(normed, local=local))
+        for method, topology, local in ((OnGraph, RING, ["3"]), (Sampled, SERVER, []))
+    },
     "fedavg": case({**FEDAVG, "participants": 3}),
     "own_client": case({"kind": "own_client", "client": train}),
     "proxskip": case({"kind": "proxskip", "eta": 0.1, "probability": 0.5}, RING),

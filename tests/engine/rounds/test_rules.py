@@ -1,0 +1,410 @@
+"""Custom methods do what their code says, and their runs report broken rules with the field and the round."""
+
+import logging
+import pdb
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import fedsim
+from fedsim import Mean, Mix, Route, Rows, Serve, Shared, SyncAlgorithm, testing
+from fedsim.compression import QSGD, Packed, compressed, compressed_by_server
+from fedsim.system.debuggers import before_debugging
+
+N, LATE = 4, 7
+PLAIN = {"topology": {"kind": "ring", "n": N}, "problem": {"kind": "quadratic", "dim": 3}, "schedule": {"horizon": 9}}
+
+
+@dataclass
+class State:
+    x: Rows
+    m: Rows
+    common: Shared
+
+
+@dataclass(frozen=True)
+class Doing(SyncAlgorithm):
+    """Gradient steps without communication. In round `when`, the coroutine `what(s, f, rng)` may return a state."""
+
+    what: Callable[..., Any]
+    when: int = LATE
+
+    async def start(self, x0, f, rng):
+        return State(x0, torch.ones_like(x0), torch.ones_like(x0[:1]))
+
+    async def round(self, s, k, f, rng):
+        s = (await self.what(s, f, rng) or s) if k == self.when else s
+        return State(s.x - 0.01 * f.gradient(s.x), s.m, s.common)
+
+
+def network(dtype=torch.float64, middle=nn.Tanh, **more):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(2, 3), middle(), nn.Linear(3, 2)).to(dtype)
+    return fedsim.Network(model, (torch.randn(24, 2, dtype=dtype), torch.arange(24) % 2), **more)
+
+
+def last(algorithm, block="auto", **sections):
+    *_, step = fedsim.steps(algorithm=algorithm, engine={"block": block}, **PLAIN | sections)
+    return step
+
+
+async def halve_rows(s, f, rng):
+    s.m.mul_(0.5)
+
+
+async def halve_shared(s, f, rng):
+    s.common.mul_(0.5)
+
+
+async def halve_answer(s, f, rng):
+    (await Mean(s.x)).mul_(0.5)
+
+
+async def halve_by_numpy(s, f, rng):
+    s.m.numpy()[:] *= 0.5
+
+
+async def share_a_row(s, f, rng):
+    return State(s.x, s.m, s.x[:1])
+
+
+async def mix_rows(s, f, rng):
+    return State(s.x.mean(dim=0).expand_as(s.x), s.m, s.common)
+
+
+async def draw_globally(s, f, rng):
+    torch.rand(1)
+
+
+async def nothing(s, f, rng):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("what", "name"), [(halve_rows, "State.m"), (halve_shared, "State.common"), (halve_answer, "the answer to Mean")]
+)
+def test_a_change_in_place_is_a_note_unless_blocks_share_the_tensor(what, name):
+    """The note, or the error, names the tensor and the round."""
+    words = f"{name} was changed in place in round {LATE}"
+    assert [note for note in last(Doing(what)).notes if note.startswith(words)]
+    if what is halve_rows:
+        assert torch.equal(last(Doing(what), block=1).state.m, torch.full((N, 3), 0.5).double())
+    else:
+        with pytest.raises(fedsim.RunError, match=words):
+            last(Doing(what), block=1)
+
+
+def test_a_round_that_is_undone_leaves_no_change_in_place():
+    """The state is that of the last round within the budget."""
+    step = last(Doing(halve_rows), stop={"gradients": N * LATE + 1})
+    assert step.round == LATE
+    assert torch.equal(step.state.m, torch.ones(N, 3).double())
+
+
+def test_a_server_may_change_its_memory_in_place():
+    """Its function runs once for all blocks."""
+
+    async def serve(s, f, rng):
+        await Serve(s.x, lambda uploads, nodes: (None, s.common.mul_(0.5)))
+
+    assert last(Doing(serve), block=1).state.common.tolist() == [[0.5] * 3]
+
+
+def test_a_shared_field_must_not_differ_between_blocks():
+    """The first block's value would otherwise replace the others."""
+    with pytest.raises(fedsim.RunError, match=f"State.common differs between blocks of nodes in round {LATE}"):
+        last(Doing(share_a_row), block=2)
+
+
+def test_notes_survive_a_checkpoint(tmp_path):
+    """An extended run still has the note of an early round."""
+    fedsim.run(algorithm=Doing(halve_rows, 1), checkpoint={"every": 9}, folder=tmp_path, **PLAIN)
+    longer = fedsim.resume(tmp_path, overrides={"schedule.horizon": 12}, algorithm=Doing(halve_rows, 1))
+    assert any("in place in round 1" in note for note in longer.facts["notes"])
+
+
+def test_another_type_is_reported_with_its_field():
+    """A message of a wider type is a note. If a field of another type makes a round fail, the error names it."""
+
+    async def send_wide(s, f, rng):
+        await Mean(s.x.double())
+
+    async def keep_wide(s, f, rng):
+        return State(s.x, s.m.double(), s.common)
+
+    @dataclass(frozen=True)
+    class Multiplying(Doing):
+        async def round(self, s, k, f, rng):
+            s.x @ s.m.T
+            return await super().round(s, k, f, rng)
+
+    assert "Mean has sent float64 in round 7" in last(Doing(send_wide), problem=network(torch.float32)).notes[0]
+    with pytest.raises(fedsim.RunError, match=r"State.m has float64 in round 7, but the model has float32.* round 8"):
+        last(Multiplying(keep_wide), problem=network(torch.float32))
+
+
+@pytest.mark.parametrize("when", [0, 57])
+@pytest.mark.parametrize(
+    ("what", "words"),
+    [
+        (halve_rows, "State.m was modified in place in round {}"),
+        (halve_by_numpy, "State.m was modified in place in round {}"),
+        (halve_answer, "the answer to Mean was modified in place in round {}"),
+        (mix_rows, "in blocks of 1 rows"),
+        (draw_globally, "global generator of torch"),
+    ],
+)
+def test_the_check_finds_a_broken_rule_early_and_late(what, words, when):
+    """No line with "holds" is printed for a class that breaks it in a single round."""
+    with pytest.raises(AssertionError, match=words.format(when)):
+        testing.check(Doing(what, when), topology=PLAIN["topology"])
+
+
+@pytest.mark.parametrize("when", [0, LATE])
+def test_the_check_finds_an_observation_that_changes_the_run(when):
+    """A metric that writes to the state makes the result depend on `record.every`."""
+
+    @dataclass(frozen=True)
+    class Observed(Doing):
+        async def round(self, s, k, f, rng):
+            return State(s.x - 0.01 * s.m, s.m, s.common + 1)
+
+        def state_metrics(self, s, f):
+            if s.common[0, 0] == when + 1:
+                s.m.mul_(0.5)
+            return {}
+
+    with pytest.raises(AssertionError, match="if the run is not observed"):
+        testing.check(Observed(nothing), **PLAIN)
+
+
+def test_the_check_takes_the_arguments_of_a_run():
+    """Sections, networks and scenarios with variants work, and a divergence is reported."""
+    assert "on module, 2 rounds" in str(testing.check(Doing(nothing), network(torch.float32), length=2))
+    variants = {"a": {}, "b": {"algorithm": {"kind": "extra", "eta": 1e60}}}
+    report = str(testing.check({**PLAIN, "algorithm": Doing(nothing), "variants": variants}))
+    assert "algorithm Doing on quadratic, 9 rounds" in report
+    assert "note: the run diverges" in report
+    assert "the gradient is that of the loss" in str(testing.check({"kind": "quadratic", "dim": 2}))
+
+
+def test_calls_without_a_name_give_new_numbers_in_any_blocks():
+    """This includes compressors, shared generators, and calls that only the server function makes."""
+    seen = []
+
+    async def draw(s, f, rng):
+        ones = torch.ones(len(s.x), 40).double()
+        compressor = QSGD(levels=2)
+
+        def server(uploads, nodes):
+            return compressed_by_server(compressor, ones[:1], rng), None
+
+        rows = [rng.normal(40), rng.normal(count=40), rng.uniform(40), rng.integers(40, 1000).double()]
+        rows += [compressed(compressor, ones, rng).dense for _ in range(2)]
+        rows += [(await Serve(s.x, server))[0] for _ in range(2)]
+        rows += [torch.from_numpy(rng.shared().random(40)) * ones for _ in range(2)]
+        seen.append(torch.stack(rows, dim=1))
+
+    assert not last(Doing(draw)).notes
+    last(Doing(draw), block=1)
+    assert torch.equal(seen[0], torch.cat(seen[1:]))
+    assert len(seen[0][0].unique(dim=0)) == 10
+
+
+def test_a_repeated_name_keeps_its_numbers_with_a_note():
+    """The numbers have the type of the model."""
+
+    async def draw(s, f, rng):
+        first = rng.normal("noise", 2)
+        assert first.dtype is torch.float32
+        assert torch.equal(first, rng.normal("noise", 2))
+
+    assert "name 'noise' twice in round 7" in last(Doing(draw), problem=network(torch.float32)).notes[0]
+
+
+def test_parts_are_one_message_at_their_own_lengths():
+    """Parts keep their shapes and types. Means of integers are real numbers."""
+
+    async def send(s, f, rng):
+        numbers = torch.from_numpy(f.nodes).int()
+        x, number, table = await Mean((s.m, numbers, s.m.float()[:, :2, None] * 3))
+        assert (x.tolist(), number.tolist(), table.tolist()) == ([[1.0] * 3], [1.5], [[[3.0], [3.0]]])
+        assert table.dtype is torch.float32
+
+    costs = last(Doing(send), block=3).metrics
+    assert (costs["messages"], costs["bytes_up"], costs["bytes_down"]) == (2 * N, N * (24 + 4 + 8), N * (24 + 8 + 8))
+
+
+@pytest.mark.parametrize("form", ["tuple", "number first", "number last", "declared"])
+def test_personal_layers_follow_from_the_parts(form):
+    """The last 8 of 17 parameters stay on their nodes, wherever the model is in its message."""
+
+    async def send(s, f, rng):
+        x = torch.from_numpy(f.nodes)[:, None] * s.m
+        one = s.m[:, :1]
+        if form == "tuple":
+            _, mean = await Mean((one, x))
+        elif form == "declared":
+            mean, whole = await Mean((x, x), models=(True, False))
+            assert whole.tolist() == [[1.5] * 17]
+        elif form == "number first":
+            mean = (await Mean(torch.cat([one, x], dim=1)))[:, 1:]
+        else:
+            mean = (await Mean(torch.cat([x, one], dim=1)))[:, :-1]
+        assert mean.tolist() == [[1.5] * 9 + [node] * 8 for node in f.nodes]
+
+    step = last(Doing(send), problem=network(local=["2"]))
+    assert step.metrics["bytes_up"] == N * 8 * (9 + (17 if form == "declared" else 1))
+
+
+def test_a_message_of_unknown_parts_is_rejected():
+    """fedsim does not guess where its models are."""
+
+    async def send(s, f, rng):
+        await Mix(nn.functional.pad(s.x, (1, 0)))
+
+    with pytest.raises(fedsim.InputError, match="Send a tuple of parts"):
+        last(Doing(send), problem=network(local=["2"]))
+
+
+@dataclass
+class Models:
+    x: Rows
+
+
+@dataclass(frozen=True)
+class Sequential(SyncAlgorithm):
+    """One model visits all nodes in every round."""
+
+    by: str
+
+    async def start(self, x0, f, rng):
+        return Models(x0)
+
+    async def round(self, s, k, f, rng):
+        x = s.x
+        for node in range(N):
+            x = x - 0.1 * f.gradient(x, rows=np.arange(N) == node)
+            if self.by == "Serve":
+                upload = Packed(lambda v: v, (x, torch.from_numpy(f.nodes == node)[:, None]))
+                x, _ = await Serve(upload, lambda uploads, nodes, node=node: (uploads[node, None], None))
+            else:
+                rows = np.flatnonzero(f.nodes == node)
+                received = await Route(x[rows], (f.nodes[rows] + 1) % N, rows)
+                pairs = zip(x, received.by_row(), strict=True)
+                x = torch.stack([items[0] if len(items) else old for old, items in pairs])
+        return Models(x)
+
+
+@pytest.mark.parametrize("by", ["Serve", "Route"])
+def test_running_statistics_travel_with_the_model(by, tmp_path):
+    """The model of node 0 equals one that a plain loop has trained on all nodes in turn."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.Linear(3, 2)).double()
+    clients = [(torch.randn(6, 2).double() + node, torch.arange(6) % 2) for node in range(N)]
+    sections = PLAIN | {"problem": fedsim.Network(model, clients=clients), "schedule": {"horizon": 2}}
+    trained = fedsim.run(algorithm=Sequential(by), engine={"block": 3}, folder=tmp_path, **sections).model(0)
+    for inputs, labels in 2 * clients:
+        model.zero_grad()
+        nn.functional.cross_entropy(model(inputs), labels).backward()
+        torch.optim.SGD(model.parameters(), 0.1).step()
+    torch.testing.assert_close(trained.state_dict(), model.state_dict())
+
+
+def test_gradients_inside_a_statistic_are_counted():
+    """They are those of the oracle, and cost the same."""
+
+    def total(model, inputs, labels):
+        with torch.enable_grad():
+            return model.gradient(model.loss(model(inputs), labels).sum())
+
+    async def differentiate(s, f, rng):
+        torch.testing.assert_close(f.statistic(total, s.x) / 6, f.gradient(s.x))
+
+    costs = last(Doing(differentiate), problem=network()).metrics
+    assert (costs["gradients"], costs["samples"], costs["forwards"]) == (N * 11, 24 * 11, 0)
+
+
+def test_clients_keep_a_field_whose_type_widens_and_cohort_sees_the_state():
+    """A field that starts as integers is not truncated while its client waits."""
+
+    @dataclass(frozen=True)
+    class Counting(SyncAlgorithm):
+        async def cohort(self, k, n, rng, s):
+            return [s.common % n]
+
+        async def start(self, x0, f, rng):
+            return State(x0, torch.zeros(len(x0), dtype=torch.int64), 0)
+
+        async def round(self, s, k, f, rng):
+            return State(s.x, s.m + 0.5, s.common + 1)
+
+    assert last(Counting()).state.m.tolist() == [1.5, 1.0, 1.0, 1.0]
+
+
+def test_prints_and_breakpoints_show_only_the_run(tmp_path, capsys, caplog, monkeypatch):
+    """The checks before a run, and `fedsim.check`, are silent."""
+    stops = []
+    monkeypatch.setattr(sys, "breakpointhook", lambda: stops.append("breakpoint"))
+    monkeypatch.setattr(pdb, "set_trace", lambda: stops.append("pdb"))
+
+    async def talk(s, f, rng):
+        print(len(s.x))
+        logging.getLogger("mine").warning("here")
+        breakpoint()
+        pdb.set_trace()
+
+    fedsim.check(algorithm=Doing(talk, 0), **PLAIN)
+    fedsim.run(algorithm=Doing(talk, 0), folder=tmp_path, **PLAIN)
+    assert (capsys.readouterr().out, caplog.messages, stops) == (f"{N}\n", ["here"], ["breakpoint", "pdb"])
+
+
+def test_a_display_learns_of_the_debugger():
+    """It can then leave the terminal before the prompt appears."""
+    calls = []
+    with before_debugging(lambda: calls.append("stop")):
+        pdb.Pdb()
+    pdb.Pdb()
+    assert calls == ["stop"]
+
+
+def test_errors_lead_to_the_code_of_the_user(tmp_path):
+    """A notebook shows only the user's lines, and a divergence suggests `steps`."""
+
+    async def fail(s, f, rng):
+        raise KeyError("mine")
+
+    async def explode(s, f, rng):
+        return State(s.x / 0, s.m, s.common)
+
+    with pytest.raises(KeyError) as caught:
+        fedsim.run(algorithm=Doing(fail), folder=tmp_path / "a", **PLAIN)
+    *calls, message = caught.value._render_traceback_()
+    assert [call.split(", in ")[1].split()[0] for call in calls] == ["round", "fail"]
+    assert message.startswith("KeyError")
+    with pytest.raises(fedsim.Diverged, match=r"wrong sign.* fedsim.steps"):
+        fedsim.run(algorithm=Doing(explode), folder=tmp_path / "b", **PLAIN)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"algorithm": {"kind": "extra"}, "topology": {"kind": "star", "n": 5}, "stop": {"gradients": 32}},
+        {"algorithm": {"kind": "fedavg", "participants": 2, "optimiser": {"kind": "sgd", "step": 0.01}}},
+        {"algorithm": {"kind": "gossip_sgd", "step": 0.01}, "record": {"every": 4}},
+    ],
+)
+def test_steps_have_the_numbers_of_a_run(changes, tmp_path):
+    """Every row of the metrics is a step, and row i of the last state is the model of node i."""
+    steps = list(fedsim.steps(PLAIN | changes))
+    result = fedsim.run(PLAIN | changes, folder=tmp_path)
+    for name in result.metrics.columns.drop("wall_seconds"):
+        assert [step.metrics[name] for step in steps] == result.metrics[name].tolist()
+    if steps[-1].round is not None:
+        assert steps[-1].state.x[-1].tolist() == result.model(len(steps[-1].state.x) - 1).tolist()

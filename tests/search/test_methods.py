@@ -1,0 +1,25 @@
+"""Generated custom methods equal a plain loop, and the recipes of the guide work in every mode."""
+
+import pytest
+from search import methods, recipes
+
+
+@pytest.mark.parametrize("number", range(8, 14))
+def test_generated_methods_equal_a_plain_loop(number):
+    """Traits that begin in any round do what the code says, step by step, in a run and in a sweep, with any blocks."""
+    methods.compare(number)
+
+
+@pytest.mark.slow
+def test_generated_methods_have_their_own_results_in_a_worker():
+    """The cell of a sweep has the digest of the single run."""
+    methods.compare(14, in_worker=True)
+
+
+@pytest.mark.slow
+def test_the_checks_accept_every_recipe(tmp_path):
+    """Every recipe passes both checks without a note, and `steps` gives the numbers of its run."""
+    count = 0
+    for count, scenario in enumerate(recipes.scenarios(tmp_path), 1):
+        recipes.compare(scenario, count, tmp_path)
+    assert count > 20
