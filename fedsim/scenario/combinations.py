@@ -222,7 +222,10 @@ def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, h
             "durations in seconds"
         )
     if cluster.deadline and not (isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts):
-        raise InputError(f"cluster.deadline: {kind} has no server that waits for its clients. Remove the deadline")
+        raise InputError(
+            f"cluster.deadline: {kind} does not select its clients, so it cannot continue without late ones. Remove the"
+            " deadline. A custom method with a server supports it by defining `cohort`"
+        )
     if cluster.deadline and not has_gradient:
         raise InputError(
             "cluster.deadline: black boxes do not support deadlines, because late evaluations cannot be left out. "

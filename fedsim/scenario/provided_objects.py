@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.columns import declare_scores
-from fedsim.components.factory import build, described_in, with_keys
+from fedsim.components.factory import as_data, build, described_in, with_keys
 from fedsim.errors import InputError
 from fedsim.scenario.fingerprint import fingerprint
 
@@ -143,8 +143,18 @@ def plain_section(value: Any) -> Any:
     return {"kind": kind, **keys} if kind else keys
 
 
-def _values(section: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value.value if isinstance(value, Provided) else value for key, value in section.items()}
+def with_names(sections: Mapping[str, Any]) -> dict[str, Any]:
+    """Return sections as plain data, with names in place of the functions and custom objects inside of them."""
+    return as_data(_values(sections), lambda value: fingerprint(value)[:16])
+
+
+def _values(section: Any) -> Any:
+    """Return a section in which the Python objects stand for themselves, at any depth."""
+    if isinstance(section, Provided):
+        return section.value
+    if isinstance(section, Mapping):
+        return {key: _values(value) for key, value in section.items()}
+    return [_values(value) for value in section] if isinstance(section, list) else section
 
 
 def provided(name: str, given: Any) -> Provided | None:

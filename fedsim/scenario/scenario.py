@@ -98,6 +98,11 @@ class Scenario:
         """The sections that were given as objects."""
         return self.provided.names
 
+    @property
+    def needs_script(self) -> bool:
+        """Whether the run has Python objects, so that other processes cannot read it from its folder."""
+        return bool(self.objects or self.score_functions) or registry.OF_SCRIPT in repr(self.sections)
+
     def content(self) -> dict[str, Any]:
         """Return the scenario as one dictionary with the content of `scenario.yaml`."""
         return copy.deepcopy(self._content())

@@ -306,9 +306,7 @@ def test_values_in_place_of_sections_are_refused_with_the_section():
         fedsim.run(given, topology="ring:8")
     for words in ("schedule: {horizon: 20}", "batch: {size: 5}"):
         assert words in str(refused.value)
-    with pytest.raises(
-        InputError, match=r"got the class Averaging. Replace the section by an object(.*\n)+.*topology: \{kind: ring\}"
-    ):
+    with pytest.raises(InputError, match=r"Averaging\w* does not define round(.*\n)+.*topology: \{kind: ring\}"):
         fedsim.run(given | {"schedule": {"horizon": 5}}, topology="ring:8", algorithm={"kind": Averaging})
 
 
