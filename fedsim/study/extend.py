@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.errors import InputError
 from fedsim.results.corrections import corrections_of
 from fedsim.results.folder import CHECKPOINT, RUN, SCENARIO, RunFolder, from_json, to_json
-from fedsim.results.models import trust
+from fedsim.results.models import rename, trust
 from fedsim.results.result import Result
 from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import parameters_of
@@ -110,6 +110,7 @@ def extend(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
     on_root(lambda: _copy(scenario, folder, copy))
     run_one(scenario, copy, progress=progress, again=True)
     on_root(lambda: _swap(folder, copy))
+    rename(copy, folder)
     trust(folder)
 
 

@@ -11,6 +11,8 @@ from torch import nn
 
 import fedsim
 from fedsim.components.factory import build
+from fedsim.data.flower_partition import FlowerPartition
+from fedsim.data.in_memory import as_data, as_records
 from fedsim.data.source import LoadContext
 
 datasets.disable_progress_bars()
@@ -128,3 +130,48 @@ def test_partitioners_of_flower_give_their_own_partitions():
         partitioner.dataset = images()
         expected = [{one["image"].tobytes() for one in partitioner.load_partition(node)} for node in range(3)]
         assert pixels_of(problem) == expected
+
+
+def named(names, labels, **columns):
+    """Return records whose inputs are their numbers, with classes that have names."""
+    data = datasets.Dataset.from_dict(columns or {"x": [[float(k)] for k in range(len(labels))]})
+    return data.add_column("label", labels, feature=datasets.ClassLabel(names=names))
+
+
+@pytest.mark.parametrize("columns", [{}, {"a": [0.0, 1.0, 2.0], "b": [1.0, 0.0, 2.0]}], ids=["records", "table"])
+def test_classes_are_matched_by_name_and_minus_one_is_no_label(columns):
+    """The test split numbers its classes differently. A split without labels is left out, with a note."""
+    train, test = named(["cat", "dog", "fox"], [2, 0, 1], **columns), named(["fox", "dog"], [0, -1, 1], **columns)
+    data = as_data(train, test.with_format("numpy"), validation=named(["cat"], [-1] * 3, **columns))
+    assert [data.classes[label] for label in data.held_out.labels] == ["fox", "dog"]
+    assert (data.held_out.features[:, 0].tolist(), data.validation) == ([0, 2], None)
+    assert "4 records have no label" in data.notes[0]
+    with pytest.raises(fedsim.InputError, match="number their classes differently"):
+        as_records(train, test)
+
+
+def test_clients_with_other_numberings_keep_their_transform():
+    """The input is the key that the transform adds, and not the stored one."""
+    double = lambda batch: {**batch, "pixel_values": 2 * np.array(batch["x"])}
+    clients = [named(names, [0, 1]).with_transform(double) for names in (["a", "b"], ["b", "a"])]
+    problem = fedsim.Network(nn.Sequential(nn.Linear(1, 2)), clients=clients).problem(2, 0, Path())
+    assert (problem.data.features[:, 0].tolist(), problem.data.labels.tolist()) == ([0, 2, 0, 2], [0, 1, 1, 0])
+    assert problem.facts()["classes"] == ["a", "b"]
+
+
+def test_formats_and_types_keep_their_meaning():
+    """A format hides columns, arrays of bytes are images, and a stream is rejected."""
+    table = named(["a", "b"], [0, 1], u=[1.0, 2.0], v=[3.0, 4.0], secret=[0.0, 1.0])
+    assert as_data(table.with_format("torch", columns=["u", "v", "label"])).features.tolist() == [[1, 3], [2, 4]]
+    features = datasets.Features({"image": datasets.Array2D((3, 3), "uint8"), "label": datasets.Value("int64")})
+    arrays = datasets.Dataset.from_dict({"image": PIXELS, "label": LABELS}, features)
+    np.testing.assert_allclose(as_data(arrays).features, PIXELS / 255, rtol=1e-6)
+    with pytest.raises(fedsim.InputError, match="a Dataset with a length"):
+        as_data(arrays.to_iterable_dataset())
+
+
+def test_a_partitioner_that_cuts_sorted_records_gets_a_note():
+    """Flower shuffles the records before it calls `IidPartitioner`."""
+    partition, parts = FlowerPartition(), np.split(np.arange(24), 3)
+    assert "Shuffle them first" in partition.described(as_data((PIXELS, np.sort(LABELS))), parts).notes[0]
+    assert not partition.described(as_data((PIXELS, LABELS)), parts).notes

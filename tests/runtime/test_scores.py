@@ -188,3 +188,70 @@ def test_a_metric_of_a_custom_problem_has_one_direction(tmp_path, name):
     tuned = fedsim.sweep(common | axes, select={"metric": name, "seeds": 1}, folder=tmp_path / "tuned")
     assert tuned.facts["select"]["choices"][0]["cell"] == {"algorithm.eta": 0.5}
     assert "eta=0.5 is best" in conclusion(tuned.tuning, name, "round")
+
+
+def test_undefined_scores_are_left_out_and_counted(tmp_path):
+    """One client has no labels, so it has no test score and no validation score. A note counts it."""
+    clients = [client(i) for i in range(4)]
+    for split in ("test", "validation"):
+        clients[3][split] = clients[3][split][0], torch.full((13,), -100)
+    names = [f"own_{use}_{score}" for use in ("test", "validation") for score in ("loss", "accuracy", "accuracy.worst")]
+    result = run(tmp_path, fedsim.Network(nn.Linear(4, 3).double(), clients=clients), names)
+    expected = []
+    for split in ("test", "validation"):
+        pairs = [(result.model()(one[split][0]).detach(), one[split][1]) for one in clients[:3]]
+        right = [(out.argmax(1) == y).double().mean().item() for out, y in pairs]
+        expected += [np.mean([nn.functional.cross_entropy(*pair) for pair in pairs]), np.mean(right), min(right)]
+    assert result.metrics[names].iloc[-1].tolist() == pytest.approx(expected)
+    assert "own_test_accuracy is undefined for 1 of 4 clients" in str(result.facts["notes"])
+
+
+def test_a_constant_target_has_no_r2(tmp_path):
+    """Such a client does not pull the mean down."""
+    clients = [client(i, lambda x, i=i: x[:, 0] * (i > 0)) for i in range(4)]
+    result = run(tmp_path, fedsim.Network(nn.Linear(4, 1).double(), clients=clients), ["own_test_r2"])
+    own = [metrics.r2_score(one["test"][1], result.model()(one["test"][0]).detach()) for one in clients[1:]]
+    assert result.last("own_test_r2") == pytest.approx(np.mean(own))
+
+
+def test_a_client_whose_outputs_are_nan_is_the_worst(tmp_path):
+    """Its largest output would be that of class 0, which is the right one."""
+
+    class Fragile(nn.Linear):
+        def forward(self, x):
+            return super().forward(x) + (9 - x[:, :1]).log()
+
+    clients = [client(i) for i in range(4)]
+    clients[2]["test"] = clients[2]["test"][0] + 20, torch.zeros(12, dtype=torch.int64)
+    names = ["own_test_accuracy.2", "own_test_accuracy.worst", "own_test_f1.worst", "own_test_auc.worst"]
+    result = run(tmp_path, fedsim.Network(Fragile(4, 3).double(), clients=clients), names)
+    assert result.metrics[names].iloc[-1].tolist() == [0, 0, 0, 0]
+
+
+def test_a_score_has_its_declared_direction(tmp_path):
+    """The worst client and the best model follow it, also in a loaded result. A guess from the name gets a note."""
+    problem = fedsim.Network(nn.Linear(4, 3).double(), clients=[client(i) for i in range(4)])
+    margin = lambda outputs, labels: -nn.functional.cross_entropy(outputs, labels)
+    names, keep = ["own_test_margin.worst", "test_margin"], {"best": "test_margin"}
+    scores = {"margin": {"function": margin, "best": "highest"}}
+    declared = run(tmp_path / "declared", problem, record={"metrics": names, "scores": scores}, keep=keep)
+    assert declared.last("own_test_margin.worst") == declared.clients["own_test_margin"].min()
+    assert torch.equal(declared.model("best").weight, declared.model().weight)
+    assert "margin" not in str(declared.facts["notes"])
+    guessed = run(tmp_path / "guessed", problem, record={"metrics": names, "scores": {"margin": margin}}, keep=keep)
+    assert "by its name, the lowest value counts as best" in str(guessed.facts["notes"])
+    assert fedsim.load(declared.folder).facts["scores"] == {"margin": "highest"}
+    assert column_of("test_margin").higher_is_better
+
+
+def test_unseen_clients_do_not_affect_the_scaling(tmp_path):
+    """Their records differ between two runs, and the trained model does not."""
+    rng, models = np.random.default_rng(0), []
+    features, labels = rng.normal(size=(30, 2)), rng.normal(size=30)
+    for shift in (0, 50):
+        moved = shift * (np.arange(30) >= 20)
+        data = features + moved[:, None], labels + moved, {"normalise": "columns", "target": "max"}
+        partition = {"kind": "listed", "records": np.arange(30).reshape(3, 10).tolist(), "held_out": 0.2, "unseen": 1}
+        problem = {"kind": "ridge", "l2": 0.1, "data": data, "partition": partition}
+        models.append(run(tmp_path / str(shift), problem, n=3).model())
+    np.testing.assert_array_equal(*models)

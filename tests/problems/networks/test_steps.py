@@ -1,0 +1,283 @@
+"""A custom step defines how a model trains, with every kind of record and of method."""
+
+import copy
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.nn.utils.rnn import pad_sequence
+
+import fedsim
+from fedsim.cli.presenting import export
+from fedsim.problems.networks import loop
+from fedsim.problems.networks.single_records import MappedRecords
+
+DRAWS = torch.Generator().manual_seed(0)
+X = torch.randn(48, 4, generator=DRAWS, dtype=torch.float64)
+Y = X[:, :3].argmax(1)
+SGD = {"kind": "sgd", "step": 0.3}
+FEDAVG = {"kind": "fedavg", "local_steps": 1, "optimiser": SGD}
+LOCAL = {"local_steps": 2, "optimiser": SGD, "batch": {"size": 4}}
+
+
+def mlp(outputs=3):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, outputs)).double()
+
+
+def step(model, batch):
+    scores = model(batch[0])
+    return {"loss": F.cross_entropy(scores, batch[1]), "outputs": scores, "labels": batch[1]}
+
+
+def run(folder, problem, algorithm=FEDAVG, n=2, rounds=3, **sections):
+    sections = {"topology": {"kind": "server", "n": n}, "schedule": {"horizon": rounds}, **sections}
+    return fedsim.run(problem=problem, algorithm=algorithm, folder=folder, **sections)
+
+
+def trained(model, loss_of, steps=3):
+    """Return a copy after steps of plain torch. FedAvg gives this model if all clients have the same records."""
+    model = copy.deepcopy(model)
+    optimiser = torch.optim.SGD(model.parameters(), SGD["step"])
+    for _ in range(steps):
+        optimiser.zero_grad()
+        loss_of(model).backward()
+        optimiser.step()
+    return model
+
+
+def assert_same(model, other):
+    torch.testing.assert_close(model.state_dict(), other.state_dict(), rtol=0, atol=1e-12)
+
+
+def test_records_of_different_lengths_need_only_collate(tmp_path):
+    """With `count`, loss and accuracy are means over all tokens, although the batches have different lengths."""
+    texts = [torch.randint(5, (2 + k // 100 + k % 3,), generator=DRAWS) for k in range(300)]
+    model = nn.Embedding(5, 5).double()
+
+    def pad(records):
+        return pad_sequence(records, True), pad_sequence([(one + 1) % 5 for one in records], True, -100)
+
+    def tagging(model, batch):
+        scores = model(batch[0]).transpose(1, 2)
+        loss = F.cross_entropy(scores, batch[1])
+        return {"loss": loss, "outputs": scores, "labels": batch[1], "count": (batch[1] >= 0).sum()}
+
+    problem = fedsim.Network(model, clients=[texts] * 2, test=texts, step=tagging, collate=pad, task="classes")
+    result = run(tmp_path, problem, record={"every": 3, "metrics": ["test_loss", "test_accuracy", "test_auc"]})
+    right = trained(model, lambda m: tagging(m, pad(texts))["loss"])
+    assert_same(result.model(), right)
+    tokens, last = torch.cat(texts), result.metrics.iloc[-1]
+    assert last["test_loss"] == pytest.approx(F.cross_entropy(right(tokens), (tokens + 1) % 5).item(), abs=1e-12)
+    assert last["test_accuracy"] == (right(tokens).argmax(1) == (tokens + 1) % 5).double().mean()
+
+
+@pytest.mark.parametrize(
+    ("task", "labels", "loss", "metric", "score"),
+    [
+        ("binary", (Y > 0).double(), F.binary_cross_entropy_with_logits, "accuracy", lambda o, y: (o > 0) == y),
+        ("numbers", X[:, 0].sign(), F.soft_margin_loss, "mae", lambda o, y: (o - y).abs()),
+    ],
+)
+def test_the_task_says_what_outputs_mean(task, labels, loss, metric, score, tmp_path):
+    """Logits have an accuracy, and numbers an error, also for labels of -1 and +1."""
+
+    def single(model, batch):
+        outputs = model(batch[0])
+        return {"loss": loss(outputs[:, 0], batch[1]), "outputs": outputs, "labels": batch[1]}
+
+    problem = fedsim.Network(mlp(1), (X, labels), test=(X, labels), step=single, task=task)
+    result = run(tmp_path, problem, record={"metrics": [f"test_{metric}"]})
+    assert result.last(f"test_{metric}") == pytest.approx(score(result.model()(X)[:, 0], labels).double().mean().item())
+
+
+def test_a_step_needs_no_labels_and_may_need_large_batches(tmp_path):
+    """Records are single tensors, the loss needs ten of them, and the run records only losses."""
+
+    def hardest(model, batch):
+        return (model(batch) - batch).square().sum(1).topk(10)[0].mean()
+
+    result = run(tmp_path, fedsim.Network(mlp(4), clients=[X, X], test=X, step=hardest))
+    assert_same(result.model(), trained(mlp(4), lambda m: hardest(m, X)))
+    assert not [name for name in result.metrics if "accuracy" in name]
+
+
+@pytest.mark.parametrize(
+    ("records", "label"),
+    [
+        ((X, Y), None),
+        ([{"x": x, "label": y} for x, y in zip(X, Y.tolist(), strict=True)], None),
+        ([SimpleNamespace(x=x, kind=y[None]) for x, y in zip(X, Y, strict=True)], "kind"),
+        (list(X), lambda record: record[:3].argmax()),
+    ],
+    ids=["arrays", "dictionaries", "graphs", "function"],
+)
+def test_partitions_by_label_equal_those_of_the_short_form(records, label):
+    """The label is the second item, a key, an attribute, or a function of the record."""
+    partition = {"kind": "dirichlet", "alpha": 0.5, "held_out": 0.2, "min_size": 3}
+    options = {"step": lambda m, size: m(X[:size]).sum(), "collate": len, "label": label, "partition": partition}
+    expected = fedsim.Network(mlp(), (X, Y), partition=partition).problem(3, 0, Path())
+    assert (
+        fedsim.Network(mlp(), records, **options).problem(3, 0, Path()).facts()["partition"]
+        == (expected.facts()["partition"])
+    )
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        {"kind": "moon", **LOCAL},
+        {"kind": "fedproto", **LOCAL},
+        {"kind": "scaffold", **LOCAL},
+        {"kind": "dp_sgd", "eta": 0.1, "clip_grad": 0.5},
+        {"kind": "fedzo", **LOCAL},
+    ],
+    ids=lambda algorithm: algorithm["kind"],
+)
+def test_methods_give_the_same_numbers_with_a_step(algorithm, tmp_path):
+    """Custom local losses, gradients of single records and function values use the step."""
+    sections = {"privacy": {"epsilon": 8, "delta": 1e-3}} if algorithm["kind"] == "dp_sgd" else {}
+    forms = {"short": {}, "step": {"step": step, "task": "classes"}}
+    results = [
+        run(tmp_path / name, fedsim.Network(mlp(), (X, Y), test=(X, Y), **options), algorithm, rounds=2, **sections)
+        for name, options in forms.items()
+    ]
+    torch.testing.assert_close(*(result.model(1).state_dict() for result in results), rtol=0, atol=1e-9)
+    torch.testing.assert_close(*(result.last("test_accuracy") for result in results))
+
+
+def test_no_record_influences_the_gradient_of_another():
+    """A model that remembers its last batch forgets it between records, with `vmap` and where this fails."""
+
+    class Remembers(nn.Linear):
+        last = 0.0
+
+        def forward(self, x):
+            outputs, self.last = super().forward(x + self.last), x.detach().mean(0)
+            return outputs
+
+    model = Remembers(4, 3).double()
+    expected = []
+    for x, y in zip(X[:5], Y[:5], strict=True):
+        loss = F.cross_entropy(F.linear(x, model.weight, model.bias), y)
+        expected.append(torch.cat([g.flatten() for g in torch.autograd.grad(loss, list(model.parameters()))]))
+    looking = lambda m, batch: step(m, batch)["loss"] * (1.0 if batch[0].sum() < 1e9 else 2.0)
+    for function in (step, looking):
+        problem = fedsim.Network(model, clients=[(X, Y)], step=function).problem(1, 0, Path())
+        gradients = problem.per_record()
+        assert isinstance(gradients, MappedRecords) == (function is step)
+        torch.testing.assert_close(gradients.at(0, np.arange(5), problem.initial).gradients, torch.stack(expected))
+
+
+def test_the_plain_loop_has_the_hessian_and_the_batches_of_the_shortcuts(tmp_path):
+    """A full gradient does not shift the minibatches, although the plain loop seeds it."""
+    problems = [fedsim.Network(mlp(), (X, Y), shortcuts=shortcuts) for shortcuts in (True, False)]
+    fast, plain = (one.problem(2, 0, Path()) for one in problems)
+    assert "shortcuts is false" in plain.facts()["rows"]
+    x, nodes = fast.start(np.arange(2)), np.arange(2)
+    torch.testing.assert_close(plain.hessian_product(x, x.sin(), nodes), fast.hessian_product(x, x.sin(), nodes))
+    algorithm = {"kind": "scaffold", "option": 1, **LOCAL}
+    assert_same(*(run(tmp_path / str(k), one, algorithm).model() for k, one in enumerate(problems)))
+
+
+def test_a_batch_beyond_the_memory_is_divided_with_a_note(tmp_path, monkeypatch):
+    """Its parts add up to the gradient of the whole batch."""
+    monkeypatch.setattr(loop, "memory", lambda: 4000)
+    sizes = []
+    counting = lambda model, batch: (sizes.append(len(batch[0])), step(model, batch))[1]
+    result = run(tmp_path, fedsim.Network(mlp(), clients=[(X, Y)] * 2, step=counting))
+    assert max(sizes) < 24
+    assert "exceeds the memory, and is divided" in str(result.facts["notes"])
+    assert_same(result.model(), trained(mlp(), lambda m: step(m, (X, Y))["loss"]))
+
+
+CODE = """
+import torch
+from dataclasses import dataclass
+from fedsim.data.in_memory import as_records
+from fedsim.data.source import Source
+
+WORDS = [{"letters": torch.arange(1 + k % 4) * k % 5, "label": ["dog", "cat"][k % 2]} for k in range(20)]
+
+@dataclass(frozen=True, kw_only=True)
+class Words(Source):
+    def read(self, around):
+        return as_records(WORDS)
+
+def bag():
+    torch.manual_seed(0)
+    return torch.nn.Embedding(5, 2).double()
+
+def collate(records):
+    return [one["letters"] for one in records], torch.tensor([one["label"] == "dog" for one in records]).long()
+
+def step(model, batch):
+    scores = torch.stack([model(letters).mean(0) for letters in batch[0]])
+    return {"loss": torch.nn.functional.cross_entropy(scores, batch[1]), "outputs": scores, "labels": batch[1]}
+"""
+
+
+def test_a_scenario_names_step_collate_and_task(tmp_path):
+    """Its source returns the records as they are. They can be held out, and partitioned by label."""
+    (tmp_path / "own.py").write_text(CODE)
+    own = {}
+    exec(CODE, own)
+    names = {"model": "bag", "step": "step", "collate": "collate"}
+    problem = {"kind": "module", "task": "classes", **{key: f"own.py:{name}" for key, name in names.items()}}
+    problem |= {"data": {"kind": "own.py:Words", "held_out": 0.2}, "partition": {"kind": "sorted"}}
+    scenario = {"topology": {"kind": "server", "n": 2}, "problem": problem, "algorithm": FEDAVG}
+    (tmp_path / "own.yaml").write_text(json.dumps({**scenario, "schedule": {"horizon": 3}}))
+    result = fedsim.run(tmp_path / "own.yaml", folder=tmp_path / "run")
+    kept = [own["WORDS"][k] for k in np.random.RandomState(0).permutation(20)[4:]]
+    assert_same(result.model(), trained(own["bag"](), lambda m: own["step"](m, own["collate"](kept))["loss"]))
+    assert result.facts["problem"]["partition"]["counts"][0][3] == 0
+    assert "test_accuracy" in result.metrics
+
+
+def test_a_model_is_exported_by_the_name_of_its_client_with_its_classes(tmp_path):
+    """The names are in the order of the outputs."""
+    names = np.array(["owl", "cat", "dog"])[Y]
+    clients = {"zoe": (X[:24], names[:24]), "ann": (X[24:], names[24:])}
+    result = run(tmp_path / "run", fedsim.Network(mlp(), clients=clients, local=["2"]), rounds=20)
+    assert_same(result.model("ann"), result.model(1))
+    export(result.folder, tmp_path / "zoe.pt", "zoe")
+    model = mlp()
+    model.load_state_dict(torch.load(tmp_path / "zoe.pt"))
+    assert_same(model, result.model(0))
+    classes = json.loads((tmp_path / "zoe.pt.classes.json").read_text())
+    assert classes == result.classes
+    assert (np.array(classes)[model(X[:24]).argmax(1)] == names[:24]).mean() > 0.8
+    with pytest.raises(fedsim.InputError, match="no client is called 'zoo'"):
+        result.model("zoo")
+
+
+RAGGED = [(torch.zeros(1 + k), 0) for k in range(8)]
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"task": "classes"}, "Network.task: it needs step"),
+        ({"step": step, "loss": "mse_loss"}, "Network.loss: step replaces it"),
+        ({"step": step, "task": "class"}, "Network.task: "),
+        ({"step": lambda m, b: m(b[0])}, r"its loss has the shape \[4, 3\]"),
+        ({"step": lambda m, b: m(b[0]).sum().item()}, "its loss is float"),
+        ({"step": lambda m, b: m(b[0]).sum().detach()}, "its loss has no gradient"),
+        ({"step": lambda m, b: {**step(m, b), "logits": 1}}, "it returned the key 'logits'"),
+        ({"step": lambda m, b: step(m, b)["loss"], "task": "classes"}, "classes needs two tensors"),
+        ({"step": step, "task": "binary"}, "Return one output for each label"),
+        ({"step": lambda m, b: m(b["x"])}, r"fails with TypeError: .*test_steps.py, line"),
+        ({"step": step, "train": RAGGED}, "Give records of different sizes or kinds a collate function"),
+        ({"step": step, "train": list(X), "partition": "sorted"}, "'sorted' needs one label for each record"),
+        ({"train": RAGGED}, "or use step and collate"),
+    ],
+)
+def test_errors_of_a_step_say_what_to_do(options, words):
+    """They are found before the run starts."""
+    with pytest.raises(fedsim.InputError, match=words):
+        fedsim.Network(mlp(), **{"train": (X, Y), **options}).problem(2, 0, Path())
