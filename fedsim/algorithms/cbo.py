@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 import torch
 
@@ -31,6 +32,9 @@ class CBO(SyncAlgorithm):
 
     Particles at a common point would never move. If all nodes start from one, fedsim therefore scatters them: uniformly
     over the box of the problem, or, without a box, by standard normal numbers.
+
+    The output of the method is c. Metrics such as `loss`, and the saved mean model, refer to c of all particles.
+    An observation evaluates every particle for this, which is not counted as cost.
 
     Attributes:
         alpha: how strongly the consensus point c prefers particles with small values.
@@ -63,10 +67,21 @@ class CBO(SyncAlgorithm):
     graph: bool = False
     _scatters: bool = field(default=False, init=False, repr=False)
     _box: tuple[float, float] | None = field(default=None, init=False, repr=False)
+    _problem: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
         setting.require(self.called, *(("edges", "row") if self.graph else ()))
-        return super().resolve(setting).derived(_scatters=setting.common_start, _box=setting.problem.box)
+        problem = setting.problem
+        return super().resolve(setting).derived(_scatters=setting.common_start, _box=problem.box, _problem=problem)
+
+    def models(self) -> Mapping[str, Any]:
+        """Return the consensus point in place of the plain mean, which exploring particles would dominate."""
+        return {"server": self._output}
+
+    async def _output(self, s: State, f: Oracle) -> torch.Tensor:
+        values = self._problem.values(s.x[:, None].cpu(), f.nodes).to(s.x)
+        centre = await Collect(torch.cat([s.x, values], dim=1), self.consensus)
+        return centre.expand_as(s.x)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
         if not self._scatters:

@@ -23,7 +23,8 @@ from fedsim.results.recorder import Recorder, metrics_hash, read_metrics
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
-FAR = 1e6
+# Factors by which the last value of a finished run is far above its first one. A start may be near the optimum.
+FAR = {"distance": 1e6, "loss": 10}
 PATIENCE = 1.0  # seconds to wait for a process that only checks the lock of a folder
 
 
@@ -49,6 +50,9 @@ class Journal:
         self._recorder: Recorder | None = None
         self._parameters: dict[str, Any] = {}
         # Default checkpoints are removed at the end, since a sweep may have thousands of runs.
+        data = (scenario.problem or {}).get("data")
+        is_raw = isinstance(data, Mapping) and data.get("normalise") in (None, "none")
+        self._scaling = ". If the features have different scales, set problem.data.normalise" if is_raw else ""
         self._drops_checkpoints = scenario.checkpoint is None
         self._held = _held(root)
         if not again:  # The folder can now be read and resumed, even if the process is killed.
@@ -115,10 +119,10 @@ class Journal:
         assert self._recorder is not None
         first = self._recorder.first
         last = self._recorder.last
-        for name in ("distance", "loss"):
+        for name, factor in FAR.items():
             begin, end = first.get(name), last.get(name)
-            if begin is not None and end is not None and end > FAR * abs(begin) > 0 and math.isfinite(end):
-                return [f"{name} grew from {begin:.3g} to {end:.3g}: the run diverges"]
+            if begin is not None and end is not None and end > factor * abs(begin) > 0 and math.isfinite(end):
+                return [f"{name} grew from {begin:.3g} to {end:.3g}: the run diverges{self._scaling}"]
         return []
 
     def note(self, facts: dict[str, Any]) -> None:

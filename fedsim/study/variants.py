@@ -113,11 +113,20 @@ def notes(p: Prepared) -> list[str]:
         *_numbers_of_named_nodes(p),
         *p.algorithm.notes(p.setting),
         *_same_phase(p),
+        *_fixed_graphs_only(p),
         *_exactly_scaled(p),
         *([CLIENT_TIME] if p.platform is not None and isinstance(p.algorithm, OwnClient) else []),
         *([f"no guarantee: {'; '.join(bound.broken)}"] if bound is not None and bound.void else []),
         *([broken] if broken else []),
     ]
+
+
+def _fixed_graphs_only(p: Prepared) -> list[str]:
+    """Return a warning if a method that is made for a fixed graph has a time-varying mixing matrix."""
+    traits = p.algorithm.traits
+    if traits is None or traits.changing or not p.setting.mixing_changes:
+        return []
+    return [f"{p.algorithm.called} is made for a fixed mixing matrix, and may not converge with this time-varying one"]
 
 
 def _exactly_scaled(p: Prepared) -> list[str]:

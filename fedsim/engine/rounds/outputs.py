@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -54,7 +55,10 @@ class Outputs:
         algorithm = self._run.algorithm
         problem = self._run.problem
         if named := algorithm.models():
-            return self._computed(blocks, algorithm.local_model if name is None else named[name])
+            model = algorithm.local_model if name is None else named[name]
+            if iscoroutinefunction(model):
+                return self._features.complete(torch.cat(self._requested(blocks, model)).cpu())
+            return self._computed(blocks, model)
         x = self._parameters(blocks)
         if problem.buffers and x.shape[1] == problem.dim + problem.buffers:
             return x
@@ -90,17 +94,23 @@ class Outputs:
             parts.append((f.whole(x) if x.shape[1] == problem.dim else x.expand(len(own), -1)).cpu())
         return torch.cat(parts)
 
+    def _requested(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
+        """Return the models of each block from a coroutine. Its requests do not belong to the run."""
+        run = self._run
+        counts = run.counts.as_dict()
+        pairs = zip(self._views(blocks), self._oracles, strict=True)
+        models = drive([model(s, f) for s, f in pairs], run.network)
+        if counts != vars(run.counts):
+            run.counts.restore(counts)
+        self._features.call("discard_steps")
+        return models
+
     def _parameters(self, blocks: Sequence[Any]) -> torch.Tensor:
         algorithm = self._run.algorithm
         run = self._run
         pairs = zip(self._views(blocks), self._oracles, strict=True)
         if type(algorithm).final_model is not SyncAlgorithm.final_model:
-            # Computing these models needs requests, which do not belong to the run.
-            counts = run.counts.as_dict()
-            models = drive([algorithm.final_model(s, f) for s, f in pairs], run.network)
-            if counts != vars(run.counts):
-                run.counts.restore(counts)
-            self._features.call("discard_steps")
+            models = self._requested(blocks, algorithm.final_model)
         else:
             models = [x.detach() if (x := algorithm.local_model(s, f)).requires_grad else x for s, f in pairs]
             if algorithm.plays_in_cohorts and states.is_shared(models[0], blocks[0]):
