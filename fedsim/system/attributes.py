@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import dis
 import random
+import sys
 from collections import deque
+from collections.abc import Iterator
 from copy import deepcopy
-from itertools import chain
+from itertools import chain, starmap
 from operator import is_
-from types import FunctionType, MethodType
-from typing import Any
+from types import FunctionType, MemberDescriptorType, MethodType
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -27,10 +30,16 @@ _DERIVED = "_flat_weights", "_flat_weight_refs"
 _UNWATCHED = frozenset((*vars(torch.nn.Module()), *_DERIVED)) - {*HOOKS, "_non_persistent_buffers_set"}
 
 
+class _Fields(NamedTuple):
+    """Attributes that are in no dictionary, as pairs of an object and a name."""
+
+    pairs: list[tuple[Any, str]]
+
+
 class Attributes:
     """Watches everything that some objects reach through attributes and containers, and can undo its changes.
 
-    The values of parameters and buffers are not watched, only which tensors they are.
+    The values in the parameters and buffers of the root `model` are not watched, only which tensors they are.
 
     Args:
         roots: the objects by name.
@@ -47,18 +56,18 @@ class Attributes:
         self._tables: dict[str, dict[Any, Any]] = {}  # attributes by name
         self._containers: dict[str, Any] = {}
         self._values: dict[str, Any] = {}  # arrays and generators
-        for name, root in roots.items():
-            if isinstance(root, torch.nn.Module):
-                for path, tensor in chain(root.named_parameters(name), root.named_buffers(name)):
-                    self._is_new(tensor, path)
+        if isinstance(model := roots.get("model"), torch.nn.Module):
+            for path, tensor in chain(model.named_parameters("model"), model.named_buffers("model")):
+                self._is_new(tensor, path)
+            self._values["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
         for name, root in roots.items():
             self._find(root, name)
         self._holders = self._tables | self._containers | self._values
         self._initial = {path: _content(holder) for path, holder in self._holders.items()}
         self._sized = [*self._tables.values(), *self._containers.values()]
         self._lengths = list(map(len, self._sized))
-        short = [holder for holder in self._sized if 0 < len(holder) <= LONGEST]
-        self._views = [holder.values() if isinstance(holder, dict) else holder for holder in short]
+        filled = filter(len, self._sized)
+        self._views = [holder.values() if isinstance(holder, dict) else holder for holder in filled]
         self._items = list(chain.from_iterable(self._views))
 
     def _is_new(self, value: Any, path: str) -> bool:
@@ -83,6 +92,10 @@ class Attributes:
             if len(value) <= LONGEST and not isinstance(value, set):
                 for place, part in enumerate(value.values() if isinstance(value, dict) else value):
                     self._find(part, f"{path}[{place}]")
+        elif names := _slots_of(value):
+            self._values[path] = _Fields([(value, name) for name in names])
+            for name in names:
+                self._find(getattr(value, name, None), f"{path}.{name}")
         elif has_attributes(value):
             self._tables[path] = vars(value)
             for name, part in vars(value).items():
@@ -92,7 +105,7 @@ class Attributes:
         self._tables[path] = vars(module)
         # TorchScript keeps these tables outside of Python.
         self._tables |= {f"{path}.{name}": t for name in _TABLES if isinstance(t := getattr(module, name), dict)}
-        for name, part in (*module._modules.items(), *vars(module).items()):
+        for name, part in (*module._modules.items(), *module._buffers.items(), *vars(module).items()):
             if name not in _UNWATCHED:
                 self._find(part, f"{path}.{name}")
 
@@ -151,12 +164,34 @@ class Attributes:
         return copies
 
 
+def shared_variables(attributes: Attributes, function: Any) -> list[str]:
+    """Return the names of state that has no copies: iterators, and outer variables that the user's code assigns."""
+    names = [path for path, value in attributes.objects.items() if isinstance(value, Iterator)]
+    kinds = {type(value) for value in attributes.objects.values() if callable(value)}
+    methods = [vars(kind).get(name) for kind in kinds for name in ("forward", "__call__")]
+    for one in (getattr(function, "__func__", function), *attributes.objects.values(), *methods):
+        if isinstance(one, FunctionType) and "site-packages" not in one.__code__.co_filename:
+            for step in dis.get_instructions(one):
+                is_outer = step.opname == "STORE_DEREF" and step.argval in one.__code__.co_freevars
+                names += [step.argval] if is_outer or step.opname == "STORE_GLOBAL" else []
+    return list(dict.fromkeys(names))
+
+
 def name_of(key: tuple[str, str]) -> str:
     """Return the name of an entry of a state, as a user would write it."""
     path, name = key
     for table in _TABLES:
         path = path.removesuffix(f".{table}")
     return f"{path}.{name}" if name else path
+
+
+def _slots_of(value: Any) -> list[str]:
+    """Return the attributes of an object of the user that has `__slots__`."""
+    kinds = [kind for kind in type(value).__mro__ if kind.__module__.partition(".")[0] not in sys.stdlib_module_names]
+    members = (name for kind in kinds for name, one in vars(kind).items() if isinstance(one, MemberDescriptorType))
+    if hasattr(value, "__dict__") or not any("__slots__" in vars(kind) for kind in kinds):
+        return []
+    return [name for name in members if hasattr(value, name)]
 
 
 def _is_writable(array: Any) -> bool:
@@ -167,6 +202,8 @@ def _is_writable(array: Any) -> bool:
 
 
 def _content(holder: Any) -> Any:
+    if isinstance(holder, _Fields):
+        return list(starmap(getattr, holder.pairs))
     if isinstance(holder, torch.Tensor):
         return on_write(holder)
     if isinstance(holder, np.ndarray):
@@ -181,6 +218,8 @@ def _content(holder: Any) -> Any:
 
 
 def _has_content(holder: Any, content: Any) -> bool:
+    if isinstance(holder, _Fields):
+        return all(map(is_, starmap(getattr, holder.pairs), content))
     if isinstance(holder, torch.Tensor):
         is_same = is_unwritten(holder) and holder.shape == content.shape
         return is_same or torch.equal(holder, content)
@@ -204,7 +243,11 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 
 def _write(holder: Any, content: Any) -> None:
-    if isinstance(holder, torch.Tensor):
+    if isinstance(holder, _Fields):
+        for (owner, name), value in zip(holder.pairs, content, strict=True):
+            if getattr(owner, name) is not value:
+                setattr(owner, name, value)
+    elif isinstance(holder, torch.Tensor):
         if holder.shape == content.shape:
             holder.copy_(content)
         else:

@@ -25,3 +25,6 @@ class NodeAttributes(Feature):
 
     def undo_round(self) -> None:
         self._states.undo()
+
+    def discard_steps(self) -> None:
+        self._states.undo()

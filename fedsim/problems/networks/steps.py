@@ -109,8 +109,16 @@ class CustomStep(Step):
         self._differentiable = differentiable(model)
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
-        with self._precision(), self._differentiable():
-            result = self.function(self.model, inputs)
+        try:
+            with self._precision(), self._differentiable():
+                result = self.function(self.model, inputs)
+        except RuntimeError as error:
+            if torch.is_grad_enabled() or "does not require grad" not in str(error):
+                raise
+            # A loss with derivatives, such as a gradient penalty, needs them in an evaluation, too.
+            with torch.enable_grad():
+                outcome = self(inputs, labels)
+            return Outcome(*(part.detach() if isinstance(part, torch.Tensor) else part for part in outcome))
         fields: dict[str, Any] = dict(result) if isinstance(result, Mapping) else {"loss": result}
         loss = fields.get("loss")
         if not isinstance(loss, torch.Tensor) or loss.dim():

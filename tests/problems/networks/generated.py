@@ -12,6 +12,7 @@ import shutil
 import sys
 import traceback
 from collections import Counter, deque
+from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -53,6 +54,11 @@ def attribute(make, read, write):
     return lambda m: setattr(m, "s", make()), read, write
 
 
+@dataclass(slots=True)
+class Slots:
+    v: float = 0.0
+
+
 def zero():
     return torch.zeros((), dtype=torch.float64)
 
@@ -65,6 +71,8 @@ STATES = {
     "deque": attribute(lambda: deque([0.0], 2), lambda m: m.s[-1], lambda m, v: m.s.append(float(v))),
     "nested": attribute(lambda: {"a": [0.0]}, lambda m: sum(m.s["a"]) / 4, lambda m, v: m.s["a"].append(v)),
     "object": attribute(lambda: SimpleNamespace(v=0.0), lambda m: m.s.v, lambda m, v: setattr(m.s, "v", v)),
+    "slots": attribute(Slots, lambda m: m.s.v, lambda m, v: setattr(m.s, "v", v)),
+    "long list": attribute(lambda: [0.0] * 10_001, lambda m: m.s[5], lambda m, v: m.s.__setitem__(5, float(v))),
     "generator": attribute(
         lambda: np.random.default_rng(0), lambda m: m.s.random() if m.training else 0.0, lambda m, v: None
     ),

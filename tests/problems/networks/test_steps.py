@@ -281,3 +281,48 @@ def test_errors_of_a_step_say_what_to_do(options, words):
     """They are found before the run starts."""
     with pytest.raises(fedsim.InputError, match=words):
         fedsim.Network(mlp(), **{"train": (X, Y), **options}).problem(2, 0, Path())
+
+
+class Smoothed(nn.Module):
+    """A step whose state is a buffer. It freezes a layer after its second call, and needs derivatives."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("calls", torch.zeros(()))
+
+    def forward(self, model, batch):
+        self.calls += model.training
+        model[0].requires_grad_(bool(self.calls <= 2) and model[0].weight.requires_grad)
+        inputs = batch[0].clone().requires_grad_()
+        (slope,) = torch.autograd.grad(F.cross_entropy(model(inputs), batch[1]), inputs)
+        return F.cross_entropy(model(batch[0] + 0.1 * slope.sign()), batch[1]) / (1 + float(self.calls))
+
+
+def test_the_state_of_a_step_belongs_to_its_node(tmp_path):
+    """The second client does not see the buffer of the first one, nor the layer that this has frozen."""
+    problem, own = fedsim.Network(mlp(), clients=[(X, Y)] * 2, step=Smoothed()), Smoothed()
+    result = run(tmp_path, problem, {**FEDAVG, "local_steps": 3}, rounds=1)
+    assert_same(result.model(), trained(mlp(), lambda m: own(m, (X, Y))))
+
+
+def test_observations_leave_the_attributes_of_nodes_alone(tmp_path):
+    """The steps that tune a model for its metrics are forgotten, so the result does not depend on their number."""
+    problem = fedsim.Network(mlp(), (X, Y), step=Smoothed(), partition={"kind": "iid", "held_out": 0.2})
+    algorithm = {**FEDAVG, "kind": "fedavg_ft"}
+    assert len({run(tmp_path / str(k), problem, algorithm, record={"every": k}).digest for k in (1, 3)}) == 1
+
+
+def test_state_that_nodes_cannot_own_is_named(tmp_path):
+    """An outer variable gets a note, and a layer that is unfrozen later stops the run."""
+    calls = 0
+
+    def unfreezing(model, batch):
+        nonlocal calls
+        calls += 1
+        model[0].requires_grad_(calls > 30)
+        return step(model, batch)
+
+    problem = fedsim.Network(nn.Sequential(mlp(4).requires_grad_(False), mlp()), (X, Y), step=unfreezing)
+    assert "share calls" in problem.problem(2, 0, Path()).notes[0]
+    with pytest.raises(fedsim.FedsimError, match=r"it has unfrozen 0\.0\.weight"):
+        run(tmp_path, problem, rounds=30)
