@@ -58,7 +58,10 @@ class Outputs:
             model = algorithm.local_model if name is None else named[name]
             if iscoroutinefunction(model):
                 return self._features.complete(torch.cat(self._requested(blocks, model)).cpu())
-            return self._computed(blocks, model)
+            models = self._computed(blocks, model)
+            if problem.node_states is not None:
+                problem.node_states.undo()
+            return models
         x = self._parameters(blocks)
         if problem.buffers and x.shape[1] == problem.dim + problem.buffers:
             return x
