@@ -50,7 +50,9 @@ def _renamed_step(before: Mapping[str, Any], now: Mapping[str, Any], base: Path)
     new = class_of(now, base)
     if old is None or new is None or not has_key(now, step_key(new) or ""):
         return set()
-    return {step_key(old), "lr"}
+    optimiser = section_at(before, ("optimiser",))
+    has_only_step = optimiser.keys() == {"kind", "step"} and optimiser["kind"] == "sgd"
+    return {step_key(old), "lr", "optimiser" if has_only_step else None}
 
 
 def lost_in_sweep(

@@ -17,7 +17,7 @@ from fedsim.components import registry
 from fedsim.components.factory import adapter, keys_of
 from fedsim.problems.parameters import NO_ARGUMENTS
 from fedsim.scenario import apps
-from fedsim.scenario.baselines import known_baselines
+from fedsim.scenario.baselines import COMMON, known_baselines
 from fedsim.scenario.grid import RANGES
 from fedsim.scenario.overrides import KEYS, OF_STUDY
 from fedsim.scenario.sections import PLAIN
@@ -85,6 +85,7 @@ def schema() -> dict[str, Any]:
     app = registry.find("problem", apps.KEYS, Path())
     properties["problem"]["anyOf"].append(_choice(apps.KIND, app, _summary(app), definitions))
     properties["algorithm"] = _component("algorithm", definitions)
+    properties["algorithm"]["anyOf"] += _for_all_methods()
     assert set(properties) == set(KEYS), set(properties) ^ set(KEYS)
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -98,6 +99,15 @@ def schema() -> dict[str, Any]:
         "additionalProperties": False,
         "$defs": definitions,
     }
+
+
+def _for_all_methods() -> list[dict[str, Any]]:
+    """Return the forms of the section `algorithm` that are the same for every method."""
+    step = {"type": ["number", "array", "object"], "description": "step size, under whichever name the method has it"}
+    return [
+        {"type": "object", "properties": {"lr": step}, "required": ["kind", "lr"]},
+        {"type": "object", "description": "keys for all baselines", "propertyNames": {"enum": list(COMMON)}},
+    ]
 
 
 def _log_range() -> dict[str, Any]:

@@ -5,15 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 from scipy.special import expit
 
-from fedsim.problems.analytic.newton import conjugate_gradients
+from fedsim.problems.analytic.newton import Vector, conjugate_gradients
 
 MOST_STEPS = 500
 DENSE = 300  # largest dimension at which a step forms the Hessian
-
-Vector = NDArray[np.float64]
 
 
 def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vector) -> Vector:

@@ -1,0 +1,107 @@
+"""One question gives the sentence, the table and the figure, and a winner needs evidence."""
+
+import re
+
+import numpy as np
+import pytest
+from scipy.stats import ttest_rel
+from written_results import study
+
+import fedsim
+from fedsim.results.comparison.question import Question
+from fedsim.results.comparison.tables import latex
+
+AT_20 = {"metric": "loss", "best": "lowest", "at": {"bytes": 20}}
+TO_1 = {"metric": "loss", "best": "lowest", "at": "end", "to": "loss=1", "cost": "bytes"}
+AT_END = {"metric": "loss", "best": "lowest", "at": "end"}
+
+
+def ending(folder, question=AT_END, **values):
+    """Return a study whose variants end at these losses, one for each seed."""
+    runs = [(name, seed, [99, value]) for name, own in values.items() for seed, value in enumerate(own)]
+    return study(folder, runs, question=question)
+
+
+def needing(folder, **costs):
+    """Return a study whose variants reach the loss 1 with these bytes, or never."""
+    runs = [
+        (name, seed, [9, 1 if cost else 2], {"bytes_each": cost or 500})
+        for name, own in costs.items()
+        for seed, cost in enumerate(own)
+    ]
+    return study(folder, runs, question=TO_1)
+
+
+def test_all_outputs_answer_at_the_budget(tmp_path):
+    """The variant that is best at the budget wins in the sentence and the table, although the other one ends better."""
+    runs = [(name, s, curve) for name, curve in (("late", [9, 8, 7, 1]), ("early", [9, 4, 3, 2])) for s in range(3)]
+    result = study(tmp_path, runs, question=AT_20)
+    answer = fedsim.answer(result)
+    assert answer.sentences == ["loss at bytes = 20: early is best (3), followed by late (7)."]
+    assert answer.views[0].winner == "early"
+    assert fedsim.compare(result)["loss"].to_dict() == {"late": 7, "early": 3}
+    assert re.findall(r"(\w+) & \$\\mathbf\{(\d+)", latex(fedsim.compare(result))) == [("early", "3")]
+    (axis,) = fedsim.plot(result, out=tmp_path / "figure.png").figure.axes
+    assert axis.get_xlabel() == "bytes sent"
+    assert [20, 20] in [list(line.get_xdata()) for line in axis.lines]
+
+
+def test_the_winner_is_that_of_a_paired_t_test_on_logarithms(tmp_path):
+    """SciPy's test decides the same for leads on both sides of the level of 5 %."""
+    first = np.array([1.0, 3.0, 0.2, 8.0, 2.0])
+    verdicts = []
+    for lead in (0.1, 0.16, 0.18, 0.4):
+        other = first * np.exp(lead + np.array([0.2, -0.15, 0.05, -0.1, 0.0]))
+        verdicts.append(ttest_rel(np.log(other), np.log(first)).pvalue < 0.05)
+        winner = fedsim.answer(ending(tmp_path / str(lead), A=first, B=other)).views[0].winner
+        assert winner == ("A" if verdicts[-1] else None)
+    assert verdicts == [False, False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("costs", "winner", "words"),
+    [
+        ({"A": [100, 100], "B": [109, 109]}, None, "no clear difference between A (100) and B (109)"),
+        ({"A": [100, 100], "B": [112, 112]}, "A", "A is best (100), followed by B (112)"),
+        ({"A": [100], "B": [300]}, None, "A (100), then B (300); this ranking rests on one seed"),
+        ({"A": [100, 100], "B": [0, 0]}, "A", "A is best (100); B did not reach it"),
+        ({"A": [100] * 3, "B": [50, 50, 0]}, None, "between A (100) and B (not reached (1 of 3))"),
+        ({"A": [100, 0], "B": [0, 0]}, None, "no variant reaches it on every seed"),
+    ],
+)
+def test_a_winner_needs_a_margin_several_seeds_and_no_failure(tmp_path, costs, winner, words):
+    """Small leads, single seeds and occasional failures name no winner."""
+    answer = fedsim.answer(needing(tmp_path, **costs))
+    assert answer.views[0].winner == winner
+    assert words in answer.sentences[0]
+
+
+def test_a_horizon_before_the_budget_is_noted_and_marked(tmp_path):
+    """The answer and the table say which variant could not use its budget."""
+    cheap = {"bytes_each": 1, "stopped_by": "horizon"}
+    result = study(tmp_path, [("A", 0, [9, 4, 3]), ("B", 0, [9, 5, 4], cheap)], question=AT_20)
+    assert any(note.startswith("The horizon ended B before the budget") for note in fedsim.answer(result).notes)
+    assert [row[0] for row in latex(fedsim.compare(result)).splitlines() if r"^{\ddag}" in row] == ["B"]
+
+
+def test_a_column_of_the_table_has_equal_decimals_and_a_common_power(tmp_path):
+    """Medians and quartiles of a column can be compared at a glance."""
+    text = latex(fedsim.compare(ending(tmp_path / "values", A=[0.44] * 3, B=[0.0816, 0.07, 0.09])))
+    assert re.findall(r"0\.\d+", text) == ["0.0816", "0.0758", "0.0858", "0.4400"]
+    text = latex(fedsim.compare(needing(tmp_path / "costs", A=[1_306_910] * 2, B=[25_000_000] * 2)))
+    assert re.findall(r"\d+\.\d+", text) == ["1.31", "25.00"]
+    assert r"\times 10^{6}" in text
+
+
+def test_a_study_of_final_values_prints_them_first(tmp_path):
+    """The frame keeps its costs, and its text begins with the answer to the question."""
+    frame = fedsim.compare(ending(tmp_path, A=[2, 2], B=[1, 1]))
+    assert str(frame).startswith("**final loss**\n\n| variant | loss |\n|---|---|\n| B | 1 |\n| A | 2 |")
+    assert "bytes" in frame
+
+
+def test_a_run_that_diverges_after_the_budget_keeps_its_value(tmp_path):
+    """What happens beyond the budget is no part of the question."""
+    (run,) = study(tmp_path, [("A", 0, [9, 4, 3, 1e200], {"status": "failed", "diverged": True})]).runs
+    assert Question("loss", False, "bytes", budget=20).value(run) == 3
+    assert np.isnan(Question("loss", False, "bytes", budget=30).value(run))

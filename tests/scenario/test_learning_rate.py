@@ -1,0 +1,145 @@
+"""`algorithm.lr` names every step size, and no setting is dropped without a warning."""
+
+from pathlib import Path
+
+import pytest
+
+import fedsim
+from fedsim.algorithms.sgd import DecentralizedSGD
+from fedsim.algorithms.spaces import step_key
+from fedsim.components import registry
+from fedsim.scenario.load import load_study
+
+BASE = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "schedule": {"horizon": 2}}
+TABLE = {"kind": "logistic", "data": {"kind": "breast_cancer"}}
+
+
+def loaded(algorithm, overrides=(), **sections):
+    return load_study(BASE | {"algorithm": algorithm} | sections, overrides=overrides)
+
+
+@pytest.mark.parametrize(
+    ("kind", "released"),
+    [
+        ("extra", {"eta": 0.3}),
+        ("a2cid2", {"step": 0.3}),
+        ("fedavg", {"optimiser": {"kind": "sgd", "step": 0.3}}),
+        ("fedzo", {"optimiser": {"kind": "adam", "step": 0.3}}),
+        ("fd_sgd", {"step": 0.3}),
+        ("dgd", {"eta": 0.3}),
+    ],
+)
+def test_both_spellings_give_the_same_scenario(kind, released):
+    """The folder and the hashes have the method's own name."""
+    new, old = (loaded({"kind": kind, **keys}).runs[0] for keys in ({"lr": 0.3}, released))
+    assert (new.algorithm, new.digest(), new.key()) == (old.algorithm, old.digest(), old.key())
+
+
+def test_only_methods_without_a_step_size_lack_lr():
+    """A new method cannot lose its `lr` unnoticed."""
+    lacking = {k for k in registry.kinds("algorithm") if step_key(registry.find("algorithm", k, Path())) is None}
+    assert lacking == {
+        *("dadao", "randomised_gossip", "accelerated_gossip", "continuized", "msda", "adom_plus", "admm"),
+        *("own_client", "fednl", "cbo", "router_replay"),
+    }
+
+
+@pytest.mark.parametrize(("first", "second"), [("lr", "eta"), ("eta", "lr")])
+def test_the_later_layer_wins_under_either_name(first, second):
+    """Variants, overrides and cells replace the file's value, and an override narrows the axis of the other name."""
+    section = {"kind": "extra", first: 0.1}
+    key = f"algorithm.{second}"
+    swept = {f"algorithm.{first}": [0.3, 0.4]}
+    studies = [
+        loaded(section, variants={"A": {key: 0.2}}),
+        loaded(section, {key: 0.2}),
+        loaded(section, sweep={key: [0.2]}),
+        loaded(section, {key: 0.2}, sweep=swept),
+        loaded(section, {f"sweep.{key}": [0.2]}, sweep=swept),
+    ]
+    assert [[run.algorithm for run in study.runs] for study in studies] == [[{"kind": "extra", "eta": 0.2}]] * 5
+
+
+def test_lr_reaches_schedules_other_optimisers_and_objects():
+    """It works wherever the key of the step size can stand."""
+    schedule = {"kind": "cosine", "from": 0.1}
+    (run,) = loaded({"kind": "fedavg", "lr": schedule}, {"algorithm.lr.from": 0.5}).runs
+    assert run.algorithm["optimiser"]["step"] == {"kind": "cosine", "from": 0.5}
+    (run,) = loaded({"kind": "fedavg", "lr": 1}, {"algorithm.optimiser.kind": "adam", "algorithm.lr": 0.2}).runs
+    assert run.algorithm["optimiser"] == {"kind": "adam", "step": 0.2}
+    (run,) = loaded(DecentralizedSGD(eta=0.1), sweep={"algorithm.lr": [0.7]}).runs
+    assert run.provided.algorithm.eta == 0.7
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "message"),
+    [
+        ({"kind": "extra", "lr": 0.1, "eta": 0.2}, "algorithm.lr: it is another name of algorithm.eta"),
+        ({"kind": "fedavg", "lr": 0.1, "optimiser": {"kind": "sgd", "step": 1}}, "another name of algorithm.optimiser"),
+        ({"kind": "admm", "lr": 0.1}, "algorithm.lr: ADMM has no step size"),
+        ({"kind": "fedavg"}, "this key is missing. Set a step size such as lr: 0.1, or let fedsim tune it with `base"),
+        ({"kind": "feddyn", "lr": 0.1}, "algorithm.alpha: this key is missing. Try alpha: 0.1"),
+    ],
+)
+def test_errors_about_step_sizes_say_what_to_do(algorithm, message):
+    """Two spellings, a method without a step size, and missing keys."""
+    with pytest.raises(fedsim.InputError) as error:
+        loaded(algorithm)
+    assert message in str(error.value)
+
+
+SGD = {"kind": "decentralized_sgd", "lr": 0.1}
+TUNED = {"sweep": {"algorithm.lr": [0.1, 0.2]}, "select": {"metric": "loss"}}
+OWN_AXIS = {"sweep": {"algorithm.order": ["mix_first", "step_first"]}}
+PRIVATE = {"problem": TABLE, "privacy": {"epsilon": 1, "delta": 1e-5}}
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "changes", "sections", "warning"),
+    [
+        (SGD, {"algorithm": {"kind": "admm"}}, TUNED, "admm has no step size, so it skips the axis algorithm.lr"),
+        (SGD, OWN_AXIS, TUNED, "B: its sweep replaces the common one, and so lacks the axes algorithm.lr"),
+        (SGD, {"algorithm.eta": 0.5}, TUNED, "B: the sweep replaces its value of algorithm.eta"),
+        (
+            SGD | {"clip": 1, "batch": {"size": 2}},
+            {"algorithm.kind": "gossip_sgd", "algorithm.lr": 0.1},
+            {},
+            "gossip_sgd: a new algorithm.kind removes the other keys: batch, clip.",
+        ),
+        (SGD | {"batch": {"size": 2}}, {"algorithm": {"kind": "extra"}}, {}, "removes the other keys: batch."),
+        (
+            {"kind": "fedavg", "lr": 0.1},
+            {"algorithm": SGD},
+            {"problem": TABLE},
+            "problem.weights: the default is uniform because of B. Alone, A would have samples",
+        ),
+        (
+            {"kind": "dp_gd", "lr": 0.1},
+            {"algorithm": {"kind": "dp_sgd", "lr": 0.1}},
+            PRIVATE,
+            "privacy.relation: the default is zero_out, because the sampling of B",
+        ),
+    ],
+)
+def test_every_lost_setting_has_one_warning(algorithm, changes, sections, warning):
+    """The variant A alone has none."""
+    (given,) = loaded(algorithm, variants={"A": {}, "B": changes}, **sections).warnings
+    assert warning in given
+    assert not loaded(algorithm, variants={"A": {}}, **sections).warnings
+
+
+def test_a_released_private_run_keeps_its_relation():
+    """Without sampling, the default is still replace_one."""
+    (run,) = loaded({"kind": "dp_sgd", "lr": 0.1, "batch_rate": 1}, **PRIVATE).runs
+    assert run.privacy["relation"] == "replace_one"
+
+
+def test_warnings_precede_the_first_run_and_are_stored(tmp_path, capsys):
+    """A user can stop the study at once, and a reader of the folder sees them, too."""
+    early = []
+    variants = {"A": {}, "B": {"algorithm.kind": "extra"}}
+    progress = lambda *_: early.append(capsys.readouterr().err)
+    study = fedsim.run(BASE | {"algorithm": SGD, "variants": variants}, folder=tmp_path, progress=progress)
+    (warning,) = study.facts["notes"]
+    assert early[0] == f"warning  {warning}\n"
+    assert warning in str(fedsim.answer(study))

@@ -1,0 +1,256 @@
+"""`baselines` tunes every applicable method with the open search, and says why the others are left out."""
+
+import json
+import subprocess
+import sys
+import time
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from multiprocessing import get_context
+from pathlib import Path
+
+import pytest
+import torch
+
+import fedsim
+from fedsim import Around, Mix, Rows, StepSize, SyncAlgorithm
+from fedsim.algorithms.spaces import PRESETS, space_of
+from fedsim.api.search import Scales
+from fedsim.components import registry
+from fedsim.report.page import live_data
+from fedsim.results.comparison.tables import latex
+from fedsim.results.result import with_runs
+from fedsim.scenario.load import load_study
+from fedsim.study.pending import simulate_folder
+from fedsim.study.plan import surveyed
+
+STIFF = {"kind": "quadratic", "dim": 1, "curvatures": [100, 200, 300, 400], "centres": [[0], [1], [5], [2]]}
+TABLE = {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "columns"}}
+GRAPH = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": STIFF,
+    "baselines": ["extra", "dlm"],
+    "select": {"to": "distance=1e-4", "cost": "communications", "trials": 6},
+    "schedule": {"horizon": 30},
+}
+SERVER = GRAPH | {"topology": {"kind": "server", "n": 4}, "problem": TABLE, "select": {"metric": "loss", "trials": 2}}
+
+
+@dataclass
+class State:
+    x: Rows
+    d: Rows
+
+
+@dataclass(frozen=True)
+class Mine(SyncAlgorithm):
+    """EXTRA, with a number that is not a step size."""
+
+    rate: StepSize
+    half: float = 0.5
+
+    async def start(self, x0, f, rng):
+        return State(x0, torch.zeros_like(x0))
+
+    async def round(self, s, k, f, rng):
+        mixed = await Mix(s.x)
+        return State(mixed - self.rate * f.gradient(s.x) - s.d, s.d + self.half * (s.x - mixed))
+
+
+@dataclass(frozen=True)
+class Declared(Mine):
+    @classmethod
+    def search_space(cls, s):
+        return {"rate": Around(2 / s.L), "half": [0.5, 0.4]}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def in_this_process():
+    """Starting a worker takes seconds. With `FEDSIM_CORES=2`, the tests start them."""
+    from fedsim.study.worker_pool import free_cores, play_all
+
+    def play(folders, ended, *arguments, **options):
+        if free_cores() > 1:
+            return play_all(folders, ended, *arguments, **options)
+        for folder in folders:
+            simulate_folder(folder)
+            ended(folder)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("fedsim.study.driver.play_all", play)
+        yield
+
+
+@pytest.fixture(scope="module")
+def tuned(tmp_path_factory, in_this_process):
+    return fedsim.run(GRAPH, folder=tmp_path_factory.mktemp("baselines"))
+
+
+def planned(scenario, **sections):
+    return surveyed(load_study(scenario | sections))
+
+
+def outcome(study):
+    return [(run.facts["cell"], run.digest) for run in study.cells], study.facts["select"]["choices"], study.digest
+
+
+def test_a_custom_method_is_tuned_like_the_baseline_that_it_equals(tmp_path, capsys):
+    """As an object and in two panels, it gets the same cells as EXTRA, and the answer finds no difference."""
+    scenario = GRAPH | {"baselines": ["extra"], "seeds": 2}
+    scenario["report"] = {"topology": [{"kind": "ring", "n": 4}, {"kind": "complete", "n": 4}]}
+    study = fedsim.run(scenario, algorithm=Mine(rate=1.0), folder=tmp_path)
+    steps = {choice["variant"]: [*choice["cell"].values()] for choice in study.facts["select"]["choices"]}
+    assert steps["Mine, ring"] == steps["extra, ring"] != steps["Mine, complete"] == steps["extra, complete"]
+    assert all("no clear difference between" in sentence for sentence in fedsim.answer(study).sentences)
+    assert all(run.facts["stopped_by"] == "distance <= 0.0001" for run in study.runs)
+    printed = capsys.readouterr().err
+    assert printed.index("Mine: these keys are not tuned: half.") < printed.index("tuned    1 of 4")
+
+
+def test_every_method_is_tuned_or_left_out_with_a_reason():
+    """On a graph with minibatches, methods need a batch and neighbours, and their work must count."""
+    select = {"to": "distance=1e-4", "cost": "gradients"}
+    study = planned(GRAPH, problem=TABLE, baselines="all", select=select, algorithm={"batch": {"size": 4}})
+    left_out = study.baselines["left_out"]
+    assert sorted([*study.axes, *left_out]) == sorted({*registry.kinds("algorithm"), *PRESETS})
+    assert (left_out["fedavg"], left_out["admm"]) == ("it needs a server", "it has no key batch")
+    assert {"nids", "led", "choco_sgd", "dadao"} <= study.axes.keys()
+    assert {run.algorithm["batch"]["size"] for run in study.tuning} == {4}
+    with pytest.raises(fedsim.InputError, match="admm does not apply: gradients do not count its work"):
+        planned(GRAPH, baselines=["extra", "admm"], select=select)
+
+
+def test_every_search_space_has_only_keys_and_starts_that_its_method_accepts():
+    """A wrong key would silently exclude a method from `all`."""
+    cluster = {"cluster": {"file": "phones"}}
+    reasons = load_study(SERVER | cluster | {"baselines": "all"}).baselines["left_out"]
+    wrong = {name: reason for name, reason in reasons.items() if "algorithm." in reason}
+    assert wrong == {
+        "heterofl": "algorithm.rates: this key is missing",
+        "hierarchical_fedavg": "algorithm.group: this key is missing",
+    }
+    spaces = {
+        kind: space_of(registry.find("algorithm", kind, Path()), Scales()) for kind in registry.kinds("algorithm")
+    }
+    empty = {"randomised_gossip", "accelerated_gossip", "continuized", "msda", "own_client", "router_replay"}
+    assert {kind for kind, space in spaces.items() if not space} == empty
+
+
+def test_given_keys_stay_fixed_and_a_sweep_replaces_its_axis():
+    """Spaces begin at the constants of the problem, and an axis of the user's method does not reach the baselines."""
+    variants = {
+        "fixed": {"algorithm": {"kind": "dlm", "penalty": 3}},
+        "swept": {"algorithm": {"kind": "dlm"}, "sweep": {"algorithm.lr": {"around": 1}}},
+        "declared": {"algorithm": Declared(rate=1.0)},
+    }
+    axes = planned(GRAPH, variants=variants, baselines=["dgd"]).axes
+    assert axes["fixed"] == axes["dgd"] == {"algorithm.eta": Around(1 / 400)}
+    assert axes["swept"] == {"algorithm.lr": Around(1.0), "algorithm.penalty": Around((400 * 100 / 8) ** 0.5)}
+    assert isinstance(axes["swept"]["algorithm.lr"].start, float)
+    assert axes["declared"] == {"algorithm.rate": Around(2 / 400), "algorithm.half": (0.5, 0.4)}
+    axes = planned(GRAPH, algorithm={"kind": "nids"}, sweep={"algorithm.lazy": [True]}).axes
+    assert [*axes["extra"]] == ["algorithm.eta"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"select": None}, "baselines: there is no question to tune them for"),
+        ({"baselines": ["nid"]}, "'nid' is not a method of fedsim (did you mean 'nids'?)"),
+        ({"baselines": "nids"}, "Use all, or a list of methods"),
+        ({"baselines": ["fedavg"]}, "fedavg does not apply: it needs a server"),
+        ({"algorithm": {"lr": 0.1}}, "algorithm.lr: no method gets this key"),
+        ({"select": {"metric": "loss", "halving": {"round": [2]}}}, "select.halving: is for Optuna"),
+        ({"baselines": "all", "schedule": {"horizn": 3}}, "schedule.horizn: unknown key"),
+        ({"sweep": {"algorithm.lr": {"around": 0.1, "hi": 1}}}, "Next to around, use only low, high"),
+    ],
+)
+def test_wrong_baselines_are_errors_before_the_first_run(tmp_path, changes, message):
+    """Nothing is left behind."""
+    with pytest.raises(fedsim.InputError) as error:
+        fedsim.run(GRAPH | changes, folder=tmp_path / "out")
+    assert message in str(error.value)
+    assert not (tmp_path / "out").exists()
+
+
+def test_only_an_open_search_ends_the_reported_runs_at_the_budget():
+    """Released scenarios keep their runs and digests."""
+    grid = {"algorithm": {"kind": "extra"}, "baselines": None, "select": {"metric": "loss", "at": {"bytes": 500}}}
+    listed, around = (
+        load_study(GRAPH | grid | {"sweep": {"algorithm.eta": axis}}) for axis in ([0.1], {"around": 0.1})
+    )
+    assert (listed.runs[0].stop, listed.tuning[0].stop) == (None, {"bytes": 500})
+    assert around.runs[0].stop == {"bytes": 500}
+
+
+def test_new_data_get_a_smaller_step_size_and_rejected_values_end_nothing(tmp_path):
+    """The search passes `beta: 1`, the largest valid value, and the reported run has 0.9 times the tuned step."""
+    changes = {"problem": {"kind": "quadratic"}, "data_seed": "each", "baselines": [], "schedule": {"horizon": 4}}
+    changes |= {"algorithm": {"kind": "deepstorm"}, "select": {"metric": "loss", "trials": 4}}
+    study = fedsim.run(GRAPH | changes | {"sweep": {"algorithm.beta": [0.5]}}, folder=tmp_path / "step")
+    (choice,) = study.facts["select"]["choices"]
+    assert study.runs[0].settings["algorithm"]["eta"] == pytest.approx(
+        0.9 * choice["tuned"]["algorithm.eta"], rel=0.005
+    )
+    assert "0.9 times" in study.facts["notes"][-1]
+    changes |= {"algorithm": {"kind": "deepstorm", "eta": 0.01}, "sweep": {"algorithm.beta": {"around": 0.9}}}
+    (choice,) = fedsim.run(GRAPH | changes, folder=tmp_path / "beta").facts["select"]["choices"]
+    assert choice["cell"]["algorithm.beta"] <= 1
+
+
+def test_a_table_of_tuned_private_methods_says_that_the_tuning_spent_privacy(tmp_path):
+    """The total covers the tuning runs."""
+    private = {"privacy": {"epsilon": 2, "delta": 1e-5}, "baselines": ["dp_gd"], "schedule": {"horizon": 2}}
+    study = fedsim.run(SERVER | private, folder=tmp_path)
+    for text in (latex(fedsim.compare(study)), str(fedsim.answer(study))):
+        assert "The tuning has spent privacy, too" in text
+        assert "All 3 private runs together" in text
+
+
+def test_the_page_of_a_tuning_shows_the_best_cells_under_true_labels(tuned, tmp_path):
+    """It pools no cells as seeds, and a method has the same colour in both figures."""
+    facts = tuned.facts | {"runs": [], "select": tuned.facts["select"] | {"choices": []}}
+    (tmp_path / "study.json").write_text(json.dumps(facts))
+    (tmp_path / "tuning").symlink_to(tuned.folder / "tuning")
+    data = live_data(fedsim.answer(with_runs(fedsim.load(tmp_path))), "")
+    assert "best cells so far, on the tuning seeds (1)" in data["html"]["notes"]
+    assert "No run has started" not in data["html"]["top"]
+    looks = {variant["name"].partition(",")[0]: variant["look"] for variant in data["views"][0]["variants"]}
+    assert looks == {cell["variant"]: cell["look"] for cell in data["tuning"]["cells"]} == {"extra": 0, "dlm": 1}
+
+
+def test_select_without_axes_only_states_the_question(tmp_path):
+    """Variants with fixed settings are compared by it, and nothing is tuned."""
+    variants = {"slow": {"algorithm.lr": 0.001}, "fast": {"algorithm.lr": 0.002}}
+    fixed = {"algorithm": {"kind": "extra"}, "variants": variants, "baselines": None, "seeds": 2}
+    study = fedsim.run(GRAPH | fixed | {"select": {"metric": "distance", "at": {"round": 2}}}, folder=tmp_path)
+    assert study.tuning is None
+    assert fedsim.answer(study).sentences[0].startswith("distance at round = 2: fast is best")
+
+
+@pytest.mark.slow
+def test_workers_and_executors_give_the_same_search(tuned, tmp_path, monkeypatch):
+    """Two workers stay alive for all generations."""
+    from fedsim.study.worker_pool import Pool
+
+    with ProcessPoolExecutor(1, get_context("spawn")) as executor:
+        assert outcome(fedsim.sweep(GRAPH, folder=tmp_path / "executor", executor=executor)) == outcome(tuned)
+    monkeypatch.setenv("FEDSIM_CORES", "2")
+    starts = []
+    started = Pool.started
+    monkeypatch.setattr(Pool, "started", lambda pool: starts.append(pool) or started(pool))
+    assert outcome(fedsim.run(GRAPH, folder=tmp_path / "workers")) == outcome(tuned)
+    assert len(starts) == 2
+
+
+@pytest.mark.slow
+def test_a_kill_does_not_change_the_search(tuned, tmp_path):
+    """The command is killed in its third generation, and `resume` finishes the study."""
+    (tmp_path / "run.yaml").write_text(json.dumps(GRAPH))
+    command = [sys.executable, "-m", "fedsim", "run", tmp_path / "run.yaml", "--folder", tmp_path / "out"]
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
+        while len([*tmp_path.glob("out/tuning/*/run.json")]) < 5 and process.poll() is None:
+            time.sleep(0.005)
+        process.kill()
+    assert fedsim.load(tmp_path / "out").status != "finished"
+    assert outcome(fedsim.resume(tmp_path / "out")) == outcome(tuned)

@@ -1,0 +1,75 @@
+"""The open search on functions whose best values are known."""
+
+import math
+
+import pytest
+
+from fedsim import Around, InputError
+from fedsim.scenario.grid import Range
+from fedsim.study.walk import next_cell
+
+
+def searched(axes, score, trials=64):
+    """Return the cells of a search, the best one first."""
+    history = []
+    while len(history) < trials and (cell := next_cell(axes, history)) is not None:
+        history.append((cell, score(**cell)))
+    assert len({repr(cell) for cell, _ in history}) == len(history)
+    return [cell for cell, _ in sorted(history, key=lambda pair: pair[1])]
+
+
+@pytest.mark.parametrize("border", [3e-9, 0.07, 4e5])
+def test_the_step_just_below_divergence_is_found_at_any_scale(border):
+    """The search converges within 5 % of the border, although its start is wrong by many powers of ten."""
+    cells = searched({"eta": Around(0.1)}, lambda eta: 1 / eta if eta < border else math.inf)
+    assert 0.95 * border < cells[0]["eta"] < border
+    assert len(cells) <= 24
+
+
+@pytest.mark.parametrize("best", [1e-3, 30.0])
+def test_a_good_step_is_found_between_a_plateau_and_divergence(best):
+    """Too small steps all have the score of chance, as accuracies do, and large ones diverge."""
+
+    def error(eta):
+        distance = math.log2(eta / best)
+        return math.inf if distance > 1.5 else min(abs(distance), 2.5)
+
+    assert searched({"eta": Around(0.1)}, error)[0]["eta"] == pytest.approx(best, rel=0.1)
+
+
+def test_numbers_counts_and_choices_are_tuned_together():
+    """The best step depends on the count, and the best choice is the last one."""
+
+    def cost(eta, steps, momentum, order):
+        coupled = math.log2(eta * steps / 0.8) ** 2 + math.log2(steps / 4) ** 2 + math.log2((1 - momentum) / 0.25) ** 2
+        return 20 + coupled + 5 * (order != "c")
+
+    axes = {"eta": Around(0.1), "steps": Around(1, 1, 16), "momentum": Around(0.0, high=0.99, momentum=True)}
+    cells = searched(axes | {"order": ("a", "b", "c")}, cost, trials=100)
+    assert cost(**cells[0]) < 21
+    assert all(type(cell["steps"]) is int and 1 <= cell["steps"] <= 16 and 0 <= cell["momentum"] < 1 for cell in cells)
+
+
+def test_a_method_begins_with_the_whole_search_of_the_one_that_it_contains():
+    """While the step size is searched, a penalty has its neutral value."""
+    plain = searched({"eta": Around(0.1)}, lambda eta: abs(eta - 0.7))
+    axes = {"eta": Around(0.1), "gamma": Around(1.0, neutral=0.0)}
+    cells = searched(axes, lambda eta, gamma: abs(eta - 0.7) + gamma, trials=len(plain))
+    assert cells == [cell | {"gamma": 0.0} for cell in plain]
+
+
+def test_ranges_keep_their_limits_and_long_lists_are_tried_completely():
+    """Axes of other searches can be mixed with open ones."""
+    axes = {"shift": Range("uniform", -1.0, 1.0), "size": tuple(range(12))}
+    cells = searched(axes, lambda shift, size: shift - size)
+    assert cells[0] == {"shift": -1.0, "size": 11}
+    assert {cell["size"] for cell in cells} == set(range(12))
+
+
+@pytest.mark.parametrize(
+    "keys", [{"start": 0.0}, {"start": 1.0, "momentum": True}, {"start": 2, "high": 1}, {"start": "a"}]
+)
+def test_an_impossible_start_is_an_error(keys):
+    """No search begins outside of its limits."""
+    with pytest.raises(InputError, match="start"):
+        Around(**keys)
