@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from fedsim.api.problem import Problem
     from fedsim.parallel.layout import Layout
 
-Cache = dict[tuple[str, str], list[Predictions]]
+Cache = dict[tuple[str, ...], Any]  # the predictions of some models by scope and records, and their scores
 
 
 def _of_sklearn(name: str, *arguments: torch.Tensor, **options: Any) -> float:
@@ -240,7 +240,9 @@ class Scores:
 
         `own [rows]` are the values of this rank's nodes. The result is None if all values are undefined.
         """
-        values = self._gathered(own, self._layout.nodes, counted).numpy()
+        values = own.numpy()[counted[self._layout.nodes]]
+        if self._layout.size > 1:
+            values = np.concatenate(self._layout.transport.all_gather(as_bytes(values))).view(np.float64)
         ranked = np.sort(values[~np.isnan(values)])
         counts_as = name.removesuffix(".worst").removesuffix(".spread")
         self._undefined.pop(counts_as, None)
@@ -261,8 +263,10 @@ class Scores:
     def of_nodes(self, name: str, x: torch.Tensor, cache: Cache) -> torch.Tensor:
         """Return the score of each of this rank's nodes, `[rows]`, with nan where it is undefined."""
         scope, records, score, _ = _parts(name)
-        values = [self._score(score, own) for own in self._predictions(scope, records, x, cache)]
-        return torch.tensor(values, dtype=torch.float64)
+        if (scope, records, score) not in cache:
+            values = [self._score(score, own) for own in self._predictions(scope, records, x, cache)]
+            cache[scope, records, score] = torch.from_numpy(np.array(values, np.float64))
+        return cache[scope, records, score]
 
     def _predictions(self, scope: str, records: str, x: torch.Tensor, cache: Cache) -> list[Predictions]:
         if (scope, records) not in cache:
