@@ -142,7 +142,7 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
     further = _further_keys(scales).get(name if name in PRESETS else _own_kind(cls), {})
     steps = [key for key in (step_key(cls), *_step_fields(cls)) if key and key not in further]
     space = {**dict.fromkeys(steps, Around(1 / scales.L)), **further}
-    for key, one in _keys(cls).items():
+    for key, one in keys_of(cls).items():
         is_required = one.default is MISSING and one.default_factory is MISSING
         if is_required and is_real(cls, key) and key not in space:
             space[key] = Around(0.5 if space else 1 / scales.L)
@@ -161,14 +161,14 @@ def _checked(cls: type, space: Any) -> Space:
 
 def step_key(cls: type) -> str | None:
     """Return the dotted key of a method's step size, for which `lr` stands, or None if it has none."""
-    if "lr" in _keys(cls):
+    if "lr" in keys_of(cls):
         return "lr"
     if _own_kind(cls) in PLAIN_STEPS:
         return PLAIN_STEPS[_own_kind(cls)]
     if _step_fields(cls):
         return _step_fields(cls)[0]
     optimisers = filter(is_dataclass, _types_of(cls, "optimiser"))
-    return "optimiser.step" if any("step" in _keys(optimiser) for optimiser in optimisers) else None
+    return "optimiser.step" if any("step" in keys_of(optimiser) for optimiser in optimisers) else None
 
 
 def is_real(cls: type, key: str) -> bool:
@@ -183,12 +183,13 @@ def _own_kind(cls: type) -> str:
     return next((vars(base)["kind"] for base in ours if "kind" in vars(base)), "")
 
 
-def _keys(cls: Any) -> dict[str, Any]:
+def keys_of(cls: Any) -> dict[str, Any]:
+    """Return the fields of a class that a scenario can set, by their names."""
     return {one.name: one for one in fields(cls) if one.init} if is_dataclass(cls) else {}
 
 
 def _step_fields(cls: type) -> list[str]:
-    return [key for key in _keys(cls) if StepSize in _types_of(cls, key)]
+    return [key for key in keys_of(cls) if StepSize in _types_of(cls, key)]
 
 
 @lru_cache(maxsize=4096)
@@ -209,4 +210,4 @@ def _hints(cls: type) -> dict[str, Any]:
         return get_type_hints(cls)
     except NameError:
         # A class in a function may use names that its module lacks.
-        return {key: StepSize if "StepSize" in str(one.type) else one.type for key, one in _keys(cls).items()}
+        return {key: StepSize if "StepSize" in str(one.type) else one.type for key, one in keys_of(cls).items()}

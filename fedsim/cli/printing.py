@@ -89,18 +89,19 @@ def _print_comparison(result: Any, files: list[Path], is_terminal: bool) -> list
 
 def _print_cells(result: Any) -> None:
     from fedsim.results.comparison.curves import tie_note
-    from fedsim.scenario.grid import written
+    from fedsim.scenario.grid import UNSETTLED, written
     from fedsim.study.sweep import counts
 
     print(counts(result))
     for choice in result.facts.get("select", {}).get("choices", ()):
         cell = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
         if choice["edges"]:
-            edge = f"; at the edge of its grid: {', '.join(choice['edges'])}"
+            where = "" if choice["edges"] == [UNSETTLED] else "at the edge of its grid: "
+            edge = f"; {where}{', '.join(choice['edges'])}"
         else:
             edge = ""
         judged = choice.get("judged", result.facts["select"]["metric"])
-        print(f"picked for {choice['variant']}: {cell} ({judged}: {choice['value']:.6g}{edge})")
+        print(f"picked for {choice['variant']}: {cell or 'no keys'} ({judged}: {choice['value']:.6g}{edge})")
         if tie_note(choice):
             print(tie_note(choice))
     print()

@@ -80,6 +80,7 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
             else:
                 shown = (metrics[:1], costs[:1])
             variant = {"name": name, "look": looks[_look_key(name, own)], **_numbers(said, view, own, *shown)}
+            variant["method"] = _look_key(name, own)
             variant["curves"] = {m: dict(_curves(own, m, shown[1], columns[m]["log"], points, pool)) for m in shown[0]}
             variant["clients"] = _clients(own, pool) if k < COLOURED else None
             if graphs and k < max(3, GRAPHS // len(said.views) // 2):
@@ -221,6 +222,7 @@ def _tuning(
                 continue
             cells.append({
                 "variant": variant,
+                "method": method_of(runs[0]),
                 "look": looks.get(method_of(runs[0]), place),
                 "view": runs[0].facts.get("reported_as", {}).get("value", ""),
                 "values": {key: v if type(v) in (int, float) else text_of(v) for key, v in cell.items()},

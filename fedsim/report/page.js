@@ -476,8 +476,10 @@ function drawTuning() {
   $("tuning").hidden = !data.tuning;
   if (!data.tuning) return;
   const { higher, isSearch } = data.tuning;
-  const isHidden = (cell) =>
-    view()?.variants.some((one) => one.name.replace("†", "") === cell.variant && state.ticked.get(one.name) === false);
+  const isHidden = (cell) => {
+    const variant = view()?.variants.find((one) => one.method === cell.method);
+    return Boolean(variant) && !isTicked(variant);
+  };
   const cells = data.tuning.cells.filter(
     (cell) => (!cell.view || !view()?.title || cell.view === view().title) && !isHidden(cell),
   );

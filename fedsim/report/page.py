@@ -137,11 +137,10 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
         verdict = view.verdict
         (name, own) = next(iter(view.lines.items()))
         if verdict:
-            first, second = (
-                text.replace(" <= ", " ≤ ").replace(" >= ", " ≥ ") for text in (verdict.answer, verdict.costs)
-            )
+            first, second = (_with_signs(text) for text in (verdict.answer, verdict.costs))
             if second and (verdict.is_tie or "seconds" in said.cost):
                 first, second = (second, first)
+            second = "; ".join(filter(None, (second, verdict.others.removeprefix("; "))))
             lines.append((view.title, f"{first}.", second and f"{second}."))
         elif has_ended and isinstance(final := final_value(own, said.metric), tuple):
             spent = f"{texts(final_value(own, said.cost))[0]} {column_of(said.cost).label}"
@@ -149,6 +148,10 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
         elif has_ended:
             lines.append((view.title, f"{name}: {final_value(own, said.metric)}.", ""))
     return lines or [("", standing if has_ended else "There is no answer until all runs have ended.", "")]
+
+
+def _with_signs(text: str) -> str:
+    return text.replace(" <= ", " ≤ ").replace(" >= ", " ≥ ")
 
 
 def details_of(said: Answer, with_figures: bool = True) -> str:

@@ -18,7 +18,7 @@ from fedsim.results.comparison.curves import broke_off
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import Choice, choose, score_of
 from fedsim.results.result import Result
-from fedsim.scenario.grid import STILL_GAINING, Axes, Cell, written
+from fedsim.scenario.grid import UNSETTLED, Axes, Cell, count_values, written
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.plan import SAFETY, reduced_steps, say
 from fedsim.study.rank_agreement import on_root
@@ -118,8 +118,11 @@ def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_conver
     except RunError:
         failed = sum(broke_off(run) for _, run in runs)
         choice = Choice(name, runs[0][0], math.nan, len(tuning.history), failed, [], [], "", select.judged)
-    if not has_converged and _still_gains([score for _, score in tuning.history]):
-        choice = replace(choice, edges=[*choice.edges, STILL_GAINING])
+    # A search with few trials ends before it has changed every key.
+    tried = {key: {repr(cell[key]) for cell, _ in tuning.history} for key in tuning.axes}
+    is_complete = all(len(tried[key]) > 1 for key, axis in tuning.axes.items() if count_values(axis) > 1)
+    if not has_converged and (not is_complete or _still_gains([score for _, score in tuning.history])):
+        choice = replace(choice, edges=[*choice.edges, UNSETTLED])
     # Near the optimum, many cells have the same cost.
     return asdict(replace(choice, ties=[], decided=""))
 

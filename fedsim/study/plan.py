@@ -18,7 +18,7 @@ from fedsim.runtime.build import prepare, prepare_problem
 from fedsim.runtime.play import observer_of
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.setting import RunSetting
-from fedsim.scenario.baselines import as_facts, refuse_listed, without_place
+from fedsim.scenario.baselines import as_facts, by_reason, refuse_left_out, without_place
 from fedsim.scenario.combinations import needs_server
 from fedsim.scenario.grid import Axis, Range, written
 from fedsim.scenario.learning_rate import LR
@@ -52,7 +52,7 @@ def surveyed(study: Study) -> Study:
     for variant, run in _firsts(study).items():
         if variant in study.baselines["kinds"] and (reason := _obstacle(study, run, shared)):
             left_out[variant] = reason
-    refuse_listed(asked if study.axes.keys() - left_out.keys() else [], left_out)
+    refuse_left_out(asked, left_out, bool(study.axes.keys() - left_out.keys()))
     scales = {variant: own for variant, own in scales.items() if variant not in left_out}
     return load_study(**{**study.source, "survey": {"scales": scales, "left_out": left_out}})
 
@@ -89,6 +89,8 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
     algorithm = run.provided.algorithm or run.make_algorithm()
     if needs_server(type(algorithm)) and not topology.is_server:
         return "it needs a server"
+    if topology.is_server and algorithm.traits and algorithm.traits.graph != "both ways or server":
+        return "it needs a graph"
     if study.baselines["asked"] == "all":
         score = score_in(question.metric)
         if isinstance(algorithm, PrivateAlgorithm) and run.privacy is None:
@@ -162,10 +164,7 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
         yield "", f"{name}: {keys or 'nothing to tune'}"
     if len(swept) > LISTED:
         yield "", f"and {len(swept) - LISTED} more"
-    reasons: dict[str, list[str]] = {}
-    for name, reason in study.baselines.get("left_out", {}).items():
-        reasons.setdefault(reason.replace(name.partition(",")[0] + " ", "it ", 1), []).append(name)
-    for reason, names in reasons.items():
+    for reason, names in by_reason(study.baselines.get("left_out", {})).items():
         yield "left out", f"{', '.join(names)}: {reason}"
 
 

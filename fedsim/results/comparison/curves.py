@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from fedsim.columns import column_of
 from fedsim.errors import InputError, did_you_mean
-from fedsim.scenario.grid import STILL_GAINING
+from fedsim.scenario.grid import UNSETTLED
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -171,12 +171,15 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
         space = "range"
     else:
         space = "grid"
-    beyond = f" of its {space}; the best may lie beyond"
-    more = "; more select.trials may find a better cell"
-    return [
-        f"{EDGE} {name}{values}: {edges}{more if edges.endswith(STILL_GAINING) else beyond}"
+    unsettled = [f"{name}{values}" for (name, edges), values in shown.items() if UNSETTLED in edges]
+    notes = [
+        f"{EDGE} {name}{values}: {edges.removesuffix(f', {UNSETTLED}')} of its {space}; the best may lie beyond"
         for (name, edges), values in shown.items()
+        if edges != UNSETTLED
     ]
+    if unsettled:
+        notes.append(f"{EDGE} {', '.join(unsettled)}: {UNSETTLED}; more select.trials may find a better cell")
+    return notes
 
 
 def tie_note(choice: dict[str, Any]) -> str:

@@ -161,7 +161,10 @@ def framed(comment: str, lines: Sequence[str]) -> str:
 def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
     """Return the heading of a column that is `width` points wide, with further lines of LaTeX `below` it."""
     letters = max(int(width / 4.2), *map(len, text.split() or [""]), 8)
-    lines = [*(_lines([line]) for line in textwrap.wrap(text, letters, break_long_words=False)), *below]
+    # A line ends after a comma if possible, and never inside `n = 8`.
+    parts = [text] if len(text) <= letters else re.split(r"(?<=,) ", text.replace(" = ", "\0"))
+    wrapped = [line for part in parts for line in textwrap.wrap(part, letters, break_long_words=False)]
+    lines = [*(_lines([line.replace("\0", " = ")]) for line in wrapped), *below]
     if len(lines) < 2:
         return "".join(lines)
     return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\{}".join(lines), r"\end{tabular}"])
