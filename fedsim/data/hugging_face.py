@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.data.batches import LABELS
+from fedsim.data.batches import LABELS, Label
 from fedsim.data.readers.arrow import arrow_columns
 from fedsim.data.record_keys import Accepted
 from fedsim.errors import InputError, few
@@ -46,15 +46,15 @@ def has_transform(data: Any) -> bool:
     return is_dataset(data) and data.format["type"] == "custom"
 
 
-def _own_classes(data: Any, label: str | None) -> Classes | None:
+def _own_classes(data: Any, label: Label) -> Classes | None:
     features = data.features if is_dataset(data) else {}
-    column = next((key for key in (LABELS if label is None else (label,)) if key in features), None)
+    column = next((key for key in ((label,) if isinstance(label, str) else LABELS) if key in features), None)
     if column is None or not hasattr(features[column], "names"):
         return None
     return Classes(column, tuple(features[column].names))
 
 
-def class_names(parts: Collection[Any], label: str | None) -> tuple[str, ...]:
+def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
     """Return the names of the classes of some data sets by number, or none if their labels have no names.
 
     Raises:
@@ -71,28 +71,37 @@ def class_names(parts: Collection[Any], label: str | None) -> tuple[str, ...]:
     return longest
 
 
-def matched(parts: Mapping[Key, Any], label: str | None, ignored: int) -> tuple[dict[Key, Any], int]:
-    """Return data sets in which a name has the same number, and the number of records removed for lack of a label.
+def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[Key, Any], tuple[str, ...]]:
+    """Return data sets in which a name has the same number, and notes on the changes.
 
-    The classes are numbered as in the first of the data sets that have the most. Records without a label stay if the
-    loss ignores their value.
+    The classes are numbered as in the first of the data sets that have the most. Records without a label are removed,
+    unless their value is `ignored` by the loss. A hidden test or validation split, which has no label at all, is
+    always removed.
     """
     classes = {key: own for key, part in parts.items() if (own := _own_classes(part, label))}
     by_length = sorted(classes.values(), key=lambda own: -len(own.names))
     names = list(dict.fromkeys(name for own in by_length for name in own.names))
     result = dict(parts)
     removed = 0
+    notes = []
     for key, own in classes.items():
         column = parts[key].select_columns([own.column]).with_format("arrow")[:][own.column]
         labels = column.fill_null(NO_LABEL).to_numpy()
-        if list(own.names) != names:
+        if key in ("test", "validation") and (labels == NO_LABEL).all():
+            notes.append(f"no record of the split {key} has a label, so the run leaves it out")
+            del result[key]
+            continue
+        if list(own.names) != names[: len(own.names)]:
             # The last entry is that of -1.
             numbers = np.array([*map(names.index, own.names), NO_LABEL])
             result[key] = _with_labels(parts[key], own.column, numbers[labels], names)
+            notes.append(f"the splits or clients number their classes differently, so all use this order: {few(names)}")
         if ignored != NO_LABEL and (labels == NO_LABEL).any():
             result[key] = result[key].select(np.flatnonzero(labels != NO_LABEL), keep_in_memory=True)
             removed += len(labels) - len(result[key])
-    return result, removed
+    if removed:
+        notes.append(f"{removed} records have no label (-1), and are left out. To train on them, use step")
+    return result, tuple(dict.fromkeys(notes))
 
 
 def _with_labels(data: Any, column: str, labels: NDArray[np.int64], names: list[str]) -> Any:
@@ -108,13 +117,6 @@ def formatted_like(data: Any, other: Any) -> Any:
     """Return a Dataset with the format or the transform of another one."""
     form = other.format
     return data.with_format(form["type"], form["columns"], form["output_all_columns"], **form["format_kwargs"])
-
-
-def removal_notes(removed: int) -> tuple[str, ...]:
-    """Return a note if `matched` has removed records."""
-    if not removed:
-        return ()
-    return (f"{removed} records have no label (-1), and are left out. To train on them, use step",)
 
 
 def _single_values(data: Any) -> list[str]:

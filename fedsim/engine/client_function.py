@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_map_only
 
 from fedsim.errors import RunError, own_line
 from fedsim.system.generators import seeded
-from fedsim.system.modules import copied
+from fedsim.system.modules import as_row, copied, from_row
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -110,7 +110,8 @@ def _model(problem: Problem, row: torch.Tensor) -> Any:
         return row.clone()
     module = copied(problem.module)[0]
     (tensors, _) = problem.tensors()
-    own = {t["name"]: row[t["begin"] : t["end"]].reshape(t["shape"]) for t in tensors if "begin" in t}
+    owned = [t for t in tensors if "begin" in t]
+    own = {t["name"]: from_row(row[t["begin"] : t["end"]], t["shape"], getattr(torch, t["dtype"])) for t in owned}
     module.load_state_dict(own, strict=False)
     return module
 
@@ -126,7 +127,7 @@ def _row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Tensor:
     new = like.clone()
     for t in problem.tensors()[0]:
         if "begin" in t:
-            new[t["begin"] : t["end"]] = torch.as_tensor(state[t["name"]]).detach().reshape(-1).to(like)
+            new[t["begin"] : t["end"]] = as_row(torch.as_tensor(state[t["name"]]).detach()).to(like)
     return new
 
 

@@ -105,7 +105,7 @@ class Attributes:
         self._tables[path] = vars(module)
         # TorchScript keeps these tables outside of Python.
         self._tables |= {f"{path}.{name}": t for name in _TABLES if isinstance(t := getattr(module, name), dict)}
-        for name, part in (*module._modules.items(), *module._buffers.items(), *vars(module).items()):
+        for name, part in (*vars(module).items(), *module._buffers.items(), *module._modules.items()):
             if name not in _UNWATCHED:
                 self._find(part, f"{path}.{name}")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -54,6 +54,29 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
         for hook in after.values():
             p.register_post_accumulate_grad_hook(hook)
     return twin, twin_loss
+
+
+def convert(module: torch.nn.Module, dtype: torch.dtype) -> None:
+    """Give the real tensors of a module this type, and complex ones its precision. `to` would make them real."""
+    types = {True: dtype.to_complex(), False: dtype}
+    module._apply(lambda t: t.to(types[t.is_complex()]) if t.is_floating_point() or t.is_complex() else t)
+
+
+def length_of(tensor: torch.Tensor) -> int:
+    """Return the number of entries that a tensor has in a row. A complex number has two."""
+    return tensor.numel() * (2 if tensor.is_complex() else 1)
+
+
+def as_row(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the entries of a tensor in a row."""
+    return (torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor).reshape(-1)
+
+
+def from_row(entries: torch.Tensor, shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
+    """Return the tensor that has these entries in a row. The mean of whole numbers is rounded."""
+    if dtype.is_complex:
+        return torch.complex(entries[::2], entries[1::2]).to(dtype).reshape(shape)
+    return (entries if dtype.is_floating_point else entries.round()).to(dtype).reshape(shape)
 
 
 def on_write(tensor: torch.Tensor) -> torch.Tensor:

@@ -68,7 +68,9 @@ class NodeStates:
             self._states[node] = state
         else:
             self._states.pop(node, None)
-        self._names |= {name_of(key): None for key in state if not key[0].endswith(HOOKS)}
+        # Libraries install hooks and note settings as text, which would only clutter the note.
+        named = (key for key, value in state.items() if not (key[0].endswith(HOOKS) or isinstance(value, str)))
+        self._names |= dict.fromkeys(map(name_of, named))
         self._lowest = None
         self.version += 1
 

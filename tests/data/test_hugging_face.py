@@ -145,9 +145,8 @@ def test_classes_are_matched_by_name_and_minus_one_is_no_label(columns):
     data = as_data(train, test.with_format("numpy"), validation=named(["cat"], [-1] * 3, **columns))
     assert [data.classes[label] for label in data.held_out.labels] == ["fox", "dog"]
     assert (data.held_out.features[:, 0].tolist(), data.validation) == ([0, 2], None)
-    assert "4 records have no label" in data.notes[0]
-    with pytest.raises(fedsim.InputError, match="number their classes differently"):
-        as_records(train, test)
+    assert "no record of the split validation has a label" in data.notes[1]
+    assert [record["label"] for record in as_records(train, test).held_out.features.fetch(np.arange(3))] == [2, -1, 1]
 
 
 def test_clients_with_other_numberings_keep_their_transform():

@@ -84,8 +84,9 @@ class Converted(Feed):
     def _typed(self, inputs: torch.Tensor) -> torch.Tensor:
         if inputs.is_floating_point():
             return inputs.to(self._device, self._dtype)
-        is_whole = not (inputs.is_complex() or inputs.dtype == torch.bool)
-        return inputs.to(self._device, torch.int64 if is_whole else inputs.dtype)
+        if inputs.is_complex():
+            return inputs.to(self._device, self._dtype.to_complex())
+        return inputs.to(self._device, torch.bool if inputs.dtype == torch.bool else torch.int64)
 
     def _like_known(self, labels: Any) -> torch.Tensor:
         """Return labels that were just read in the form of those that are known beforehand."""

@@ -56,7 +56,7 @@ class Form(ABC):
     def __init__(self, model: torch.nn.Module, data: Data, precision: torch.dtype | None) -> None:
         self._data = data
         self._precision = precision
-        self._dtype = next((p.dtype for p in model.parameters() if p.requires_grad), torch.float32)
+        self._dtype = next(p.dtype.to_real() for p in model.parameters() if p.requires_grad)
         # A last class of negative labels only serves partitions.
         are_numbers = all(name == str(k) or (k and name.startswith("-")) for k, name in enumerate(data.classes))
         self.class_names = data.class_names or (() if are_numbers or data.label_values is not None else data.classes)

@@ -61,11 +61,14 @@ def _misfit(task: str, outputs: torch.Tensor, labels: torch.Tensor, advice: str)
 def _of_classes(outputs: Any, labels: Any) -> Pair:
     """Return one row for each position, because the records of other batches may have other lengths."""
     outputs, labels = _tensors("classes", outputs, labels)
+    if labels.shape == outputs.shape and labels.dim() > 1:
+        labels = labels.argmax(dim=1)  # one-hot labels, or probabilities
     fits = outputs.dim() > 1 and outputs.shape[1] > 1 and outputs[:, 0].shape == labels.shape
     if not fits or labels.is_floating_point():
         advice = "Return the scores of the classes on axis 1, and the numbers of the right classes without this axis"
         raise _misfit("classes", outputs, labels, advice)
-    return outputs.movedim(1, -1).reshape(-1, outputs.shape[1]), labels.reshape(-1).long()
+    labels = labels.reshape(-1).long()
+    return outputs.movedim(1, -1).reshape(-1, outputs.shape[1]), labels.masked_fill(labels < 0, IGNORED)
 
 
 def _one_for_each(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:

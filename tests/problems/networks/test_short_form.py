@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from problems.networks.test_steps import X, Y, assert_same, mlp, run, trained
+from problems.networks.test_steps import X, Y, assert_same, mlp, run, step, trained
 from torch import nn
 from torch.nn import functional as F
 
@@ -180,3 +180,22 @@ def test_a_dataset_with_its_own_generator_is_read_in_every_step():
     problem = problem_of(mlp(), Noisy())
     assert "its Dataset uses random numbers" in problem.facts()["rows"]
     assert "the seed does not repeat this run" in str(problem.notes)
+
+
+@pytest.mark.parametrize("options", [{"dtype": "float64"}, {"step": step, "task": "classes"}])
+def test_complex_parameters_and_buffers_train_as_in_plain_torch(options, tmp_path):
+    """Their real and imaginary parts are two numbers of a row, at any position."""
+
+    class Spectral(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.bias = nn.Parameter(torch.zeros(3).double())
+            self.filter = nn.Parameter(torch.randn(3, dtype=torch.complex128))
+            self.register_buffer("turn", torch.tensor(0.6 + 0.8j, dtype=torch.complex128))
+
+        def forward(self, x):
+            return torch.fft.irfft(torch.fft.rfft(x) * self.filter.conj() * self.turn, 4)[:, :3] + self.bias
+
+    model = Spectral()
+    result = run(tmp_path, fedsim.Network(model, clients=[(X, Y)] * 2, **options))
+    assert_same(result.model(), trained(model, lambda m: F.cross_entropy(m(X), Y)))
