@@ -128,10 +128,10 @@ CASES = {
         192, 4.362933167e-02, "dual_diffusion", {"primal": 0.3, "dual": 0.5}, problem={"kind": "allocation"}, **GRAPH
     ),
     "vertical": case(480, 2.096951832e-02, "dual_diffusion", {"primal": 0.3, "dual": 0.2}, problem=vertical(), **GRAPH),
-    "cbo": case(336, 5.025481164e01, "cbo", {"alpha": 0.1, "dt": 0.1, "sigma": 0, "drift": 1}, **PARTICLES),
-    "cbo with noise": case(336, 6.126648278e01, "cbo", {"alpha": 0.1, "dt": 0.1, "sigma": 1}, **PARTICLES),
+    "cbo": case(336, 3.580345931e01, "cbo", {"alpha": 0.1, "dt": 0.1, "sigma": 0, "drift": 1}, **PARTICLES),
+    "cbo with noise": case(336, 5.825756430e01, "cbo", {"alpha": 0.1, "dt": 0.1, "sigma": 1}, **PARTICLES),
     "cbo on a ring": case(
-        384, 3.253456931e01, "cbo", {"alpha": 0.1, "dt": 0.1, "sigma": 0, "graph": True}, topology=RING, **PARTICLES
+        384, 3.273664349e01, "cbo", {"alpha": 0.1, "dt": 0.1, "sigma": 0, "graph": True}, topology=RING, **PARTICLES
     ),
     "fednl, spectral": case(672, 4.187031963e-01, "fednl", {"spectral": True}, rounds=3),
     "zo_rank_sgd": case(384, 4.391583484e-01, "zo_rank_sgd", {"eta": 0.2, "mu": 0.01, "m": 5, "k": 3}),

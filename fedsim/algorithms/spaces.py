@@ -97,7 +97,7 @@ def _further_keys(s: Scales) -> dict[str, Space]:
         "fedprox": {"gamma": proximal},
         "scaffold": {"option": [2, 1]},
         "feddyn": {"alpha": curvature},
-        "fednl": {"option": [1, 2]},
+        "fednl": {"option": [2, 1]},
         "dane": {"mu": curvature, "eta": one},
         "fltrust": {"alpha": one},
         "median_sgd": {"tau": one},

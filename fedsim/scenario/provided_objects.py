@@ -145,7 +145,9 @@ def plain_section(value: Any) -> Any:
 
 def with_names(sections: Mapping[str, Any]) -> dict[str, Any]:
     """Return sections as plain data, with names in place of the functions and custom objects inside of them."""
-    return as_data(_values(sections), lambda value: fingerprint(value)[:16])
+    named = as_data(_values(sections), lambda value: fingerprint(value)[:16])
+    # Runs share the sections that they do not change, which `SharedSections` recognises by their identity.
+    return {key: section if named[key] == section else named[key] for key, section in sections.items()}
 
 
 def _values(section: Any) -> Any:

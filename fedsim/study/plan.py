@@ -101,6 +101,8 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
             return "it is for scores of personal models, such as own_validation_accuracy"
         if WORK.get(kind) == "queries" and problem.has_gradient and question.cost != "queries":
             return "it is for problems without gradients"
+        if WORK.get(kind) == "dual_gradients" and question.cost == "cluster_seconds":
+            return "a cluster does not know the time of its exact local solutions"
     try:
         prepared = prepare(run, shared)
         recorded = observer_of(prepared).names

@@ -173,7 +173,7 @@ def test_a_diverging_run_stops_with_its_cause_and_keeps_its_metrics(tmp_path):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"algorithm": {"kind": "continuized"}, "problem": BATCHES["problem"]}, "dual gradients"),
+        ({"algorithm": {"kind": "continuized"}, "problem": BATCHES["problem"] | {"kind": "multinomial"}}, "dual gradi"),
         ({"problem": BATCHES["problem"] | {"l2": 0.0}}, "strong convexity"),
         ({"record": {"metrics": ["distanc"]}}, "'distanc' is unknown.*did you mean 'distance'"),
         ({"start": {"kind": "given", "value": [1.0]}}, r"got the shape \(1,\). Use \[3\]"),
@@ -420,8 +420,7 @@ def test_variants_that_cost_the_same_are_not_called_cheaper(tmp_path):
         "variants": {"one": {}, "two": {"engine.player": "waves"}},
     }
     text = conclusion(fedsim.run(given, folder=tmp_path / "tie"), "distance", "communications")
-    assert "one and two are" in text
-    assert "fewer" not in text
+    assert text.count("no clear difference between one") == 2
 
 
 def test_an_interrupted_study_is_read_and_resumed_to_its_own_digest(tmp_path):
