@@ -180,7 +180,7 @@ class Adam(_Rule):
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
-        step = _warmed_up(step, self.warm_up_steps, k, x)
+        step = warmed_up(step, self.warm_up_steps, k, x)
         missing = _bias_corrections(self, k, x)
         after = _rows_for(x, moments[:, 0], reuse)
         new = moments if reuse else moments.new_empty(moments.shape)
@@ -264,7 +264,7 @@ class Muon(_Rule):
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
-        step = _warmed_up(step, self.warm_up_steps, k, x)
+        step = warmed_up(step, self.warm_up_steps, k, x)
         dim = x.shape[1]
         after = _rows_for(x, moments[:, 0, :dim], reuse)
         new = moments if reuse else moments.new_empty(moments.shape)
@@ -360,7 +360,7 @@ def _without(x: torch.Tensor, places: Places, first: int) -> torch.Tensor:
     return kept
 
 
-def _warmed_up(step: Step, steps: int, k: Number, like: torch.Tensor) -> Step:
+def warmed_up(step: Step, steps: int, k: Number, like: torch.Tensor) -> Step:
     """Return the step size of step number k, if it increases during the first `steps` steps."""
     if not steps:
         return step

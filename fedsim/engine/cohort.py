@@ -15,15 +15,15 @@ as with black boxes and private methods, every rank runs its own clients.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.engine.sums import combine, intervals
+from fedsim.engine.sums import combine, intervals, over_ranks
 from fedsim.errors import InputError
 from fedsim.parallel.transport import as_bytes
 from fedsim.system.kernels import njit
@@ -138,10 +138,9 @@ class Cohort:
     def total(self, values: torch.Tensor) -> torch.Tensor:
         """Return the sum of all members' rows `[d]`. `values [rows, d]` are on the CPU, and are overwritten."""
         sums = self.partial_sums(values.detach().numpy())
-        if self._layout.size > 1:
-            parts = self._layout.transport.all_gather(as_bytes(sums))
-            sums = np.concatenate([part.view(sums.dtype).reshape(-1, sums.shape[1]) for part in parts])
-        return self.whole(torch.from_numpy(sums))
+        if self._layout.size == 1 or not len(self.members):
+            return self.whole(torch.from_numpy(sums))
+        return torch.from_numpy(over_ranks(sums, self.counts(), self._added, self._layout.transport))
 
     def partial_sums(self, values: NDArray) -> NDArray:
         """Return the sums of this rank's tiles that have participating clients, `[tiles, d]`."""
@@ -154,6 +153,9 @@ class Cohort:
         """Return the sum `[d]`, given the sums of such tiles of all ranks, `[tiles, d]`."""
         if not len(self.members):
             return sums.new_zeros(sums.shape[1])
+        return self._added(sums)
+
+    def _added(self, sums: Iterable[Any]) -> Any:
         row = iter(sums)
         known = {tile: next(row) if b > a else None for tiles in self._tiles for tile, a, b in tiles}
         total = combine(known, self._layout.n)

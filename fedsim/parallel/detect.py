@@ -45,6 +45,8 @@ def choose(wanted: str = "auto", environment: Mapping[str, str] | None = None) -
     launchers = found(environment)
     if wanted == "auto":
         return next((kind for kind, size in launchers.items() if (kind, size) != ("mpi", 1)), "local")
+    if wanted == "torch" and _has_process_group():
+        return wanted
     if wanted != "local" and wanted not in launchers:
         if wanted == "torch":
             starter = "torchrun --nproc-per-node N -m fedsim"
@@ -52,6 +54,12 @@ def choose(wanted: str = "auto", environment: Mapping[str, str] | None = None) -
             starter = "mpirun -n N fedsim"
         raise InputError(f"engine.transport: got {wanted}, but no such launcher started this process. Use {starter}")
     return wanted
+
+
+def _has_process_group() -> bool:
+    from fedsim.parallel.torchrun import has_process_group
+
+    return has_process_group()
 
 
 def _refuse_strangers(size: int, started: int) -> None:

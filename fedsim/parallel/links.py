@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import torch
 
-from fedsim.parallel.transport import Tensors, Transport, as_bytes
+from fedsim.parallel.transport import Links, Tensors, Transport, as_bytes
 
 
 class ThroughHost:
@@ -53,6 +53,15 @@ def own_device(devices: int, transport: Transport, name: Callable[[int], str]) -
     mine = transport.gather_objects(host)[: transport.rank].count(host) % devices
     taken = transport.gather_objects((host, name(mine)))
     return mine, len(set(taken)) == len(taken)
+
+
+def links_between(device: torch.device, transport: Transport) -> Links | None:
+    """Return the links between the devices that the processes have chosen, or None for the CPU. All call this."""
+    if device.type == "cpu":
+        return None
+    name = getattr(torch.cuda.get_device_properties(device), "uuid", device) if device.type == "cuda" else device
+    taken = transport.gather_objects((socket.gethostname(), str(name)))
+    return transport.links(str(device), len(set(taken)) == len(taken)) or ThroughHost(transport)
 
 
 def _host(tensor: torch.Tensor) -> np.ndarray:

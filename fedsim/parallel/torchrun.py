@@ -21,6 +21,13 @@ PATIENCE = 5.0
 LIFE = timedelta(days=365)
 
 
+def has_process_group() -> bool:
+    """Return whether this process belongs to a process group, which the user's script may have created."""
+    import torch.distributed as dist
+
+    return dist.is_available() and dist.is_initialized()
+
+
 def _to_send(buffer: Bytes) -> torch.Tensor:
     """Return the buffer as a tensor. torch warns of read-only buffers, although a sent buffer is never modified."""
     return torch.from_numpy(buffer if buffer.flags.writeable else buffer.copy())

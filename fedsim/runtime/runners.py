@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from fedsim.engine.feature import Feature
     from fedsim.engine.runner import Runner
     from fedsim.runtime.prepared import Prepared
+    from fedsim.runtime.setting import RunSetting
     from fedsim.scenario.scenario import Scenario
 
 
@@ -70,19 +71,22 @@ def _pooled(p: Prepared, x0: torch.Tensor) -> Runner:
     return PooledRounds(p.algorithm, problem, p.layout, first, p.scenario.seed, p.scenario.stop, features)
 
 
+def matrices_of(setting: RunSetting) -> dict[str, Any]:
+    """Return the matrices with which a synchronous method can mix, by name."""
+    from fedsim.topology.spectral import laplacian
+
+    if setting.mixing is None:
+        return {}
+    if setting.topology.one_way or setting.mixing_changes:
+        return {"W": setting.mixing}
+    return {"W": setting.mixing, "laplacian": laplacian(setting.topology)}
+
+
 def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
     from fedsim.api.rows import moved
     from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.links import ThroughHost
-    from fedsim.topology.spectral import laplacian
 
-    matrices: dict[str, Any]
-    if p.setting.mixing is None:
-        matrices = {}
-    else:
-        matrices = {"W": p.setting.mixing}
-    if matrices and not (p.topology.one_way or p.setting.mixing_changes):
-        matrices["laplacian"] = laplacian(p.topology)
     block = p.scenario.engine.get("block", "auto")
     if block == "auto" and p.scenario.engine["device"] != "cpu":
         block = max(1, p.layout.rows)  # A GPU is most efficient with all rows together.
@@ -94,7 +98,7 @@ def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
         x0 = moved(x0, p.device.name)
         links = transport.links(*p.device) or ThroughHost(transport)
     features = list(features_of(p))
-    parts = p.algorithm, p.problem, p.layout, matrices, x0, p.scenario.seed, block
+    parts = p.algorithm, p.problem, p.layout, matrices_of(p.setting), x0, p.scenario.seed, block
     return Rounds(*parts, stop=p.scenario.stop, links=links, features=features, siblings=p.siblings)
 
 

@@ -163,7 +163,7 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
         virtual = scenario.schedule.get("kind") not in ("live", "cluster")
         _refuse_what_stays(problem, algorithm, sections.get("privacy"), virtual)
         if "adversary" in sections or algorithm.aggregates_robustly:
-            _refuse_statistics(problem)
+            refuse_statistics(problem)
         for name in () if isinstance(algorithm, SyncAlgorithm) else order.sections():
             if scenario.sections.get(name) is not None:
                 raise InputError(
@@ -302,19 +302,24 @@ def _refuse_what_stays(problem: Problem, algorithm: Algorithm, privacy: Privacy 
             "problem.model: it would send running statistics of the records (batch norm), which no "
             "noise protects. Use group or layer norm"
         )
-    if sync:
+    refuse_local_layers(problem, algorithm, virtual, is_private=privacy is not None)
+
+
+def refuse_local_layers(problem: Problem, algorithm: Algorithm, virtual: bool, is_private: bool = False) -> None:
+    """Raise an error if the model has personal layers, but the algorithm sends whole models."""
+    if isinstance(algorithm, SyncAlgorithm):
         usable = algorithm.keeps_layers or not algorithm.plays_in_cohorts
     else:
         usable = virtual
-    if problem.local_dim and (not usable or privacy is not None):
+    if problem.local_dim and (not usable or is_private):
         raise InputError(
-            f"problem.local: {name} always sends whole models. Local layers work with federated "
+            f"problem.local: {algorithm.called} always sends whole models. Local layers work with federated "
             "averaging (fedavg, scaffold, ...), synchronous decentralised methods "
             "(decentralized_sgd, gradient_tracking, ...), and asynchronous methods on Poisson clocks"
         )
 
 
-def _refuse_statistics(problem: Problem) -> None:
+def refuse_statistics(problem: Problem) -> None:
     """Raise an error if running statistics are sent to robust aggregation, which only protects the parameters."""
     if problem.buffers > problem.local_buffers:
         raise InputError(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 import sys
 import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -40,20 +40,41 @@ def seeded(seed: int | None = None, *, with_torch: bool = True) -> Iterator[None
             seeds the generators later with `follow`.
         with_torch: whether to include torch's generators.
     """
-    python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002
-    if with_torch:
-        of_torch = [(generator, generator.get_state()) for generator in _of_torch()]
-    else:
-        of_torch = []
+    restore = _restorer(with_torch)
     if seed is not None:
         follow(seed, with_torch=with_torch)
     try:
         yield
     finally:
+        restore()
+
+
+def repeater() -> Callable[[], AbstractContextManager[None]]:
+    """Return a function for contexts in which the global generators repeat the numbers that they give from now on."""
+    rewind = _restorer(with_torch=True)
+
+    @contextmanager
+    def repeating() -> Iterator[None]:
+        with seeded():
+            rewind()
+            yield
+
+    return repeating
+
+
+def _restorer(with_torch: bool) -> Callable[[], None]:
+    """Return a function that gives the global generators their current states again."""
+    python = random.getstate()
+    numpy = np.random.get_state()  # noqa: NPY002
+    of_torch = [(generator, generator.get_state()) for generator in (_of_torch() if with_torch else ())]
+
+    def restore() -> None:
         random.setstate(python)
         np.random.set_state(numpy)  # noqa: NPY002
         for generator, state in of_torch:
             generator.set_state(state)
+
+    return restore
 
 
 def states() -> dict[str, Any]:

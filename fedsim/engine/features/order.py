@@ -33,7 +33,7 @@ class Entry(NamedTuple):
     Attributes:
         name: the `name` of its class.
         place: location of the class, as `module:Class`. It is imported when a run first needs it. The features of
-            `fedsim.cluster` have none, because the engine does not know this package. The runtime passes them in.
+            `fedsim.cluster` and `fedsim.training` have none, because the engine does not know these packages.
         used: function that returns whether a run needs the feature although the scenario does not name it. The class is
             then called without arguments.
         waits_for: a hook whose first call makes the feature join the run. Only this call shows that it is needed.
@@ -104,6 +104,7 @@ FEATURES = (
     Entry("packets", "fedsim.engine.features.packet_costs:PacketStatistics", waits_for="compressed"),
     Entry("traffic", "fedsim.engine.features.traffic:Traffic"),
     Entry("pace", "fedsim.engine.features.pace:Pace"),
+    Entry("training_loop"),
 )
 
 

@@ -62,6 +62,7 @@ class Rounds(Runner):
         links: connections between the devices of all processes; None: the rows are on the CPU.
         features: features that the scenario asks for. Features that the problem or `stop` needs join by themselves.
         siblings: other cells of a sweep, with which this run may share its rounds (see `stack.py`).
+        oracle: the class through which blocks compute.
 
     Attributes:
         player: runs the blocks, and checks those of a custom algorithm.
@@ -82,6 +83,7 @@ class Rounds(Runner):
         links: Links | None = None,
         features: Iterable[Feature] = (),
         siblings: Siblings | None = None,
+        oracle: type[BlockOracle] = BlockOracle,
     ) -> None:
         self.counts = Counts()
         self._algorithm = algorithm
@@ -104,7 +106,7 @@ class Rounds(Runner):
         self._network.routes_anywhere = algorithm.routes_anywhere
         self._network.dtype = problem.dtype
         nodes = [layout.nodes[rows] for rows in self._blocks]
-        self._oracles = [BlockOracle(problem, part, self._streams, self.counts) for part in nodes]
+        self._oracles = [oracle(problem, part, self._streams, self.counts) for part in nodes]
         self._run = Run(algorithm, problem, layout, self.counts, self._network, self._oracles, x0, stop or {})
         self.player = (Player if comes_with_fedsim(algorithm) else CheckedPlayer)(self._run, self._streams)
         self._clients = Clients(self._run, self.player, self._streams, block) if by_cohort else None

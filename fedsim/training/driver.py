@@ -1,0 +1,116 @@
+"""The interface between `fedsim.Optimizer` and the engine that runs its method."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.columns import Counts
+from fedsim.engine.sums import total
+from fedsim.errors import InputError
+
+if TYPE_CHECKING:
+    from fedsim.training.methods import Method
+    from fedsim.training.model import Gradient
+    from fedsim.training.objective import Question
+
+COUNTS = ("gradients", "messages", "bytes", "bytes_up", "bytes_down")
+
+
+class Driver(Protocol):
+    """Runs a method on one rank. Only the user's thread calls it.
+
+    Attributes:
+        question: the point at which the method needs its next gradient.
+        wire_bytes: the bytes that this process has sent for the method.
+    """
+
+    question: Question
+    wire_bytes: int
+
+    @property
+    def time(self) -> float:
+        """The progress of the method that `save` returns. It is the same on all ranks."""
+        ...
+
+    @property
+    def round(self) -> int:
+        """Number of complete rounds."""
+        ...
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """The `COUNTS` of this node in complete rounds."""
+        ...
+
+    def answer(self, gradient: list[Gradient]) -> None:
+        """Take the gradient out of the list, and continue the method to its next question."""
+        ...
+
+    def batches(self, loader: Any) -> Iterator[Any]:
+        """Yield the batches of an epoch. All ranks call this."""
+        ...
+
+    def output(self) -> torch.Tensor:
+        """Return the output model of this node after the last complete round, with its statistics, on the CPU."""
+        ...
+
+    def server(self) -> torch.Tensor | None:
+        """Return the server's model in the same form, if the method has one in addition to personal models."""
+        ...
+
+    def save(self) -> dict[str, NDArray]:
+        """Return the state of this node, without communication."""
+        ...
+
+    def load(self, saved: dict[str, NDArray]) -> None:
+        """Continue from the result of `save`. All ranks call this."""
+        ...
+
+    def close(self) -> None:
+        """End the threads of the method."""
+        ...
+
+
+def own_counts(counts: Counts) -> dict[str, int]:
+    """Return the counts that describe a single node."""
+    return {name: int(count) for name, count in counts.as_dict().items() if name in COUNTS}
+
+
+def count_arrays(counts: dict[str, int]) -> dict[str, NDArray]:
+    """Return counts as arrays of a checkpoint."""
+    return {f"count.{name}": np.array(count) for name, count in counts.items()}
+
+
+def saved_counts(saved: dict[str, NDArray]) -> dict[str, int]:
+    """Return the counts in a checkpoint."""
+    return {name: int(saved[f"count.{name}"]) for name in COUNTS}
+
+
+def averaged(row: torch.Tensor, method: Method) -> torch.Tensor:
+    """Return the mean of all ranks' models `[dim + buffers]`, with the personal layers of this one."""
+    problem = method.problem
+    mean = row.clone()
+    for shared in (slice(problem.dim - problem.local_dim), slice(problem.dim, len(row) - problem.local_buffers)):
+        if len(mean[shared]):
+            mean[shared] = total(row[None, shared], method.layout) / problem.n
+    return mean
+
+
+def repeatedly(loader: Iterable[Any]) -> Iterator[Any]:
+    """Yield the batches of a loader again and again.
+
+    Raises:
+        InputError: a pass has no batch.
+    """
+    while True:
+        is_empty = True
+        for batch in loader:
+            is_empty = False
+            yield batch
+        if is_empty:
+            raise InputError("loader: a pass through it has no batch. Give a DataLoader or a list, not an iterator")

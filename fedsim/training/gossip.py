@@ -1,0 +1,339 @@
+"""Runs an asynchronous method for a training loop, with the protocol of live runs.
+
+The user's thread reads points and applies gradients. A second thread exchanges messages, in windows of a fraction of a
+second. Between two windows, the threads of all ranks compare their progress. From it, they compute the unit of time,
+which is the mean duration of a step, and learn whether all ranks want to meet. No step ever waits for another rank.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.algorithm import DynamicsAlgorithm
+from fedsim.api.frozen import field_values
+from fedsim.columns import Counts
+from fedsim.engine.events import kernel
+from fedsim.engine.features.pace import Pace
+from fedsim.errors import Diverged, InputError, RunError
+from fedsim.live.node_events import ACCEPT, OFFER
+from fedsim.live.runner import LiveEvents
+from fedsim.training.driver import count_arrays, own_counts, repeatedly, saved_counts
+from fedsim.training.job import refuse_different_places
+from fedsim.training.objective import IDLE_NODES, Question, cannot_give
+
+if TYPE_CHECKING:
+    from fedsim.training.groups import Groups
+    from fedsim.training.job import Job
+    from fedsim.training.methods import Method
+    from fedsim.training.model import Gradient, LoopModel
+
+WINDOW_SECONDS = 0.2
+WINDOW_UNITS = 2.0  # A window has at least this length, so that exchanges of large models fit into it.
+IDLE_SECONDS = 0.01  # between two comparisons while the clock stands still
+TIMED_STEPS = 15  # number of last steps whose median is the duration of a rank's step
+
+
+class _Progress(NamedTuple):
+    """What a rank reports between two windows.
+
+    Attributes:
+        steps: its number of gradients.
+        step_seconds: the duration of its steps, or None if it is not known yet, or if it computes no more.
+        epochs: number of epochs in which it has finished its own loader.
+        place: the meeting for which it waits, or None.
+        is_finite: whether its state is finite.
+    """
+
+    steps: int
+    step_seconds: float | None
+    epochs: int
+    place: str | None
+    is_finite: bool
+
+
+class _LoopEvents(LiveEvents):
+    """The live runner of one node, whose gradients and unit of time come from outside."""
+
+    def _settle(self) -> None:
+        """Do not measure gradients, which only the user's loop can compute."""
+        self._window = (self._now, self._now, time.perf_counter(), 1.0)
+
+    def clock(self) -> float:
+        """Return the current time. It stands still between windows."""
+        begin, end, origin, unit = self._window
+        return min(begin + (time.perf_counter() - origin) / unit, end)
+
+    def point(self) -> torch.Tensor:
+        """Return the point of the next gradient, `[dim]`."""
+        with self._lock:
+            return torch.from_numpy(self.moves.read(0, self.clock()))
+
+    def apply(self, gradient: torch.Tensor, table: kernel.Table) -> bool:
+        """Apply a gradient with the coefficients of a table. Return whether the state is finite."""
+        with self._lock:
+            self.counts.gradients += 1
+            return replace(self.moves, table=table).apply(0, self.clock(), gradient.cpu().numpy())
+
+    def gossip(self, until: float, unit: float) -> None:
+        """Exchange messages until the time `until`, and then until no node waits for another one."""
+        ticks = self._clocks.until(until)
+        self._window = (self._now, until, time.perf_counter(), unit)
+        self._gossip.serve(ticks, self.clock, until, unit)
+        self._now = until
+        with self._lock:
+            # The log has an entry for every message that this node has sent.
+            sent = int(np.isin(self._log.take().kind, (OFFER, ACCEPT)).sum())
+            self.counts.messages += sent
+            self.counts.bytes += sent * self.state.v[0, 0].nbytes
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether all exchanges have given finite values."""
+        return bool(self._gossip.finite)
+
+    def model(self) -> torch.Tensor:
+        """Return the output model of this node, `[dim]`."""
+        return self._answers()[0]
+
+    def own_state(self) -> dict[str, NDArray]:
+        """Return the variables and the clocks of this node."""
+        return {**self.state._asdict(), **self._clocks.save(), "now": np.array(self._now)}
+
+    def continue_from(self, saved: dict[str, NDArray]) -> None:
+        """Restore the result of `own_state`."""
+        for name, array in self.state._asdict().items():
+            array[:] = saved[name]
+        self._clocks.load(saved)
+        self._now = float(saved["now"])
+        self._settle()
+
+    def table_of(self, algorithm: DynamicsAlgorithm, setting: Any) -> kernel.Table:
+        """Return the coefficients of the method with another step size.
+
+        Raises:
+            InputError: the step size affects more than the jump of a gradient.
+        """
+        dynamics = algorithm.table(setting)
+        for name, value in field_values(dynamics).items():
+            is_same = np.array_equal(value, field_values(self._table)[name])
+            if name not in ("gradient_jump", "gradient_map") and not is_same:
+                raise InputError(f"lr: Dynamics.{name} of {algorithm.called} depends on it. Remove the scheduler")
+        return kernel.table(dynamics, self._flow, self._travels)
+
+
+class GossipDriver:
+    """A `Driver` of an asynchronous method. All ranks create it together. Its state is on the CPU.
+
+    Running statistics stay with their node. A round is a gradient of this node.
+    """
+
+    question: Question
+
+    def __init__(self, method: Method, groups: Groups, job: Job, model: LoopModel) -> None:
+        algorithm = method.algorithm
+        assert isinstance(algorithm, DynamicsAlgorithm)
+        table = algorithm.table(method.setting)
+        if not table.node_clocks or table.dual:
+            raise cannot_give(IDLE_NODES, algorithm.called)
+        self._algorithm = algorithm
+        self._method = method
+        self._groups = groups
+        self._job = job
+        self._model = model
+        self._x0 = model.parameters().cpu()
+        self._events: _LoopEvents | None = None
+        self._table: tuple[float, kernel.Table] | None = None
+        self._thread: threading.Thread | None = None
+        self._error: BaseException | None = None
+        self._place: str | None = None
+        self._durations = deque[float](maxlen=TIMED_STEPS)
+        self._last_step: float | None = None
+        self._epochs = 0
+        self._common_epochs = 0
+        # With gradients in its start, the method starts in the first step.
+        self._starts_with_gradient = bool(table.start[:, 1:].any())
+        self.question = Question(self._x0, None, None)
+        if not self._starts_with_gradient:
+            self._start(None)
+        job.pause_gossip = self._pause
+
+    def _start(self, gradient: Gradient | None) -> _LoopEvents:
+        method = self._method
+        problem = method.problem
+        # The method only sees the parameters, and takes its first gradient from the first batch.
+        problem.trains = False
+        problem.is_sampled = False
+        problem.ask = lambda _: gradient  # pyright: ignore[reportAttributeAccessIssue]
+        parts = self._algorithm, method.setting, problem, method.layout, method.setting.rates, self._x0[None]
+        events = _LoopEvents(*parts, method.seed, unit=None, pace=Pace())
+        events.start()
+        del problem.ask
+        self._events = events
+        self.question = Question(events.point(), None, None)
+        return events
+
+    @property
+    def round(self) -> int:
+        return 0 if self._events is None else int(self._events.state.gradients[0])
+
+    @property
+    def time(self) -> float:
+        return 0.0 if self._events is None else self._events.now
+
+    @property
+    def wire_bytes(self) -> int:
+        return self.counts["bytes"]
+
+    @wire_bytes.setter
+    def wire_bytes(self, count: int) -> None:
+        """Ignore the number of a checkpoint, since messages are sent as they are counted."""
+
+    @property
+    def counts(self) -> dict[str, int]:
+        return own_counts(Counts() if self._events is None else self._events.counts)
+
+    def answer(self, gradient: list[Gradient]) -> None:
+        if self._job.pause_gossip != self._pause:
+            raise RunError("optimizer: a later asynchronous optimiser has replaced this one. Use one at a time")
+        on_host = _on_host(gradient.pop())
+        if self._events is None:
+            self._job.meet("the first step")
+            self._start(on_host)
+            return
+        self._raise_error()
+        self._continue()
+        if not self._events.apply(on_host.values, self._current_table(self._events)):
+            raise Diverged(f"a value is no longer finite after step {self.round}: the run diverges")
+        now = time.perf_counter()
+        if self._last_step is not None:
+            self._durations.append(now - self._last_step)
+        self._last_step = now
+        self.question = Question(self._events.point(), None, None)
+
+    def _current_table(self, events: _LoopEvents) -> kernel.Table:
+        groups = self._groups
+        if groups.step_key is None or groups.lr == groups.defaults["lr"]:
+            return events.moves.table
+        if self._table is None or self._table[0] != groups.lr:
+            algorithm = self._algorithm.derived(**{groups.step_key: groups.lr})
+            self._table = groups.lr, events.table_of(algorithm, self._method.setting)
+        return self._table[1]
+
+    def batches(self, loader: Any) -> Iterator[Any]:
+        """Yield batches until every rank has finished its loader once. Fast ranks start theirs again."""
+        steps = self.round
+        yield from loader
+        self._epochs += 1
+        if self.round == steps:
+            return
+        for batch in repeatedly(loader):
+            self._raise_error()
+            if self._common_epochs >= self._epochs:
+                return
+            yield batch
+
+    def _continue(self) -> None:
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._gossip, name="fedsim gossip", daemon=True)
+            self._thread.start()
+
+    def _pause(self, place: str) -> None:
+        """Continue the gossip until all ranks are at this place, and then stop it."""
+        if self._events is None:
+            return
+        self._place = place
+        self._continue()
+        assert self._thread is not None
+        self._thread.join()
+        self._thread = None
+        self._place = None
+        self._last_step = None
+        self._raise_error()
+
+    def _raise_error(self) -> None:
+        if self._error is not None:
+            raise self._error
+
+    def _gossip(self) -> None:
+        try:
+            while self._next_window():
+                pass
+        except BaseException as error:
+            self._error = error
+
+    def _next_window(self) -> bool:
+        """Compare the progress of all ranks, and gossip for one window. Return False if all ranks want to meet."""
+        events = self._events
+        assert events is not None
+        durations = self._durations.copy()
+        place = self._place
+        seconds = statistics.median(durations) if durations and place is None else None
+        own = _Progress(self.round, seconds, self._epochs, place, events.is_finite)
+        ranks: list[_Progress] = self._job.transport.gather_objects(own)
+        if not all(rank.is_finite for rank in ranks):
+            raise Diverged("a value is no longer finite after an exchange: the run diverges")
+        # A rank that waits at a meeting does not keep the others in their epoch.
+        self._common_epochs = min((rank.epochs for rank in ranks if rank.place is None), default=self._epochs)
+        places = [rank.place for rank in ranks if rank.place is not None]
+        if len(places) == len(ranks):
+            refuse_different_places(places)
+            return False
+        steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
+        unit = len(ranks) / steps_per_second if steps_per_second else math.inf
+        length = max(WINDOW_SECONDS / unit, WINDOW_UNITS)
+        # The method expects one gradient of each node in a unit, so the time waits while the loops do something else.
+        until = min(events.now, statistics.mean(rank.steps for rank in ranks)) + length
+        if unit < math.inf and until > events.now:
+            events.gossip(until, unit)
+        else:
+            time.sleep(IDLE_SECONDS)
+        return True
+
+    def output(self) -> torch.Tensor:
+        x = self._x0 if self._events is None else self._events.model()
+        return torch.cat([x, self._model.statistics().cpu()])
+
+    def server(self) -> None:
+        return None
+
+    def save(self) -> dict[str, NDArray]:
+        if self._thread is not None:
+            raise InputError(
+                f"optimizer.state_dict: the nodes of {self._algorithm.called} are exchanging messages. Call"
+                " optimizer.eval() on all ranks first"
+            )
+        saved = {"statistics": self._model.statistics().cpu().numpy()}
+        if self._events is None:
+            return saved | {"start": self._x0.numpy()}
+        return saved | self._events.own_state() | count_arrays(self.counts)
+
+    def load(self, saved: dict[str, NDArray]) -> None:
+        running = torch.from_numpy(saved["statistics"])
+        if "start" in saved:
+            self._x0 = torch.from_numpy(saved["start"])
+            self._events = None
+            point = self._x0 if self._starts_with_gradient else self._start(None).point()
+            self.question = Question(point, running, None)
+            return
+        events = self._events or self._start(Gradient(torch.zeros_like(self._x0), running, []))
+        events.continue_from(saved)
+        events.counts.restore(saved_counts(saved))
+        self.question = Question(events.point(), running, None)
+
+    def close(self) -> None:
+        """Leave the gossip running, because other ranks may still need this node. The next meeting stops it."""
+
+
+def _on_host(gradient: Gradient) -> Gradient:
+    return Gradient(gradient.values.cpu(), gradient.statistics.cpu(), gradient.missing)

@@ -1,0 +1,182 @@
+"""Lets a method follow the `lr` and the `weight_decay` of the parameter groups, which schedulers change.
+
+A method is a frozen dataclass. Its copy here belongs to a subclass in which the step size is a property, so that the
+method's code gets an ordinary number whenever it reads it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import fields
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+
+from fedsim.algorithms.optimisers import SGD, Adam, Muon, warmed_up
+from fedsim.algorithms.spaces import step_key
+from fedsim.api.algorithm import Algorithm
+from fedsim.api.frozen import with_fields
+from fedsim.errors import InputError
+
+if TYPE_CHECKING:
+    from fedsim.training.model import Gradient, LoopModel
+
+T = TypeVar("T")
+Decays = list[tuple[int, int, float]]
+# Options of torch's optimisers, which a method only takes from its own section.
+OF_METHOD = ("momentum", "nesterov", "dampening", "betas", "eps", "amsgrad", "maximize")
+
+
+class Groups:
+    """The settings of the parameter groups, as the method sees them.
+
+    A round keeps the first step size that it reads, because methods may multiply and divide by it in different places.
+
+    Attributes:
+        defaults: the `lr` and the `weight_decay` of the method. `lr` is 1 if the method has no single step size.
+        lr: the current step size of the groups.
+        kept: the step size that this round has read, or None.
+        step_key: dotted key of the method's step size, or None if `lr` cannot change it.
+    """
+
+    def __init__(self, algorithm: Algorithm, model: LoopModel) -> None:
+        self._algorithm = algorithm
+        self._places = {id(p): place for p, place in zip(model.layout.trained, model.places, strict=True)}
+        optimiser = getattr(algorithm, "optimiser", None)
+        self._optimiser = optimiser if isinstance(optimiser, SGD | Adam | Muon) else None
+        key = None if algorithm._changing else step_key(type(algorithm))
+        step = _value_at(algorithm, key)
+        self.step_key = key if isinstance(step, int | float) else None
+        self.lr = float(step) if self.step_key else 1.0
+        self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
+        self.kept: float | None = None
+        self._was_read = False
+        # These are class attributes that a subclass does not inherit, since it may use the step size differently.
+        self._reads_in_every_step = vars(type(algorithm)).get("step_may_vary_in_round", False)
+        self._decays: Decays | None = None
+
+    def read(self, groups: Sequence[dict[str, Any]]) -> None:
+        """Take the current values of the groups.
+
+        Raises:
+            InputError: the method cannot follow them.
+        """
+        name = self._algorithm.called
+        for key in OF_METHOD:
+            if any(key in group for group in groups):
+                raise InputError(f"model: a group of parameters sets {key}. Set this option in the algorithm instead")
+        steps = sorted({float(group["lr"]) for group in groups})
+        if len(steps) > 1:
+            raise InputError(f"lr: got {steps}, but a method has one step size. Give all groups the same lr")
+        if self.step_key is None and steps[0] != self.lr:
+            raise InputError(f"lr: got {steps[0]:g}, but {name} has a schedule or no step size. Remove the scheduler")
+        if steps[0] == 0 and self._algorithm.divides_by_step:
+            raise InputError(f"lr: got 0, but {name} divides by its step size. Start the warm-up above 0")
+        self.lr = steps[0]
+        self._decays = self._decays_of(groups)
+
+    def _decays_of(self, groups: Sequence[dict[str, Any]]) -> Decays | None:
+        """Return begin, end and weight decay of the tensors, or None if all have the weight decay of the method."""
+        if all(group["weight_decay"] == self.defaults["weight_decay"] for group in groups):
+            return None
+        if self._optimiser and (self._algorithm._changing or not getattr(self._optimiser, "decay_biases", True)):
+            raise InputError(
+                "weight_decay: groups with their own value exclude decay_biases: false, and schedules in the algorithm."
+                " Remove that key, or use a scheduler of torch"
+            )
+        return [
+            (*self._places[id(parameter)], float(group["weight_decay"]))
+            for group in groups
+            for parameter in group["params"]
+            if id(parameter) in self._places and group["weight_decay"]
+        ]
+
+    def begin_round(self) -> None:
+        """Let the method read a new step size."""
+        self.kept = None
+
+    def refuse_ignored_lr(self) -> None:
+        """Raise an error if `lr` has changed, although a whole round has not read the step size."""
+        if self.lr != self.defaults["lr"] and not self._was_read:
+            raise InputError(
+                f"lr: {self._algorithm.called} does not read {self.step_key} during a round, so it cannot follow a"
+                " scheduler. Read it in `round`, and not only in `resolve`"
+            )
+
+    def add_decay(self, gradient: Gradient, point: torch.Tensor) -> None:
+        """Add the weight decay to a gradient, as SGD does, if the method has no optimiser that applies it."""
+        if self._optimiser is None:
+            for begin, end, factor in self._decays or ():
+                if (begin, end) not in gradient.missing:
+                    gradient.values[begin:end].add_(point[begin:end].to(gradient.values), alpha=factor)
+
+    def following(self) -> Algorithm:
+        """Return a copy of the method that follows the groups. Each process trains its own node in it."""
+        algorithm = self._algorithm
+        # With a known amount of work, ranks would share the clients evenly, and separate them from their data.
+        members: dict[str, Any] = {"work": lambda _self, _records: None}
+        of_optimiser: dict[str, Any] = {}
+        if self.step_key == "optimiser.step":
+            of_optimiser["step"] = self._step_property()
+        elif self.step_key:
+            members[self.step_key] = self._step_property()
+        if self._optimiser and not algorithm._changing:
+            of_optimiser["_step"] = self._decaying_step(type(self._optimiser)._step)
+        if of_optimiser:
+            algorithm = algorithm.derived(optimiser=_with_members(_value_at(algorithm, "optimiser"), of_optimiser))
+        return _with_members(algorithm, members)
+
+    def _step_property(self) -> property:
+        def get(instance: Any) -> float:
+            if "_fixed_step" in vars(instance):
+                return instance._fixed_step
+            self._was_read = True
+            if self.kept is None or self._reads_in_every_step:
+                self.kept = self.lr
+            return self.kept
+
+        # A method may derive a copy with another step size.
+        def fix(instance: Any, value: float) -> None:
+            vars(instance)["_fixed_step"] = value
+
+        return property(get, fix)
+
+    def _decaying_step(self, plain_step: Any) -> Any:
+        """Return the step of an optimiser with the weight decays of the groups."""
+
+        def step_with_decays(optimiser: Any, x: Any, g: Any, moments: Any, k: Any, step: Any, reuse: bool) -> Any:
+            if self._decays is None:
+                return plain_step(optimiser, x, g, moments, k, step, reuse)
+            step = optimiser.step if step is None else step
+            if optimiser.kind in ("adamw", "muon"):
+                x = x if reuse else x.clone()
+                shrinking = warmed_up(step, optimiser.warm_up_steps, k, x)
+                for begin, end, factor in self._decays:
+                    x[:, begin:end] -= shrinking * factor * x[:, begin:end]
+            else:
+                g = g.clone()
+                for begin, end, factor in self._decays:
+                    g[:, begin:end] += factor * x[:, begin:end]
+            return plain_step(with_fields(optimiser, weight_decay=0.0), x, g, moments, k, step, reuse)
+
+        return step_with_decays
+
+
+def _value_at(component: Any, key: str | None) -> Any:
+    if key is None:
+        return None
+    for name in key.split("."):
+        component = getattr(component, name)
+    return component
+
+
+def _with_members(component: T, members: dict[str, Any]) -> T:
+    """Return a copy of a frozen component whose class has further members."""
+    cls: Any = type(component)
+    identity = {name: value for name, value in vars(cls).items() if name in ("kind", "__module__", "__qualname__")}
+    twin: Any = object.__new__(type(cls)(cls.__name__, (cls,), identity | members))
+    values = {field.name: getattr(component, field.name) for field in fields(cls) if hasattr(component, field.name)}
+    for name, value in (getattr(component, "__dict__", {}) | values).items():
+        if name not in members:
+            object.__setattr__(twin, name, value)
+    return twin

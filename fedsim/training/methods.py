@@ -1,0 +1,211 @@
+"""Builds a method with its graph for a training loop, or rejects it with the reason."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.algorithms.private import PrivateAlgorithm
+from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm, SyncAlgorithm
+from fedsim.api.frozen import field_values
+from fedsim.api.step_sizes import by_round
+from fedsim.errors import InputError, Unsupported
+from fedsim.parallel.layout import Layout
+from fedsim.runtime.build import mixing_of, rates_of
+from fedsim.runtime.setting import RunSetting
+from fedsim.scenario.combinations import refuse_local_layers, refuse_statistics
+from fedsim.scenario.load import load_study
+from fedsim.scenario.weighting import weighs_samples
+from fedsim.topology import build, generators
+from fedsim.topology.topology import Topology
+from fedsim.topology.weights import Weights, WeightSequence
+from fedsim.training.objective import (
+    FUNCTION_VALUES,
+    IDLE_NODES,
+    OTHER_LOSSES,
+    SECOND_ORDER,
+    SINGLE_RECORDS,
+    LoopProblem,
+    cannot_give,
+)
+
+if TYPE_CHECKING:
+    from fedsim.scenario.scenario import Scenario
+    from fedsim.training.job import Job
+    from fedsim.training.model import LoopModel
+
+ENDLESS = 1 << 30  # rounds of a loop whose length is not known
+PRIVACY = "clipped gradients and secret noise"
+NEEDS = {
+    FUNCTION_VALUES: "fzoos fedzo fedprox_zo scaffold_zo fd_sgd cbo zo_rank_sgd decomfl",
+    PRIVACY: "diff2_gd diff2_bvr_l_sgd dp_gd dp_sgd dp_srm dp_fedavg",
+    SECOND_ORDER: "msda adom_plus admm dane fednl continuized",
+    OTHER_LOSSES: "moon fedproto ifca heterofl own_client fednest dual_diffusion moe_training router_replay flower",
+    IDLE_NODES: "centralised median_sgd fedasync fedbuff randomised_gossip accelerated_gossip",
+}
+"""The built-in methods that a training loop cannot serve, by what they need."""
+REJECTED = {kind: needs for needs, kinds in NEEDS.items() for kind in kinds.split()}
+
+
+@dataclass(frozen=True)
+class Options:
+    """The arguments of `fedsim.Optimizer` that describe the method. They are the same on all ranks."""
+
+    algorithm: Any
+    topology: Any
+    mixing: Any
+    rates: Any
+    seed: int
+    rounds: int | None
+    L: float | None
+    mu: float | None
+
+
+@dataclass(frozen=True, eq=False)
+class Method:
+    """A resolved algorithm, and the objects with which it runs. The node of a process is its rank."""
+
+    algorithm: Algorithm
+    problem: LoopProblem
+    setting: RunSetting
+    layout: Layout
+    seed: int
+
+
+class _Alone(RunSetting):
+    """The setting of a single process, which mixes with itself. So a script also runs without a launcher."""
+
+    mixing_gap = 1.0  # pyright: ignore[reportAssignmentType]
+    mixing_eigenvalues = (0.0, 0.0)  # pyright: ignore[reportAssignmentType]
+    laplacian_eigenvalues = (1.0, 1.0)  # pyright: ignore[reportAssignmentType]
+
+    def require(self, who: str, *names: str) -> None:
+        super().require(who, *(name for name in names if name != "edges"))
+
+
+def method_of(options: Options, model: LoopModel, records: int | None, job: Job) -> Method:
+    """Return the method of this rank, which has this number of `records`. All ranks call this.
+
+    Raises:
+        InputError: an argument is wrong, or a training loop cannot serve the method.
+    """
+    size = job.transport.size
+    counted = _counted(job.meet("a new optimiser", records))
+    problem = LoopProblem(model, counted, _weighs_samples(options.algorithm), options.L, options.mu)
+    topology = _topology(options.topology, size, options.seed)
+    scenario = _scenario(options, topology, problem)
+    algorithm = scenario.provided.algorithm or scenario.make_algorithm()
+    # Functions in the fields of a custom class have different addresses.
+    described = re.sub(r" at 0x\w+", "", repr((algorithm, replace(options, algorithm=None, topology=None))))
+    own = described, topology.directions.tobytes()
+    if any(other != own for other in job.meet("a new optimiser", own)):
+        raise InputError("algorithm: the ranks have got different arguments. Only records may differ between them")
+    _refuse_method(algorithm, options, records is not None)
+    refuse_local_layers(problem, algorithm, virtual=False)
+    if algorithm.aggregates_robustly:
+        refuse_statistics(problem)
+    rounds = options.rounds or ENDLESS
+    setting = _setting(scenario, algorithm, RunSetting(problem, topology, rounds=rounds, base=scenario.base))
+    resolved = algorithm.scheduled(rounds, setting)
+    problem.is_sampled = resolved.declared_batch is not None
+    return Method(resolved, problem, setting, Layout(topology, transport=job.transport), options.seed)
+
+
+def _weighs_samples(algorithm: Any) -> bool:
+    if isinstance(algorithm, Algorithm):
+        return algorithm.weighs_samples and not algorithm.aggregates_robustly
+    return weighs_samples({"algorithm": algorithm}, Path.cwd())
+
+
+def _scenario(options: Options, topology: Topology, problem: LoopProblem) -> Scenario:
+    """Return the checked sections."""
+    kind = options.algorithm.get("kind") if isinstance(options.algorithm, Mapping) else None
+    # Without this test, users would first have to complete the keys of a method that is then rejected.
+    if kind in REJECTED:
+        raise cannot_give(REJECTED[kind], kind)
+    sections = {"topology": topology, "problem": problem, "algorithm": options.algorithm, "seed": options.seed}
+    sections |= {name: vars(options)[name] for name in ("mixing", "rates") if vars(options)[name] is not None}
+    (scenario,) = load_study(sections | {"schedule": {"horizon": options.rounds or ENDLESS}}).runs
+    return scenario
+
+
+def _setting(scenario: Scenario, algorithm: Algorithm, plain: RunSetting) -> RunSetting:
+    """Return a setting with the mixing matrix or the gossip rates that the method needs."""
+    topology = plain.topology
+    if not isinstance(algorithm, SyncAlgorithm):
+        if topology.is_server or topology.one_way:
+            raise InputError(f"topology: {algorithm.called} needs an undirected graph of two or more processes")
+        rates = rates_of(scenario, topology)
+        return replace(plain, given_rates=rates.rates, given_chi=rates.chi)
+    if topology.n == 1:
+        return _Alone(**field_values(plain) | {"mixing": _identity()})
+    if not topology.is_server:
+        return replace(plain, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
+    if scenario.mixing is not None:
+        raise InputError("mixing: nodes with a server have no neighbours. Remove it")
+    return plain
+
+
+def _identity() -> WeightSequence:
+    from scipy.sparse import eye_array
+
+    return WeightSequence.in_turn([Weights.of(eye_array(1, format="csr"))])
+
+
+def _counted(records: list[int | None]) -> np.ndarray:
+    if all(count is None for count in records):
+        return np.ones(len(records), np.int64)
+    if not all(isinstance(count, int | np.integer) and count > 0 for count in records):
+        raise InputError(f"records: the ranks have given {records}. Set records=len(dataset) on every rank")
+    return np.array(records, np.int64)
+
+
+def _topology(spec: Any, size: int, seed: int) -> Topology:
+    """Return the graph of the processes. A generator gets their number as `n`."""
+    if size == 1:
+        return Topology.server(1)
+    if isinstance(spec, str):
+        spec = build.parse(spec)
+    if isinstance(spec, Mapping):
+        section = dict(spec)
+        # A ring needs three nodes.
+        if section == {"kind": "ring"} and size == 2:
+            section = {"kind": "complete"}
+        if "kind" in section and "n" in generators.parameter_names(generators.maker(section["kind"])):
+            section.setdefault("n", size)
+        topology = build.build(section, seed=seed)
+    elif isinstance(spec, Topology):
+        topology = spec
+    else:
+        topology = Topology.from_networkx(spec)
+    if topology.n != size:
+        raise InputError(f"topology: got {topology.n} nodes for {size} processes. Start one process for each node")
+    return topology.with_details(order=np.arange(size), position=np.arange(size))
+
+
+def _refuse_method(algorithm: Algorithm, options: Options, has_records: bool) -> None:
+    name = algorithm.called
+    built_in = [vars(cls).get("kind") for cls in type(algorithm).__mro__ if cls.__module__.startswith("fedsim.")]
+    needs = REJECTED.get(next(filter(None, built_in), ""))
+    if needs:
+        raise cannot_give(needs, name)
+    if isinstance(algorithm, PrivateAlgorithm):
+        raise cannot_give(PRIVACY, name)
+    if algorithm.pools_records or getattr(algorithm, "participants", None) is not None:
+        raise cannot_give(IDLE_NODES, f"{name} with participants")
+    if getattr(algorithm, "safeguard", False):
+        raise cannot_give(FUNCTION_VALUES, f"{name} with safeguard")
+    estimator = getattr(getattr(algorithm, "estimator", None), "kind", None)
+    if estimator in ("saga", "svrg", "sarah"):
+        raise cannot_give(SINGLE_RECORDS, f"the estimator {estimator}")
+    if not isinstance(algorithm, SyncAlgorithm | DynamicsAlgorithm):
+        raise Unsupported(f"algorithm: {name} is neither a SyncAlgorithm nor a DynamicsAlgorithm. Use fedsim.run")
+    if options.rounds is None and by_round(algorithm, 1):
+        raise InputError(f"rounds: missing, but {name} has a schedule. Set rounds, or use a scheduler of torch")
+    if not has_records and getattr(algorithm, "epochs", None):
+        raise InputError("records: missing, but algorithm.epochs needs it. Set records=len(dataset)")

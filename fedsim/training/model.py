@@ -1,0 +1,186 @@
+"""The user's model as the row of one node. Only the user's thread calls this module."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+import torch
+from torch.nn.modules.batchnorm import _NormBase
+
+from fedsim.errors import InputError
+from fedsim.problems.networks.layout import ModelLayout
+from fedsim.system.recycling import Recycler
+from fedsim.training.job import Job
+from fedsim.training.wrappers import Wrappers
+
+Place = tuple[int, int]
+
+
+class Gradient(NamedTuple):
+    """The result of a backward pass.
+
+    Attributes:
+        values: `[dim]`, with 0 for the tensors without a gradient.
+        statistics: `[buffers]`, the running statistics after the forward pass.
+        missing: begin and end in x of the tensors without a gradient.
+    """
+
+    values: torch.Tensor
+    statistics: torch.Tensor
+    missing: list[Place]
+
+
+class LoopModel:
+    """Copies points into a module's parameters, and reads their gradients.
+
+    Args:
+        module: the model. Its trained parameters form x, and the running statistics of its norms are the buffers.
+        local: personal layers, as in `problem.local`.
+
+    Attributes:
+        layout: the order of the tensors in a row.
+        places: begin and end in x of each trained parameter.
+        dtype: type of the method's numbers. It is float32 for shorter parameters, which would lose small steps.
+        device: the device of the parameters.
+
+    Raises:
+        InputError: the parameters are no ordinary real tensors on one device.
+    """
+
+    def __init__(self, module: torch.nn.Module, local: Sequence[str]) -> None:
+        _refuse_other_tensors(module)
+        norms = [(name, layer) for name, layer in module.named_modules() if isinstance(layer, _NormBase)]
+        statistics = [name for prefix, norm in norms for name, _ in norm.named_buffers(prefix, recurse=False)]
+        self._module = module
+        self.layout = ModelLayout(module, statistics, local)
+        self.dtype = torch.promote_types(self.layout.initial.dtype, torch.float32)
+        self.device = self.layout.initial.device
+        # The layout only needs the type of this copy of the model.
+        self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
+        self.places = list(pairwise(accumulate(self.layout.sizes, initial=0)))
+        self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
+        self._point = self.layout.initial
+        self._versions: list[int] = []
+        # While the module has the trained model, these are the running statistics with which the training continues.
+        self._set_aside: torch.Tensor | None = None
+        self._gradients = Recycler()
+        self._wrappers = Wrappers(self.layout.trained)
+        weakref.finalize(self, self._wrappers.close).atexit = False
+
+    @torch.no_grad()
+    def take_weights_of_first_rank(self, job: Job) -> None:
+        """Overwrite all parameters and running statistics with those of rank 0. All ranks call this.
+
+        Raises:
+            InputError: the ranks have different models.
+        """
+        tensors = [*self._module.parameters(), *self._statistics]
+        own = [(tuple(tensor.shape), tensor.dtype, tensor.requires_grad) for tensor in tensors], self.layout.sizes
+        if any(other != own for other in job.meet("a new optimiser", own)):
+            raise InputError("model: the ranks have different parameters. Create the same model on every rank")
+        transport = job.transport
+        for tensor in tensors if transport.size > 1 else ():
+            if tensor.numel():
+                data = tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy()
+                arrived = torch.from_numpy(transport.broadcast(data if transport.rank == 0 else None))
+                tensor.copy_(arrived.view(tensor.dtype).view(tensor.shape))
+
+    @property
+    def _statistics(self) -> list[torch.Tensor]:
+        return [self.layout.tensor(name) for name in self.layout.buffer_names]
+
+    def parameters(self) -> torch.Tensor:
+        """Return the current parameters, `[dim]`."""
+        return self.layout.read_parameters().to(self.dtype)
+
+    def statistics(self) -> torch.Tensor:
+        """Return the running statistics with which the training continues, `[buffers]`."""
+        return self.layout.read_buffers() if self._set_aside is None else self._set_aside
+
+    @property
+    def is_evaluating(self) -> bool:
+        """Whether the module has the model of `show`, and not a point of the method."""
+        return self._set_aside is not None
+
+    def show(self, row: torch.Tensor) -> None:
+        """Load a whole model `[dim + buffers]` for an evaluation, until the next call of `write`."""
+        statistics = self.statistics()
+        self.write(row[: self.layout.dim], row[self.layout.dim :])
+        self._point = self.layout.initial
+        self._set_aside = statistics
+
+    @torch.no_grad()
+    def write(self, point: torch.Tensor, statistics: torch.Tensor | None) -> None:
+        """Load a point `[dim]`, which must not change until the next call, and statistics `[buffers]` unless None."""
+        for parameter, (begin, end) in zip(self.layout.trained, self.places, strict=True):
+            parameter.copy_(point[begin:end].view(parameter.shape))
+        self._point = point
+        self._set_aside = None
+        self._versions = [parameter._version for parameter in self.layout.trained]
+        if statistics is None or not len(statistics):
+            return
+        tensors = self._statistics
+        for tensor, values in zip(tensors, statistics.split([tensor.numel() for tensor in tensors]), strict=True):
+            rounded = values if tensor.is_floating_point() else values.round()
+            tensor.copy_(rounded.view(tensor.shape))
+
+    def gradient(self, scale: torch.Tensor | None, is_skipped: bool) -> Gradient:
+        """Return the gradient at the loaded point, which the method may then forget.
+
+        Args:
+            scale: the factor by which a GradScaler has multiplied the loss, or None.
+            is_skipped: whether all gradients count as missing, because of an overflow.
+
+        Raises:
+            InputError: the script has changed the model, so that its gradient belongs to another point.
+        """
+        self._wrappers.silence()
+        self._refuse_changes()
+        self._point = self.layout.initial
+        values = self._gradients.empty((self.layout.dim,), self.dtype, self.device)
+        missing = []
+        for parameter, (begin, end) in zip(self.layout.trained, self.places, strict=True):
+            part = values[begin:end].view(parameter.shape)
+            if parameter.grad is None or is_skipped:
+                part.zero_()
+                missing.append((begin, end))
+            else:
+                gradient = parameter.grad.detach()
+                part.copy_(gradient.to_dense() if gradient.is_sparse else gradient)
+        if scale is not None and not is_skipped:
+            values /= scale.to(values)
+        return Gradient(values, self.statistics(), missing)
+
+    def _refuse_changes(self) -> None:
+        layout = self.layout
+        for number, (name, parameter) in enumerate(zip(layout.names, layout.trained, strict=True)):
+            is_same_kind = parameter.device == self.device and parameter.shape == layout.shapes[number]
+            if layout.tensor(name) is not parameter or not is_same_kind:
+                raise InputError(
+                    f"model: {name} was moved, replaced or sharded. Do this before you create the optimiser"
+                )
+            if parameter._version != self._versions[number]:
+                begin, end = self.places[number]
+                if not torch.equal(parameter.detach().reshape(-1), self._point[begin:end].to(parameter)):
+                    raise InputError(
+                        f"model: {name} was changed outside the optimiser, which would overwrite this change. Load"
+                        " weights before you create the optimiser, or continue with optimizer.load_state_dict"
+                    )
+        for name, parameter in self._frozen:
+            if parameter.requires_grad:
+                raise InputError(f"model: {name} was frozen, and is now trained. Create a new optimiser")
+
+
+def _refuse_other_tensors(module: torch.nn.Module) -> None:
+    trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+    for name, parameter in trained.items():
+        if torch.nn.parameter.is_lazy(parameter):
+            raise InputError(f"model: {name} has no shape yet. Call the model once before you create the optimiser")
+        if hasattr(parameter, "placements") or hasattr(parameter, "_is_flat_param") or parameter.is_complex():
+            raise InputError(f"model: {name} is sharded or complex. Give every process a whole model of real numbers")
+    devices = sorted({str(parameter.device) for parameter in trained.values()})
+    if len(devices) > 1:
+        raise InputError(f"model: its parameters are on {' and '.join(devices)}. Move it to one device")

@@ -1,0 +1,168 @@
+"""The problem and the oracle through which a method sees the user's loop. They only give gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.algorithm import Draws, Sampling
+from fedsim.api.problem import Matrix, Minibatch, Nodes, Pass, Problem, Training
+from fedsim.engine.oracle import BlockOracle
+from fedsim.errors import Unsupported
+
+if TYPE_CHECKING:
+    from fedsim.training.model import Gradient, LoopModel
+
+IDLE_NODES = "rounds in which some nodes compute nothing"
+FUNCTION_VALUES = "function values"
+OTHER_LOSSES = "other losses or forward passes"
+SECOND_ORDER = "Hessians, dual gradients or exact solutions of local problems"
+SINGLE_RECORDS = "gradients of single records, or of all records in addition to those of batches"
+
+
+def cannot_give(needs: str, method: str = "this method") -> Unsupported:
+    """Return the error for a method that needs more than the gradients of batches."""
+    return Unsupported(
+        f"algorithm: {method} needs {needs}, but a training loop gives the gradient of one batch after another on every"
+        " node. Choose another method, or use fedsim.run"
+    )
+
+
+class Question(NamedTuple):
+    """The request of a method for a gradient.
+
+    Attributes:
+        point: the parameters, `[dim]`.
+        statistics: the running statistics, `[buffers]`, or None if the model has none.
+        batch: the number of a batch that the method may use several times, or None for the next one.
+    """
+
+    point: torch.Tensor
+    statistics: torch.Tensor | None
+    batch: int | None
+
+
+class LoopProblem(Problem):
+    """The objective that only the user's loop knows.
+
+    Args:
+        model: the user's model.
+        records: int64 `[n]`, number of records of each node.
+        is_weighted: whether all records have the same weight, instead of all nodes.
+        L, mu: smoothness and strong convexity of every node's objective, or None.
+
+    Attributes:
+        ask: returns the gradient for a question. The driver of the method sets it.
+        is_sampled: whether the method has a `batch`, so that a gradient without one means all records.
+        batches: number of batches that the method has sampled.
+    """
+
+    kind = "training loop"
+    common_start = True
+    own_start = True
+    rows_alone = True
+
+    ask: Callable[[Question], Gradient]
+
+    def __init__(
+        self, model: LoopModel, records: NDArray[np.int64], is_weighted: bool, L: float | None, mu: float | None
+    ) -> None:
+        self._layout = model.layout
+        self._dtype = model.dtype
+        self.n = len(records)
+        self.records = records
+        self.dim = model.layout.dim
+        self.buffers = model.layout.buffers
+        self.local_dim = model.layout.local_dim
+        self.local_buffers = model.layout.local_buffers
+        self.trains = bool(self.buffers)
+        self.initial_buffers = model.statistics() if self.buffers else None
+        if is_weighted:
+            self.scale = self.n * records / records.sum()
+        self.L = None if L is None else np.full(self.n, float(L))
+        self.mu = None if mu is None else np.full(self.n, float(mu))
+        self.is_sampled = False
+        self.batches = 0
+        self._last = Pass()
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self._dtype
+
+    @property
+    def tensor_sizes(self) -> list[int]:
+        return self._layout.sizes
+
+    @property
+    def tensor_names(self) -> list[str]:
+        return self._layout.names
+
+    @property
+    def hidden_matrices(self) -> list[Matrix]:
+        return self._layout.hidden_matrices()
+
+    @property
+    def biases(self) -> list[tuple[int, int]]:
+        return self._layout.biases()
+
+    def mask(self, patterns: Sequence[str], key: str = "mask") -> torch.Tensor:
+        return self._layout.mask(patterns, key)
+
+    def gradient(
+        self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None, training: Training | None = None
+    ) -> torch.Tensor:
+        if batch is None and self.is_sampled:
+            raise cannot_give(SINGLE_RECORDS)
+        statistics = None if training is None else training.buffers[0]
+        number = None if batch is None else int(batch.indices[0, 0])
+        gradient = self.ask(Question(x[0].detach(), statistics, number))
+        if training is not None:
+            training.buffers = gradient.statistics[None]
+        self._last = Pass(None, dict.fromkeys(gradient.missing, (0,)), nodes)
+        scale = float(self.scale[nodes[0]])
+        if scale != 1:
+            gradient.values.mul_(scale)
+        return gradient.values[None]
+
+    def take_pass(self) -> Pass:
+        last = self._last
+        self._last = Pass()
+        return last
+
+    def loss(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> NoReturn:
+        raise cannot_give(FUNCTION_VALUES)
+
+    def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> NoReturn:
+        raise cannot_give(SECOND_ORDER)
+
+    def _without_network(self, key: str) -> Unsupported:
+        return cannot_give(OTHER_LOSSES)
+
+
+class LoopOracle(BlockOracle):
+    """The oracle of the single node of a process. A batch is only a number, which stands for one of the loader."""
+
+    problem: LoopProblem  # pyright: ignore[reportIncompatibleVariableOverride]
+
+    def sample(self, sampling: Sampling | None, rng: Draws | None = None) -> Minibatch:
+        self.problem.batches += 1
+        return Minibatch(np.full((1, 1), self.problem.batches), np.ones((1, 1)))
+
+    def gradient(
+        self,
+        x: torch.Tensor,
+        batch: Sampling | Minibatch | None = None,
+        rng: Draws | None = None,
+        rows: NDArray[np.bool_] | None = None,
+        **loss: Any,
+    ) -> torch.Tensor:
+        if rows is not None and not rows.all():
+            raise cannot_give(IDLE_NODES)
+        return super().gradient(x, batch, rng, **loss)
+
+    def delegate(self, work: Any, x: torch.Tensor, metrics: Sequence[str] = ()) -> NoReturn:
+        raise cannot_give(OTHER_LOSSES)

@@ -1,0 +1,270 @@
+"""`fedsim.Optimizer`: a method of fedsim as the optimiser of a torch script."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from typing import Any, TypeVar
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from fedsim.api.algorithm import Algorithm, SyncAlgorithm
+from fedsim.errors import InputError, quoted
+from fedsim.system.generators import repeater
+from fedsim.topology.topology import Topology
+from fedsim.training.driver import Driver, averaged
+from fedsim.training.groups import Groups
+from fedsim.training.job import UNEQUAL_LOADERS, joined
+from fedsim.training.methods import Method, Options, method_of
+from fedsim.training.model import LoopModel
+from fedsim.training.rounds import RoundsDriver
+
+Batch = TypeVar("Batch")
+FORMAT = 1  # of `state_dict`. Later versions of fedsim must read it.
+
+
+class Optimizer(torch.optim.Optimizer):
+    """Trains a model with a method of fedsim, in a loop of your own. Every process of the job is one node.
+
+    All ranks create it together, and start from the weights of rank 0. Between steps, the model has the point at which
+    the method needs its next gradient. Call `eval` for the trained model.
+
+    Args:
+        model: a module, or its parameters or groups of parameters. Only with a module, fedsim averages the running
+            statistics of batch norm.
+        algorithm: the section `algorithm` of a scenario, or an instance of a custom class.
+        topology: the section `topology`, its kind, or a graph. The number of nodes is the number of processes.
+        groups: groups of the parameters of a module, which may have their own `weight_decay`.
+        mixing: the section `mixing`, for synchronous methods.
+        rates: the section `rates`, for asynchronous methods.
+        seed: seed of the method's own random numbers, such as those of compression.
+        rounds: length of the training, which only schedules inside the method need.
+        records: number of records of this rank, for the weights of clients and for `epochs`. By default, all ranks have
+            the same weight.
+        local: personal layers, as in `problem.local`.
+        L: smoothness of every node's loss, for methods that compute their parameters from it.
+        mu: strong convexity of every node's loss, for the same methods.
+        timeout: seconds without a sign of life after which a process counts as failed.
+
+    Attributes:
+        steps: number of calls of `step`.
+
+    Raises:
+        InputError: an argument is wrong, or the method needs more than gradients.
+    """
+
+    # A GradScaler then calls `step` even after an overflow. Otherwise, the other ranks would wait for this one.
+    _step_supports_amp_scaling = True
+
+    def __init__(
+        self,
+        model: torch.nn.Module | Iterable[Any],
+        algorithm: Mapping[str, Any] | Algorithm,
+        topology: str | Mapping[str, Any] | Topology | Any = "ring",
+        *,
+        groups: Iterable[dict[str, Any]] | None = None,
+        mixing: Mapping[str, Any] | None = None,
+        rates: Mapping[str, Any] | None = None,
+        seed: int = 0,
+        rounds: int | None = None,
+        records: int | None = None,
+        local: str | Sequence[str] = (),
+        L: float | None = None,
+        mu: float | None = None,
+        timeout: float = 120.0,
+    ) -> None:
+        module = self._register(model, groups)
+        self._job = joined(timeout)
+        self._model = LoopModel(module, [local] if isinstance(local, str) else local)
+        options = Options(algorithm, topology, mixing, rates, seed, rounds, L, mu)
+        self._model.take_weights_of_first_rank(self._job)
+        self._method = method_of(options, self._model, records, self._job)
+        self._groups = Groups(self._method.algorithm, self._model)
+        self.defaults.update(self._groups.defaults)
+        for group in self.param_groups:
+            group.update(self.defaults | group)
+        self._groups.read(self.param_groups)
+        self.steps = 0
+        self._skipped = 0
+        self._driver = self._driver_of(self._method)
+        weakref.finalize(self, self._driver.close).atexit = False
+        self._load_question()
+
+    def _register(self, model: Any, groups: Iterable[dict[str, Any]] | None) -> torch.nn.Module:
+        """Create the groups of parameters, and return a module that has them."""
+        if not isinstance(model, torch.nn.Module):
+            if groups is not None:
+                raise InputError("groups: model already lists the parameters. Pass the module as model")
+            super().__init__(model, {})
+            return torch.nn.ParameterList(p for group in self.param_groups for p in group["params"])
+        module = model.module if isinstance(model, DistributedDataParallel) else model
+        super().__init__(module.parameters() if groups is None else groups, {})
+        grouped = {id(p) for group in self.param_groups for p in group["params"] if p.requires_grad}
+        if grouped != {id(p) for p in module.parameters() if p.requires_grad}:
+            raise InputError("groups: they differ from the trained parameters of the model. List each, or freeze it")
+        return module
+
+    def _driver_of(self, method: Method) -> Driver:
+        if isinstance(method.algorithm, SyncAlgorithm):
+            return RoundsDriver(method, self._groups, self._job, self._model.parameters())
+        from fedsim.training.gossip import GossipDriver
+
+        return GossipDriver(method, self._groups, self._job, self._model)
+
+    @property
+    def round(self) -> int:
+        """Number of complete rounds. For an asynchronous method, it is the number of this node's gradient events."""
+        return self._driver.round
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """The costs of this node.
+
+        `gradients`, `messages`, `bytes`, `bytes_up` and `bytes_down` belong to the complete rounds, and their sums over
+        all ranks are the columns of a simulation. `skipped` counts the overflows of a GradScaler, and `wire_bytes` the
+        bytes that this process has really sent for the method.
+        """
+        return self._driver.counts | {"skipped": self._skipped, "wire_bytes": self._driver.wire_bytes}
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Pass the gradient of one batch to the method, and load its next point. Return the result of the closure.
+
+        Args:
+            closure: computes the loss of the batch and its gradient. A method that needs several gradients of a batch
+                calls it for each, with the same random numbers.
+        """
+        if self._model.is_evaluating:
+            raise InputError(
+                "optimizer.step: the model is in evaluation. Call optimizer.train() before the forward pass"
+            )
+        self._groups.read(self.param_groups)
+        same_numbers = nullcontext if closure is None else repeater()
+        loss = self._call(closure)
+        is_skipped = bool(getattr(self, "found_inf", 0))
+        while True:
+            batch = self._driver.question.batch
+            self._pass_gradient(is_skipped)
+            following = self._driver.question.batch
+            if batch is None or following is None or following > batch:
+                break
+            if following < batch:
+                raise InputError(
+                    "algorithm: this method returns to an earlier batch, which a loop cannot. Use fedsim.run"
+                )
+            if closure is None:
+                raise InputError("optimizer.step: this method needs several gradients of a batch. Call step(closure)")
+            self.zero_grad()
+            with same_numbers():
+                self._call(closure)
+        self.steps += 1
+        self._skipped += is_skipped
+        return loss
+
+    @staticmethod
+    def _call(closure: Callable[[], Any] | None) -> Any:
+        with torch.enable_grad():
+            return closure and closure()
+
+    def _pass_gradient(self, is_skipped: bool) -> None:
+        # The method takes the gradient out of this list, so that it can free its memory.
+        gradient = [self._model.gradient(getattr(self, "grad_scale", None), is_skipped)]
+        self._groups.add_decay(gradient[0], self._driver.question.point)
+        self._driver.answer(gradient)
+        self._load_question()
+
+    def _load_question(self) -> None:
+        question = self._driver.question
+        self._model.write(question.point, question.statistics)
+
+    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+        """Yield the batches of one epoch. All ranks call this.
+
+        Ranks with a shorter loader start it again, until the longest one has ended. With an asynchronous method, they
+        continue until the slowest rank has finished its loader. With `algorithm.epochs`, no loader is repeated.
+        """
+        yield from self._driver.batches(loader)
+
+    def eval(self, own: bool = False) -> None:
+        """Load the trained model after the last complete round, until `train` is called. All ranks call this.
+
+        Args:
+            own: load the model of this node, instead of the mean of all nodes or the server's model. Personal layers
+                are always those of this node.
+        """
+        self._job.meet(f"optimizer.eval({'own=True' if own else ''}) ({UNEQUAL_LOADERS})")
+        row = None if own else self._driver.server()
+        if row is None:
+            row = self._driver.output()
+        if not own:
+            row = averaged(row, self._method)
+        self._model.show(row)
+
+    def train(self) -> None:
+        """Undo `eval`. Without an earlier `eval`, it does nothing."""
+        if self._model.is_evaluating:
+            self._model.write(self._driver.question.point, self._model.statistics())
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Reject further parameters after the method has started."""
+        if hasattr(self, "_model"):
+            raise InputError("model: a running method cannot get further parameters. Create a new optimiser")
+        super().add_param_group(param_group)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank after the last complete round. It contains the model, and needs no message."""
+        arrays = {name: torch.from_numpy(array.copy()) for name, array in self._driver.save().items()}
+        state = {"format": FORMAT, **self._identity(), "time": self._driver.time, "arrays": arrays}
+        state |= {"steps": self.steps, "skipped": self._skipped, "wire_bytes": self._driver.wire_bytes}
+        return super().state_dict() | {"fedsim": state}
+
+    def _identity(self) -> dict[str, Any]:
+        """Return the values that must not differ between a checkpoint and the optimiser that loads it."""
+        transport = self._job.transport
+        layout = self._model.layout
+        return {
+            "method": self._method.algorithm.called,
+            "rank": transport.rank,
+            "processes": transport.size,
+            "tensor sizes": list(layout.sizes),
+            "running statistics": layout.buffers,
+            "personal parameters": layout.local_dim,
+            "type": str(self._model.dtype),
+        }
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Continue from the result of `state_dict` on the same rank, and load its model. All ranks call this.
+
+        Raises:
+            InputError: a rank has got the state of another rank, round, method or model. Nothing has changed.
+        """
+        state = state_dict.get("fedsim")
+        ranks = self._job.meet("optimizer.load_state_dict()", (self._mistake_in(state), state and state.get("time")))
+        for rank, (mistake, _) in enumerate(ranks):
+            if mistake:
+                raise InputError(
+                    f"optimizer.load_state_dict: on rank {rank}, {mistake}. Save one file on each rank, and load it on"
+                    " the same rank"
+                )
+        times = [time for _, time in ranks]
+        if len(set(times)) > 1:
+            raise InputError(f"optimizer.load_state_dict: the states are from the rounds {times}. Save all together")
+        assert state is not None
+        super().load_state_dict({key: state_dict[key] for key in ("state", "param_groups")})
+        self._groups.read(self.param_groups)
+        self._driver.load({name: tensor.cpu().numpy().copy() for name, tensor in state["arrays"].items()})
+        self.steps = state["steps"]
+        self._skipped = state["skipped"]
+        self._driver.wire_bytes = state["wire_bytes"]
+        self._load_question()
+
+    def _mistake_in(self, state: dict[str, Any] | None) -> str | None:
+        if state is None:
+            return "the state does not come from fedsim.Optimizer"
+        if state["format"] > FORMAT:
+            return "the state comes from a later version of fedsim"
+        for name, value in self._identity().items():
+            if state[name] != value:
+                return f"the state has {name} {quoted(state[name])} instead of {quoted(value)}"
+        return None

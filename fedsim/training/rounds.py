@@ -1,0 +1,273 @@
+"""Runs a synchronous method for a training loop.
+
+The engine of simulations runs on a second thread, which waits inside `Problem.gradient`. A coroutine cannot be saved,
+so models, counts and checkpoints belong to the last complete round. After a checkpoint is loaded, the next round starts
+again.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.algorithm import SyncAlgorithm
+from fedsim.engine.client_rows import Kept
+from fedsim.engine.feature import Bound, Feature, Run
+from fedsim.engine.features.order import ALWAYS_SAVED
+from fedsim.engine.rounds.run import Rounds
+from fedsim.errors import InputError, Unsupported
+from fedsim.parallel.links import links_between
+from fedsim.runtime.runners import matrices_of
+from fedsim.training.driver import count_arrays, own_counts, repeatedly, saved_counts
+from fedsim.training.model import Gradient
+from fedsim.training.objective import IDLE_NODES, LoopOracle, Question, cannot_give
+from fedsim.training.suspension import Suspended
+
+if TYPE_CHECKING:
+    from fedsim.engine.cohort import Cohort
+    from fedsim.engine.oracle import BlockOracle
+    from fedsim.training.groups import Groups
+    from fedsim.training.job import Job
+    from fedsim.training.methods import Method
+
+MOST_IDLE = 10_000  # rounds in a row without a gradient, after which the method is assumed to need none
+
+
+class _RoundStart(Feature):
+    """Remembers what the engine changes during a round, as it was at the round's start.
+
+    Attributes:
+        counts: the counts of this node.
+        draws: the number of random draws of its oracle.
+        statistics: its running statistics, unless the method has a server.
+        gradients: the number of gradients that the method has received since.
+        early_step: the step size that the method has read before the first of them, or None.
+    """
+
+    name: ClassVar[str] = "training_loop"
+
+    def __init__(self, groups: Groups) -> None:
+        self._groups = groups
+        self.early_step: float | None = None
+        self.resumed_step: float | None = None
+
+    def join(self, run: Run) -> None:
+        self._run = run
+        self._remember()
+
+    def _remember(self) -> None:
+        (self._oracle,) = self._run.oracles
+        self.counts = own_counts(self._run.counts)
+        self.draws = self._oracle.draws
+        self.statistics = self._oracle.buffers
+        self.gradients = 0
+
+    def begin_round(self, k: int) -> None:
+        self._remember()
+        self._groups.begin_round()
+        self._groups.kept = self.resumed_step
+        self.resumed_step = None
+
+    def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
+        if len(cohort.members) < self._run.layout.n:
+            raise cannot_give(IDLE_NODES)
+
+    def check_bounds(self) -> Bound | None:
+        """Return no bound. Since this feature could, the engine keeps the old state until a round is complete."""
+        return None
+
+    @contextmanager
+    def restored(self) -> Iterator[None]:
+        """Return a context in which the node has the running statistics of the round's start."""
+        current = self._oracle.buffers
+        self._oracle.buffers = self.statistics
+        try:
+            yield
+        finally:
+            self._oracle.buffers = current
+
+
+class RoundsDriver:
+    """A `Driver` of a synchronous method. All ranks create it together.
+
+    Args:
+        x0: the initial model, `[dim]`, on the device of the method's state.
+    """
+
+    question: Question
+
+    def __init__(self, method: Method, groups: Groups, job: Job, x0: torch.Tensor) -> None:
+        self._method = method
+        self._groups = groups
+        self._job = job
+        algorithm = groups.following()
+        assert isinstance(algorithm, SyncAlgorithm)
+        self._algorithm = algorithm
+        self._device = x0.device if algorithm.on_device else torch.device("cpu")
+        self._links = links_between(self._device, job.transport)
+        self._suspended: Suspended | None = None
+        self._is_loading = False
+        self.wire_bytes = 0
+        self._shown_notes = set[str]()
+        method.problem.ask = self._ask
+        self._launch(x0, None)
+
+    def _launch(self, x0: torch.Tensor, saved: dict[str, NDArray] | None) -> None:
+        """Start the method, and continue it to its first question."""
+        self.close()
+        method = self._method
+        transport = self._job.transport
+        self._x0: torch.Tensor | None = x0.to(self._device)
+        self._start = _RoundStart(self._groups)
+        # The job's watch would confuse the requests of two runners if their numbers started again.
+        request = transport.request
+        parts = self._algorithm, method.problem, method.layout, matrices_of(method.setting), self._x0[None].clone()
+        self._runner = Rounds(*parts, method.seed, links=self._links, features=[self._start], oracle=LoopOracle)
+        transport.request = request
+        generators = self._runner.feature("global_generators")
+        if generators is not None:
+            generators.is_active = False
+        self._suspended = Suspended(lambda: self._play(saved), self._device)
+        self._resume([None])
+
+    def _resume(self, answer: list[Any]) -> None:
+        assert self._suspended is not None
+        sent = self._job.transport.moved
+        self.question = self._suspended.resume(answer)
+        self.wire_bytes += self._job.transport.moved - sent
+
+    def _play(self, saved: dict[str, NDArray] | None) -> None:
+        runner = self._runner
+        # The engine loads a checkpoint into the state of the start, whose gradients do not matter.
+        self._is_loading = saved is not None
+        runner.start()
+        self._is_loading = False
+        self._x0 = None
+        if saved is not None:
+            runner.load(saved | {name: np.array(0) for name in ALWAYS_SAVED})
+            runner.counts.restore(saved_counts(saved))
+            self._start.resumed_step = float(saved["step"]) if "step" in saved else None
+        idle_rounds = 0
+        while idle_rounds < MOST_IDLE:
+            gradients = runner.counts.gradients
+            runner.advance(runner.now + 1)
+            if runner.counts.gradients == gradients:
+                idle_rounds += 1
+            else:
+                idle_rounds = 0
+                self._groups.refuse_ignored_lr()
+        raise cannot_give(IDLE_NODES)
+
+    def _ask(self, question: Question) -> Gradient:
+        if self._is_loading:
+            statistics = question.point[:0] if question.statistics is None else question.statistics
+            return Gradient(torch.zeros_like(question.point), statistics, [])
+        assert self._suspended is not None
+        if not self._suspended.is_inside:
+            raise Unsupported(
+                "optimizer.eval: this model needs further training, such as fine-tuning. Call eval() for the common"
+                " model, and train a copy of it"
+            )
+        if not self._start.gradients:
+            self._start.early_step = self._groups.kept
+        gradient = self._suspended.ask(question)
+        self._start.gradients += 1
+        return gradient._replace(values=gradient.values.to(self._device))
+
+    @property
+    def round(self) -> int:
+        return int(self._runner.now)
+
+    @property
+    def time(self) -> float:
+        return self.round
+
+    @property
+    def counts(self) -> dict[str, int]:
+        return self._start.counts
+
+    def answer(self, gradient: list[Gradient]) -> None:
+        # The method may need the memory of the old point.
+        self.question = self.question._replace(point=self.question.point.new_empty(0))
+        self._resume(gradient)
+        for note in set(self._runner.player.notes()) - self._shown_notes:
+            self._shown_notes.add(note)
+            warnings.warn(f"algorithm: {note}", stacklevel=4)
+
+    def batches(self, loader: Any) -> Iterator[Any]:
+        lengths = self._job.meet("optimizer.batches()", len(loader))
+        if not min(lengths):
+            raise InputError(f"loader: the ranks have {lengths} batches. Give every rank at least one")
+        if not getattr(self._algorithm, "epochs", None):
+            return islice(repeatedly(loader), max(lengths))
+        # A round then has passes through the node's own loader, however long it is.
+        sampling = self._algorithm.declared_batch
+        records = self._method.problem.records
+        expected = np.ones_like(records) if sampling is None else sampling.passes(records)
+        if lengths != expected.tolist():
+            raise InputError(
+                f"loader: the ranks have {lengths} batches, but an epoch of the method has {expected.tolist()}. Set"
+                " algorithm.batch.size to the loader's batch size, and algorithm.batch.kind: full_batches for drop_last"
+            )
+        return iter(loader)
+
+    def output(self) -> torch.Tensor:
+        if self._x0 is not None:
+            return self._initial(self._x0)
+        with self._start.restored():
+            return self._runner.outputs()[0]
+
+    def server(self) -> torch.Tensor | None:
+        if self._x0 is not None or "server" not in self._algorithm.models():
+            return None
+        with self._start.restored():
+            return self._runner.named_outputs("server")[0]
+
+    def _initial(self, x0: torch.Tensor) -> torch.Tensor:
+        statistics = self._method.problem.initial_buffers
+        return x0.cpu() if statistics is None else torch.cat([x0.cpu(), statistics.cpu()])
+
+    def save(self) -> dict[str, NDArray]:
+        if self._start.gradients:
+            warnings.warn(
+                f"optimizer.state_dict: the state is that after round {self.round}, without the {self._start.gradients}"
+                " gradients since then. Save it when optimizer.round has just increased",
+                stacklevel=3,
+            )
+        if self._x0 is not None:
+            return {"start": self._initial(self._x0).numpy()}
+        saved = {"round": np.array([self.round, self._start.draws]), **count_arrays(self.counts)}
+        if self._start.early_step is not None:
+            saved["step"] = np.array(self._start.early_step)
+        with self._start.restored():
+            fields = self._runner.fields()
+        for name, value in fields.items():
+            if isinstance(value, Kept):
+                saved[f"clients.{name}"] = value.at + self._method.layout.lo
+                saved[f"others.{name}"] = value.others
+                saved[f"state.{name}"] = value.rows
+            else:
+                saved[f"state.{name}"] = value
+        return saved
+
+    def load(self, saved: dict[str, NDArray]) -> None:
+        problem = self._method.problem
+        self._groups.begin_round()
+        if "start" not in saved:
+            self._launch(self.question.point, saved)
+            return
+        row = torch.from_numpy(saved["start"])
+        if problem.initial_buffers is not None:
+            problem.initial_buffers = row[problem.dim :].to(problem.initial_buffers)
+        self._launch(row[: problem.dim], None)
+
+    def close(self) -> None:
+        if self._suspended is not None:
+            self._suspended.cancel()

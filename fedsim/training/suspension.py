@@ -1,0 +1,108 @@
+"""Runs a function on a second thread, so that it can wait in the middle of a call for an answer of the user's loop.
+
+Only one of the two threads runs at a time. torch keeps autocast and the mode of autograd for each thread, so neither
+side sees those of the other one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from queue import SimpleQueue
+from typing import Any
+
+import torch
+
+from fedsim.errors import RunError
+
+
+class _Cancelled(BaseException):
+    """Ends the function."""
+
+
+class Suspended:
+    """A function that runs from one call of `ask` to the next. It starts with the first call of `resume`.
+
+    Args:
+        function: never returns.
+        device: the function uses the stream of this device that is current at its start.
+    """
+
+    def __init__(self, function: Callable[[], None], device: torch.device) -> None:
+        self._questions = SimpleQueue[Any]()
+        self._answers = SimpleQueue[Any]()
+        self._device = device
+        self._stream = _current_stream(device)
+        self._is_usable = True
+        self._thread = threading.Thread(target=self._run, args=(function,), name="fedsim method", daemon=True)
+        self._thread.start()
+
+    @property
+    def is_inside(self) -> bool:
+        """Whether the caller is the function."""
+        return threading.current_thread() is self._thread
+
+    def ask(self, question: Any) -> Any:
+        """Return the answer of the other thread. Only the function calls this."""
+        self._questions.put(question)
+        return self._wait()
+
+    def resume(self, answer: list[Any]) -> Any:
+        """Continue the function, and return its next question.
+
+        Args:
+            answer: a list with one item. The function removes it, so that only the function keeps it in memory.
+
+        Raises:
+            BaseException: the error with which the function has ended.
+        """
+        if not self._is_usable:
+            raise RunError("optimizer: an earlier step has failed or was interrupted. Create a new optimiser")
+        # After an interrupt, the next question in the queue would belong to the wrong step.
+        self._is_usable = False
+        stream = _current_stream(self._device)
+        if stream != self._stream:
+            self._stream.wait_stream(stream)
+        self._answers.put(answer)
+        question = self._questions.get()
+        if isinstance(question, BaseException):
+            raise question
+        if stream != self._stream:
+            stream.wait_stream(self._stream)
+        self._is_usable = True
+        return question
+
+    def cancel(self) -> None:
+        """End the function at its current or next question."""
+        self._answers.put(_Cancelled())
+        if self._is_usable and not self.is_inside:
+            self._thread.join()
+        self._is_usable = False
+
+    def _wait(self) -> Any:
+        answer = self._answers.get()
+        if isinstance(answer, _Cancelled):
+            raise answer
+        return answer.pop()
+
+    def _run(self, function: Callable[[], None]) -> None:
+        try:
+            self._wait()
+            with self._on_device():
+                function()
+        except _Cancelled:
+            return
+        except BaseException as error:
+            self._questions.put(error)
+
+    def _on_device(self) -> AbstractContextManager[Any]:
+        if self._stream is None:
+            return nullcontext()
+        # A new thread would otherwise compute on the first GPU.
+        torch.cuda.set_device(self._device)
+        return torch.cuda.stream(self._stream)
+
+
+def _current_stream(device: torch.device) -> Any:
+    return torch.cuda.current_stream(device) if device.type == "cuda" else None

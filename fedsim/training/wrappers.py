@@ -1,0 +1,65 @@
+"""Keeps DistributedDataParallel from averaging the gradients of a model, which a method needs separately.
+
+Trainers wrap a model before or after the optimiser is created, and an optimiser of parameters does not know the module.
+So existing wrappers are looked up among all objects, and later ones are noticed when they take their module.
+"""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from fedsim.errors import InputError
+
+
+class Wrappers:
+    """Switches off the averaging in every DistributedDataParallel around some parameters, until `close` is called."""
+
+    def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
+        self._parameters = {id(parameter) for parameter in parameters}
+        self._wrappers = weakref.WeakSet[DistributedDataParallel]()
+        self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._adopt)]
+        for instance in gc.get_objects():
+            if issubclass(type(instance), DistributedDataParallel):
+                self._adopt(instance, "module", instance._modules.get("module"))
+        self.silence()
+
+    def _adopt(self, wrapper: torch.nn.Module, _name: str, module: torch.nn.Module | None) -> None:
+        if not isinstance(wrapper, DistributedDataParallel) or module is None:
+            return
+        if not self._parameters.isdisjoint(map(id, module.parameters())):
+            self._wrappers.add(wrapper)
+            # Trainers switch the averaging on again, for example after they have accumulated gradients.
+            self._hooks.append(wrapper.register_forward_pre_hook(_silence))
+
+    def silence(self) -> None:
+        """Switch the averaging off now. The hooks do not run if a script calls `forward` directly.
+
+        Raises:
+            InputError: a wrapper averages in any case.
+        """
+        for wrapper in self._wrappers:
+            _silence(wrapper)
+
+    def close(self) -> None:
+        """Give the wrappers their usual behaviour again."""
+        for hook in self._hooks:
+            hook.remove()
+        for wrapper in self._wrappers:
+            wrapper.require_backward_grad_sync = True
+
+
+def _silence(wrapper: Any, _inputs: Any = None) -> None:
+    if wrapper.static_graph or wrapper._delay_all_reduce_params or not hasattr(wrapper, "require_backward_grad_sync"):
+        raise InputError(
+            "model: this DistributedDataParallel always averages gradients, but the method needs those of each node."
+            " Remove the wrapper, or its options static_graph and delay_all_reduce_named_params"
+        )
+    # These are the attributes that `no_sync` sets. The second one also stops the broadcast of running statistics.
+    wrapper.require_backward_grad_sync = False
+    wrapper.require_forward_param_sync = False
