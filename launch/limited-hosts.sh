@@ -3,6 +3,7 @@
 # Usage: launch/limited-hosts.sh HOSTS MBIT fedsim-arguments...      Example: 3 50 run scenario.yaml --folder out
 # MBIT is the speed of every host's connection. A list gives each pair of hosts a separate link instead, in the order
 # 0-1, 0-2, ..., 1-2, ...: for three hosts, 50,10,20.
+# If the first of the arguments is a Python file, the hosts run this script instead of fedsim.
 set -euo pipefail
 hosts=$1 rate=$2
 shift 2
@@ -47,12 +48,14 @@ for ((i = 0; i < hosts && ${#rates[@]} > 1; i++)); do
 done
 echo "$hosts hosts, $rate Mbit/s each way: $*"
 python=${PYTHON:-python}
+program=(-m fedsim --)
+[[ $1 == *.py ]] && program=()
 pids=()
 set -x
 for i in $(seq 0 $((hosts - 1))); do
   ip netns exec "$name-$i" env OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=eth0 "$python" -m torch.distributed.run \
     --nnodes "$hosts" --node-rank "$i" --nproc-per-node 1 --master-addr 10.77.0.1 --master-port 29577 \
-    --local-addr "10.77.0.$((i + 1))" -m fedsim -- "$@" &
+    --local-addr "10.77.0.$((i + 1))" "${program[@]}" "$@" &
   pids+=($!)
 done
 for pid in "${pids[@]}"; do wait "$pid"; done

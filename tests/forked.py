@@ -94,7 +94,6 @@ def _play(client: socket.socket) -> None:
     """Become the program that a client asks for, and end."""
     import runpy
     import threading
-    import traceback
     import types
 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -126,8 +125,9 @@ def _play(client: socket.socket) -> None:
         code = end.code if isinstance(end.code, int) else int(end.code is not None)
         if isinstance(end.code, str):
             print(end.code, file=sys.stderr)
-    except BaseException:
-        traceback.print_exc()
+    except BaseException as error:
+        sys.last_value = error
+        sys.excepthook(type(error), error, error.__traceback__)
         code = 1
     atexit._run_exitfuncs()
     # mpi4py leaves MPI where the interpreter ends, which this one does not; mpirun would take that for a crash.

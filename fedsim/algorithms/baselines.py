@@ -50,6 +50,7 @@ class LocalOnly(OnGradients):
     """
 
     kind: ClassVar[str] = "local_only"
+    step_may_vary_in_round: ClassVar[bool] = True
     paper: ClassVar[str] = "the usual baseline without communication"
     provenance: ClassVar[Provenance] = "reconstruction"
     communicates: ClassVar[bool] = False

@@ -41,6 +41,7 @@ class DFedAvg(SyncAlgorithm):
     """
 
     kind: ClassVar[str] = "dfedavg"
+    step_may_vary_in_round: ClassVar[bool] = True
     paper: ClassVar[str] = "Sun, Li & Wang, IEEE TPAMI 2023"
     provenance: ClassVar[Provenance] = "reconstruction"
     traits: ClassVar[Traits | None] = Traits("dim", exact=False, assumes="smooth", changing=True)

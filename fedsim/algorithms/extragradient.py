@@ -60,6 +60,8 @@ class Extragradient(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         z = s.x
         for _ in range(self.local_steps):
-            ahead = f.prox(z - self.eta * f.gradient(z, self.batch, rng), self.eta)
-            z = f.prox(z - self.eta * f.gradient(ahead, self.batch, rng), self.eta)
+            g = f.gradient(z, self.batch, rng)
+            ahead = f.prox(z - self.eta * g, self.eta)
+            g = f.gradient(ahead, self.batch, rng)
+            z = f.prox(z - self.eta * g, self.eta)
         return State(await Mix(z))

@@ -76,6 +76,7 @@ class FLTrust(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         x = s.x
         for _ in range(self.local_steps):
-            x = x - self.eta * f.gradient(x, self.batch, rng)
+            g = f.gradient(x, self.batch, rng)
+            x = x - self.eta * g
         change, _ = await Serve(x - s.x, trusted_mean, at=0)
         return State(s.x + self.alpha * change)

@@ -83,7 +83,8 @@ class HierarchicalFedAvg(SyncAlgorithm):
         x = s.x
         servers = f.nodes - f.nodes % self.group
         for _ in range(self.local_steps):
-            x = x - self.eta * f.gradient(x, self.batch, rng)
+            g = f.gradient(x, self.batch, rng)
+            x = x - self.eta * g
         at_edge = await Route(x, servers, np.arange(len(x)))
         sums = totals(at_edge)
         means = sums / torch.from_numpy(np.minimum(self.group, f.n - servers))[:, None].to(x)

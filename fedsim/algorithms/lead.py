@@ -75,6 +75,7 @@ class LEAD(GradientMethod):
     """
 
     kind: ClassVar[str] = "lead"
+    divides_by_step: ClassVar[bool] = True
     traits: ClassVar[Traits | None] = Traits("dim, compressed", exact=True)
     paper: ClassVar[str] = "Liu, Li, Wang, Tang & Yan, ICLR 2021"
     needs: ClassVar[tuple[str, ...]] = ("edges", "mixing", "fixed mixing")

@@ -63,6 +63,7 @@ class DecentLaM(OwnMomentum):
     """
 
     kind: ClassVar[str] = "decentlam"
+    divides_by_step: ClassVar[bool] = True
     paper: ClassVar[str] = "Yuan et al., ICCV 2021"
 
     async def round(self, s: MomentumState, k: int, f: Oracle, rng: Draws) -> MomentumState:
@@ -93,6 +94,7 @@ class QGDSGDm(OwnMomentum):
     """
 
     kind: ClassVar[str] = "qg_dsgdm"
+    divides_by_step: ClassVar[bool] = True
     paper: ClassVar[str] = "Lin, Karimireddy, Stich & Jaggi, ICML 2021"
 
     async def round(self, s: MomentumState, k: int, f: Oracle, rng: Draws) -> MomentumState:

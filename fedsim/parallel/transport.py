@@ -145,8 +145,10 @@ def pickled(value: object) -> Bytes:
 def comes_true(test: Callable[[], bool], seconds: float) -> bool:
     """Return whether a test succeeds within `seconds`."""
     end = time.monotonic() + seconds
+    pause = 0.0005
     while not test():
         if time.monotonic() > end:
             return False
-        time.sleep(0.01)
+        time.sleep(pause)
+        pause = min(2 * pause, 0.01)
     return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -96,7 +97,9 @@ def averaged(row: torch.Tensor, method: Method) -> torch.Tensor:
     problem = method.problem
     mean = row.clone()
     for shared in (slice(problem.dim - problem.local_dim), slice(problem.dim, len(row) - problem.local_buffers)):
-        if len(mean[shared]):
+        # Clients of a server already have the same model, which a slow link need not carry again.
+        digest = hashlib.sha256(row[shared].contiguous().numpy()).digest()
+        if len(set(method.layout.transport.gather_objects(digest))) > 1:
             mean[shared] = total(row[None, shared], method.layout) / problem.n
     return mean
 

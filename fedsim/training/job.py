@@ -24,7 +24,7 @@ _job: Job | None = None
 
 
 def joined(timeout: float) -> Job:
-    """Return the job of this process. A process group of the user counts, even if no launcher has started the script."""
+    """Return the job of this process. A process group of the user counts, even without a launcher."""
     global _job
     transport = collectives.connected("torch" if has_process_group() else "auto", timeout)
     if _job is None or _job.transport is not transport:

@@ -19,8 +19,8 @@ from fedsim.parallel.layout import Layout
 from fedsim.runtime.build import mixing_of, rates_of
 from fedsim.runtime.setting import RunSetting
 from fedsim.scenario.combinations import refuse_local_layers, refuse_statistics
+from fedsim.scenario.defaults import weighs_samples
 from fedsim.scenario.load import load_study
-from fedsim.scenario.weighting import weighs_samples
 from fedsim.topology import build, generators
 from fedsim.topology.topology import Topology
 from fedsim.topology.weights import Weights, WeightSequence
@@ -118,7 +118,7 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
 
 def _weighs_samples(algorithm: Any) -> bool:
     if isinstance(algorithm, Algorithm):
-        return algorithm.weighs_samples and not algorithm.aggregates_robustly
+        return algorithm.weighs_samples
     return weighs_samples({"algorithm": algorithm}, Path.cwd())
 
 

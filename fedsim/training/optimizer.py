@@ -50,6 +50,8 @@ class Optimizer(torch.optim.Optimizer):
 
     Attributes:
         steps: number of calls of `step`.
+        rank: number of this process, and of its node.
+        world_size: number of processes.
 
     Raises:
         InputError: an argument is wrong, or the method needs more than gradients.
@@ -77,6 +79,8 @@ class Optimizer(torch.optim.Optimizer):
     ) -> None:
         module = self._register(model, groups)
         self._job = joined(timeout)
+        self.rank = self._job.transport.rank
+        self.world_size = self._job.transport.size
         self._model = LoopModel(module, [local] if isinstance(local, str) else local)
         options = Options(algorithm, topology, mixing, rates, seed, rounds, L, mu)
         self._model.take_weights_of_first_rank(self._job)
@@ -221,12 +225,11 @@ class Optimizer(torch.optim.Optimizer):
 
     def _identity(self) -> dict[str, Any]:
         """Return the values that must not differ between a checkpoint and the optimiser that loads it."""
-        transport = self._job.transport
         layout = self._model.layout
         return {
             "method": self._method.algorithm.called,
-            "rank": transport.rank,
-            "processes": transport.size,
+            "rank": self.rank,
+            "processes": self.world_size,
             "tensor sizes": list(layout.sizes),
             "running statistics": layout.buffers,
             "personal parameters": layout.local_dim,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -24,9 +24,8 @@ class Wrappers:
         self._parameters = {id(parameter) for parameter in parameters}
         self._wrappers = weakref.WeakSet[DistributedDataParallel]()
         self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._adopt)]
-        for instance in gc.get_objects():
-            if issubclass(type(instance), DistributedDataParallel):
-                self._adopt(instance, "module", instance._modules.get("module"))
+        for wrapper in _instances(DistributedDataParallel):
+            self._adopt(wrapper, "module", wrapper._modules.get("module"))
         self.silence()
 
     def _adopt(self, wrapper: torch.nn.Module, _name: str, module: torch.nn.Module | None) -> None:
@@ -52,6 +51,13 @@ class Wrappers:
             hook.remove()
         for wrapper in self._wrappers:
             wrapper.require_backward_grad_sync = True
+
+
+def _instances(cls: type) -> Iterator[Any]:
+    """Yield the existing objects of a class and of its subclasses. Every object refers to its class."""
+    yield from (instance for instance in gc.get_referrers(cls) if type(instance) is cls)
+    for subclass in cls.__subclasses__():
+        yield from _instances(subclass)
 
 
 def _silence(wrapper: Any, _inputs: Any = None) -> None:

@@ -1,0 +1,85 @@
+"""Asynchronous methods in a training loop: no step waits for another rank."""
+
+import time
+
+import pytest
+import torch
+from training.jobs import returned
+from training.loops import network, through_file
+
+import fedsim
+
+CURVATURES = torch.tensor([[1.0, 2.0], [3.0, 1.0], [2.0, 4.0]]).double()
+CENTRES = torch.tensor([[1.0, -2.0], [4.0, 0.5], [-3.0, 1.0]]).double()
+OPTIMUM = (CURVATURES * CENTRES).sum(0) / CURVATURES.sum(0)
+
+
+def take_step(weight, optimizer, gradient, seconds):
+    weight.grad = gradient
+    time.sleep(seconds)
+    optimizer.step()
+
+
+def dadao(rank):
+    weight = torch.nn.Parameter(torch.zeros(2).double())
+
+    def create():
+        return fedsim.Optimizer([weight], {"kind": "dadao"}, "path", L=4.0, mu=1.0)
+
+    optimizer = create()
+    distances = []
+    for _ in range(2):
+        for _ in optimizer.batches(range(250)):
+            take_step(weight, optimizer, CURVATURES[rank] * (weight.detach() - CENTRES[rank]), 0.004)
+        optimizer.eval(own=True)
+        distances.append(float((weight.detach() - OPTIMUM).norm()))
+        before = weight.detach().clone(), optimizer.counts, optimizer.round
+        state = through_file(optimizer.state_dict())
+        optimizer = create()
+        optimizer.load_state_dict(state)
+        optimizer.eval(own=True)
+        torch.testing.assert_close((weight.detach(), optimizer.counts, optimizer.round), before, rtol=0, atol=0)
+        optimizer.train()
+    return distances
+
+
+def constant_gradients(rank, kind):
+    """Rank 0 is slow. Gossip keeps the mean, so the mean model has moved by the sum of all steps."""
+    weight = torch.nn.Parameter(torch.zeros(2).double())
+    optimizer = fedsim.Optimizer([weight], {"kind": kind, "lr": 0.1}, "ring")
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    moved = 0.0
+    for _ in optimizer.batches(range(30)):
+        moved += scheduler.get_last_lr()[0]
+        take_step(weight, optimizer, CENTRES[rank].clone(), 0.04 if rank == 0 else 0.005)
+        scheduler.step()
+    optimizer.eval(own=True)
+    own = weight.detach().clone()
+    optimizer.eval()
+    return {"own": own, "mean": weight.detach(), "moved": moved * CENTRES[rank], "counts": optimizer.counts}
+
+
+def all_methods(rank):
+    return {"dadao": dadao(rank)} | {kind: constant_gradients(rank, kind) for kind in ("gossip_sgd", "a2cid2")}
+
+
+@pytest.mark.slow
+def test_three_processes_gossip_while_they_compute(tmp_path):
+    """DADAO finds the optimum through a checkpoint. In the others, fast ranks take more steps, and none is lost."""
+    ranks = returned(all_methods, 3, tmp_path)
+    for first, second in (rank["dadao"] for rank in ranks):
+        assert second < min(1e-3, first)
+    for kind in ("gossip_sgd", "a2cid2"):
+        slow, *fast = results = [rank[kind] for rank in ranks]
+        assert all(rank["counts"]["gradients"] > 1.5 * slow["counts"]["gradients"] for rank in fast)
+        mean = -sum(rank["moved"] for rank in results) / 3
+        for rank in results:
+            torch.testing.assert_close(rank["mean"], mean, rtol=0, atol=1e-12)
+            assert (rank["own"] - mean).norm() < 0.3 * (rank["moved"] + mean).norm()
+            assert rank["counts"]["bytes"] == 16 * rank["counts"]["messages"] > 0
+
+
+def test_gossip_needs_neighbours():
+    """A single process is rejected."""
+    with pytest.raises(fedsim.InputError, match="two or more processes"):
+        fedsim.Optimizer(network(), {"kind": "gossip_sgd", "lr": 0.1})
