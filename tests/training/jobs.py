@@ -57,5 +57,5 @@ def ended(function, size, folder, *arguments, launcher=True):
 def returned(function, size, folder, *arguments, launcher=True):
     """Return the values of `function(rank, *arguments)` on `size` processes."""
     ranks = ended(function, size, folder, *arguments, launcher=launcher)
-    assert not any(rank.code for rank in ranks), "\n".join(rank.output[-3000:] for rank in ranks)
+    assert not any(rank.code for rank in ranks), "\n".join(rank.output[-1500:] for rank in ranks)
     return [torch.load(folder / f"returned{rank}.pt", weights_only=False) for rank in range(size)]

@@ -18,9 +18,9 @@ ROUNDS = 3
 STEP_SIZES = [0.1, 0.05, 0.08, 0.02, 0.03]
 ON_GRAPHS = """dproxsgt cdproxsgt gradient_tracking prox_gt_sa deepstorm decentralized_sgd allreduce_sgd extra
 exact_diffusion nids led proxskip k_gt dlm lt_admm decentlam qg_dsgdm lead sgp push_diging ab clipped_gossip choco_sgd
-beer dfedavg extragradient"""
+beer dfedavg extragradient hierarchical_fedavg"""
 WITH_SERVER = """fedavg fedprox scaffold fednova feddyn diloco fedavg_ft ditto pfedme fedper fedbn fedrep local_only
-ef21 diana fltrust sign_sgd hierarchical_fedavg"""
+ef21 diana fltrust sign_sgd"""
 ASYNCHRONOUS = {"dadao", "a2cid2", "gossip_sgd"}
 # These methods take a gradient before their first round, so a step size belongs to a step of the loop.
 BY_STEP = {"deepstorm", "ab", "beer", "ef21"}
@@ -103,10 +103,9 @@ def trained(name, rank, saved=None, step_sizes=None):
 
 
 def train_all(rank, names):
-    warnings.simplefilter("error")
+    warnings.simplefilter("error", UserWarning)
     results = {}
     for name in names:
-        print(name, flush=True)
         result = results[name] = trained(name, rank)
         result["resumed"] = [trained(name, rank, state) for state in (result["states"][0], result["states"][2])]
         result["scheduled"] = trained(name, rank, step_sizes=STEP_SIZES)

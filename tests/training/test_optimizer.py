@@ -2,6 +2,7 @@
 
 import copy
 import random
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -143,7 +144,7 @@ def test_small_steps_of_a_short_type_add_up():
 
 
 def generators():
-    return torch.get_rng_state().tolist(), np.random.get_state()[1].tolist(), random.getstate()
+    return torch.get_rng_state().tolist(), np.random.get_state()[1].tolist(), random.getstate()  # noqa: NPY002
 
 
 def test_the_generators_of_the_script_are_not_touched():
@@ -166,7 +167,7 @@ def test_a_closure_gets_the_same_random_numbers_for_one_batch():
     drawn = []
 
     def closure():
-        drawn[-1].append((float(torch.rand(())), np.random.rand(), random.random()))
+        drawn[-1].append((float(torch.rand(())), np.random.rand(), random.random()))  # noqa: NPY002
         loss_of(model, BATCHES[0]).backward()
 
     for _ in range(3):
@@ -197,7 +198,7 @@ def test_an_evaluation_in_a_round_changes_nothing():
                     optimizer.step()
                 optimizer.train()
     assert torch.equal(flat(models[0]), flat(models[1]))
-    assert [torch.equal(a, b) for a, b in zip(shown, shown[1:], strict=False)] == [True, False] * 3
+    assert [torch.equal(a, b) for a, b in pairwise(shown)] == [True, False] * 3
 
 
 def test_a_state_from_the_middle_of_a_round_warns_and_restarts_the_round():
