@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fedsim.columns import column_of
 from fedsim.errors import InputError
 from fedsim.results.comparison import tables
+from fedsim.results.comparison.choices import stated
 from fedsim.results.comparison.grouping import grouped
 from fedsim.results.comparison.latex import tabular
 from fedsim.results.comparison.tables import Section, lines_of
@@ -29,7 +30,8 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
 
     Args:
         folders: of runs and studies, with a variant of `algorithm.kind: local_only`.
-        metric: one of each client's own held-out records (default `own_test_accuracy`, else `own_test_loss`).
+        metric: one of each client's own held-out records. The default is that of `select`, else `own_test_accuracy`,
+            else `own_test_loss`.
 
     Returns:
         A frame by client: `records` for training, `tests`, and for each variant NAME its mean over seeds. `NAME_vs` is
@@ -40,7 +42,8 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     Raises:
         InputError: no run trains every client alone, or runs have other clients.
     """
-    groups = grouped("compare", several(folders))[""]
+    results = several(folders)
+    groups = grouped("compare", results)[""]
     ended = {name: [run for run in runs if run.status == "finished"] for name, runs in groups.items()}
     kinds = {name: runs[0].facts.get("algorithm") for name, runs in ended.items() if runs}
     alone = next((name for name, kind in kinds.items() if kind == ALONE), None)
@@ -52,7 +55,11 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     by_seed = {name: {run.seed: run.clients for run in ended[name]} for name in kinds}
     first = next(iter(by_seed[alone].values()))
     _refuse_other_clients(first, by_seed)
-    chosen = _metric(metric, [name for name in first.columns if name not in ("records", "tests")])
+    recorded = [name for name in first.columns if name not in ("records", "tests")]
+    asked = stated(results)
+    if metric is None and asked and asked.metric in recorded:
+        metric = asked.metric
+    chosen = _metric(metric, recorded)
     values = {
         name: {seed: table[chosen].to_numpy(float) for seed, table in own.items()} for name, own in by_seed.items()
     }

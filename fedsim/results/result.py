@@ -47,6 +47,10 @@ class _Folder:
     def __fspath__(self) -> str:
         return str(self.folder)
 
+    def __str__(self) -> str:
+        """Return the answer, so that `print` shows it."""
+        return str(fedsim.answer(load(self.folder)))
+
     def _repr_mimebundle_(self, **_: Any) -> dict[str, str]:
         """Show the answer and a curve in a notebook, or the answer in IPython."""
         return fedsim.answer(load(self.folder))._repr_mimebundle_()

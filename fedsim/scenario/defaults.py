@@ -81,6 +81,9 @@ def _samples(part: Part, base: Path) -> bool:
     axes = part.merged.get("sweep")
     axes = axes if isinstance(axes, Mapping) else {}
 
+    if axes.keys() & {"algorithm", "algorithm.kind"}:
+        return False
+
     def may_be_one(key: str) -> bool:
         axis = axes.get(f"algorithm.{key}", [values.get(key, 1)])
         return isinstance(axis, list) and 1 in axis

@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Any
 from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.algorithms.spaces import PERSONALISED, ROBUST, WORK, step_key
 from fedsim.api.search import Around, Scales
-from fedsim.columns import CLOCKS, column_of, count_of, recorded_as, score_in
+from fedsim.columns import CLOCKS, count_of, recorded_as, score_in
 from fedsim.errors import InputError, Unsupported, few, printable
 from fedsim.parallel.collectives import connected
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare, prepare_problem
-from fedsim.runtime.play import observer_of
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.setting import RunSetting
 from fedsim.scenario.baselines import as_facts, by_reason, refuse_left_out, without_place
@@ -23,6 +22,7 @@ from fedsim.scenario.combinations import needs_server
 from fedsim.scenario.grid import Axis, Range, written
 from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.load import Study, load_study
+from fedsim.study.variants import refuse_unrecorded
 from fedsim.study.worker_pool import KEPT
 
 if TYPE_CHECKING:
@@ -105,13 +105,14 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
             return "a cluster does not know the time of its exact local solutions"
     try:
         prepared = prepare(run, shared)
-        recorded = observer_of(prepared).names
+        refuse_unrecorded(study, prepared)
         prepared.runner()
         rehearse(prepared)
     except (InputError, Unsupported) as error:
+        # A question that the scenario cannot answer is no fault of a method.
+        if str(error).startswith("select"):
+            raise
         return without_place(str(error), run.origin.file)
-    if column_of(question.metric).of is not None and question.metric not in recorded:
-        return f"it does not record {question.metric}"
     return _unspent(prepared, kind, count_of(question.cost) or recorded_as(question.cost))
 
 

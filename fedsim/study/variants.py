@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedsim.algorithms.diff2 import DIFF2GD
@@ -11,6 +12,7 @@ from fedsim.columns import column_of, score_in
 from fedsim.components import registry
 from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import broken_bits
+from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare
 from fedsim.runtime.play import observer_of
 from fedsim.runtime.unused_keys import unused_keys
@@ -68,7 +70,7 @@ def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = Fal
         for scenario in cells.values():
             try:
                 prepared = prepare(scenario, shared)
-                _refuse_unrecorded(study, observer_of(prepared).names)
+                refuse_unrecorded(study, prepared)
                 prepared.runner()
                 every += notes(prepared) if with_notes else []
                 break
@@ -84,15 +86,26 @@ def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = Fal
     return every
 
 
-def _refuse_unrecorded(study: Study, recorded: Sequence[str]) -> None:
-    """Check before the tuning starts that the metric of the selection is recorded.
+def refuse_unrecorded(study: Study, prepared: Prepared) -> None:
+    """Check before the tuning starts that a run records the metric and the cost of the question.
 
     This only covers metrics that every problem has. Algorithms and problems can add others.
     """
-    metric = study.question.get("metric", "")
-    if metric and column_of(metric).of is not None and metric not in recorded:
-        key = "to" if study.question.get("to") else "metric"
-        raise InputError(f"select.{key}: {metric} is not recorded. Add it to record.metrics, or use {few(recorded)}")
+    if study.question:
+        question = Question.stored(study.question)
+        # An open search has added its target to `stop`, whose error would name a key that the user has not written.
+        scenario = prepared.scenario
+        unstopped = replace(scenario, sections={**scenario.sections, "stop": None})
+        recorded = observer_of(replace(prepared, scenario=unstopped)).names
+        if column_of(question.metric).of is not None and question.metric not in recorded:
+            key = "metric" if question.target is None else "to"
+            raise InputError(
+                f"select.{key}: {question.metric} is not recorded. Add it to record.metrics, or use {few(recorded)}"
+            )
+        needed = {"cluster_seconds": "cluster", "epsilon": "privacy"}.get(question.cost)
+        if needed and scenario.sections.get(needed) is None:
+            raise InputError(f"select: this scenario has no {question.cost}. Add the section {needed}")
+    observer_of(prepared)
 
 
 def notes(p: Prepared) -> list[str]:

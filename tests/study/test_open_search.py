@@ -159,6 +159,7 @@ def test_given_keys_stay_fixed_and_a_sweep_replaces_its_axis():
         ({"baselines": ["nid"]}, "'nid' is not a method of fedsim (did you mean 'nids'?)"),
         ({"baselines": "nids"}, "Use all, or a list of methods"),
         ({"baselines": ["fedavg"]}, "fedavg does not apply: it needs a server"),
+        ({"select": {"to": "loss=1", "cost": "cluster_seconds"}}, "select: this scenario has no cluster_seconds"),
         ({"algorithm": {"lr": 0.1}}, "algorithm.lr: no method gets this key"),
         ({"select": {"metric": "loss", "halving": {"round": [2]}}}, "select.halving: is for Optuna"),
         ({"baselines": "all", "schedule": {"horizn": 3}}, "schedule.horizn: unknown key"),
@@ -181,6 +182,12 @@ def test_only_an_open_search_ends_the_reported_runs_at_the_budget():
     )
     assert (listed.runs[0].stop, listed.tuning[0].stop) == (None, {"bytes": 500})
     assert around.runs[0].stop == {"bytes": 500}
+
+
+def test_an_open_search_records_the_metric_of_its_question():
+    """Seven lines suffice for metrics that are not recorded by default, too."""
+    study = planned(GRAPH, select={"to": "suboptimality=1e-3", "cost": "round"})
+    assert {(*run.record["metrics"],) for run in study.runs} == {("consensus", "suboptimality")}
 
 
 def test_new_data_get_a_smaller_step_size_and_rejected_values_end_nothing(tmp_path):
