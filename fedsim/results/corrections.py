@@ -108,6 +108,13 @@ CORRECTIONS: tuple[Correction, ...] = (
         lambda scenario, facts: scenario["problem"]["kind"] == "byte_language" and facts["totals"]["queries"],
         "byte_language answered the queries of all clients with the value at the point of the first one",
     ),
+    Correction(
+        "0.4.0",
+        lambda scenario, facts: (
+            facts["problem"]["unseen"] and scenario["problem"]["data"]["normalise"] not in ("none", "rows")
+        ),
+        "the records of unseen clients affected the scaling of the features",
+    ),
 )
 
 
