@@ -27,7 +27,8 @@ def still_meaningful(before: Mapping[str, Any], now: Any, base: Path) -> dict[st
     """
     cls = class_of(now, base)
     defaults = {one.name: one.default for one in fields(cls)} if cls else {}
-    return {key: value for key, value in before.items() if defaults.get(key, value) not in ("auto", value)}
+    kept = {key: value for key, value in before.items() if defaults.get(key, value) not in ("auto", value)}
+    return {"kind": before.get("kind"), **kept}
 
 
 def dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Iterator[str]:
