@@ -10,6 +10,7 @@ problem:
   data: {kind: digits, normalise: rows, held_out: 0.2}
   partition: {kind: dirichlet, alpha: 0.5, min_size: 10}
   l2: 0.01
+  weights: uniform
 cluster: {compute: {gradient_seconds: 0.02}}
 schedule: {horizon: 400}
 stop: {test_accuracy: 0.8}

@@ -11,6 +11,7 @@ problem:
   data: {kind: digits, normalise: rows, held_out: 0.2}
   partition: {kind: dirichlet, alpha: 0.5, min_size: 5}
   l2: 0.01
+  weights: uniform
 cluster:
   file: phones
   compute: {gradient_seconds: 0.1, speed: {lognormal: 1.0}}

@@ -115,6 +115,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         ),
         "the records of unseen clients affected the scaling of the features",
     ),
+    Correction(
+        "0.4.0",
+        lambda scenario, facts: scenario["algorithm"]["kind"] == "cbo",
+        "the metrics of cbo referred to the plain mean of the particles, and not to their consensus point",
+    ),
 )
 
 

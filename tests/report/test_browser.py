@@ -155,7 +155,7 @@ def test_the_live_page_follows_a_study_from_before_its_start(browser, tmp_path):
         fedsim.run(STUDY | {"name": "live"}, folder=tmp_path / "study", progress=look)
         waiting = "There is no answer until all runs have ended."
         assert seen == [(5, "communications", waiting), (10, "round", waiting)]
-        page.locator("h1", has_text="is best").wait_for()
+        page.locator("h1", has_text="Final").wait_for()
         assert "quadratic" in page.inner_text("#played")
         assert fedsim.load(tmp_path / "study").digest in page.locator("#again").text_content()
         assert page.input_value("#cost") == "round"

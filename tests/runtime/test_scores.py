@@ -187,7 +187,7 @@ def test_a_metric_of_a_custom_problem_has_one_direction(tmp_path, name):
     axes = {"sweep": {"algorithm.eta": [0.1, 0.5]}}
     tuned = fedsim.sweep(common | axes, select={"metric": name, "seeds": 1}, folder=tmp_path / "tuned")
     assert tuned.facts["select"]["choices"][0]["cell"] == {"algorithm.eta": 0.5}
-    assert "eta=0.5 is best" in conclusion(tuned.tuning, name, "round")
+    assert ": eta=0.5 (" in conclusion(tuned.tuning, name, "round")
 
 
 def test_undefined_scores_are_left_out_and_counted(tmp_path):

@@ -159,17 +159,10 @@ def test_the_edge_of_a_grid_is_flagged_in_the_figure(tmp_path):
 
 
 def test_the_caption_names_who_needs_less(tmp_path):
-    """In `A needs 10 bytes, 50% fewer than B (20)`, the saving belongs to the variant that saves."""
+    """If the final values are equal, the variant with the lower cost comes first."""
     found = study(tmp_path, [("A", 0, [9, 1, 1]), ("B", 0, [9, 9, 1])])
     shown = " ".join(words(found.plot(metric="loss", against="bytes", notes=True)[1]))
-    assert "To reach loss <= 1, A needs 10 bytes, 50% fewer than B (20)" in shown
-
-
-def test_no_caption_says_that_all_is_saved(tmp_path):
-    """Where the saving would round to 100 % the caption counts how many times fewer it is."""
-    found = study(tmp_path, [("A", 0, [9, 1]), ("B", 0, [9] * 300 + [1])])
-    shown = " ".join(words(found.plot(metric="loss", against="bytes", notes=True)[1]))
-    assert "A needs 10 bytes, 300 times fewer than B (3,000)" in shown
+    assert "In bytes to loss <= 1: A (10), then B (20)" in shown
 
 
 def test_the_same_results_give_the_same_files(many, tmp_path):
@@ -212,9 +205,9 @@ def test_a_study_that_is_not_over_is_drawn_and_claims_nothing(tmp_path):
     runs = [("A", 0, [9, 5, 1]), ("B", 0, [9, 1]), ("C", 0, [], {"status": "waiting"})]
     (tmp_path / "s").mkdir()
     found = study(tmp_path / "s", runs)
-    _, svg, _ = found.plot(against="bytes")
-    assert {"A", "B"} <= set(words(svg))
-    assert not any("fewer than" in word for word in words(svg))
+    drawing = found.plot(against="bytes")
+    assert {"A", "B"} <= set(words(drawing[1]))
+    assert not any("Final" in note for note in drawing.notes)
 
 
 def test_studies_of_one_name_are_told_apart(tmp_path):
