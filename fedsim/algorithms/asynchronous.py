@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Self
 
 import torch
 
 from fedsim.algorithms.optimisers import LocalOptimiser, fitted
+from fedsim.algorithms.robust import Robust, applied, needed_clients, refuse_weights
 from fedsim.algorithms.steps import clipped
-from fedsim.api.algorithm import Constant, Provenance, Sampling, ServerAlgorithm, Setting
+from fedsim.api.algorithm import Constant, Draws, Provenance, Sampling, ServerAlgorithm, Setting
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive, Share
+from fedsim.api.requests import Packet
+from fedsim.compression.compressors import Compression, compressed
 from fedsim.errors import InputError
 
 
@@ -33,6 +36,13 @@ class Asynchronous(ServerAlgorithm):
         staleness: exponent p of the weight `(1 + staleness)^-p`, where staleness is the number of versions of the
             server's model that other clients have created in the meantime.
     """
+
+    lacks: ClassVar[Mapping[str, str]] = {
+        "participants": "it has no rounds, and concurrency sets the number of clients at work",
+        "epochs": "the clock of the cluster needs the same number of steps for every client",
+        "server": "its server takes plain steps, of the size mixing or server_step",
+        **dict.fromkeys(("robust", "compress"), "its server mixes in single models, unlike that of fedbuff"),
+    }
 
     optimiser: LocalOptimiser
     local_steps: Count = 10
@@ -141,6 +151,13 @@ class Buffered(Model):
     count: int = 0
 
 
+@dataclass
+class RobustlyBuffered(Buffered):
+    """The same with a row of `changes` for each client in the buffer, and the last result of the robust rule."""
+
+    last: Any = None
+
+
 @dataclass(frozen=True, kw_only=True)
 class FedBuff(Asynchronous):
     """Asynchronous federated learning with a buffer: the server averages the changes of M clients per update.
@@ -154,6 +171,8 @@ class FedBuff(Asynchronous):
         buffer: number of changes per update of the server, M.
         server_step: step size of the server. The default 1 adds the mean change.
         staleness: exponent p of the weight `(1 + staleness)^-p`. Versions are M times rarer than in `fedasync`.
+        robust: robust rule that replaces the mean of the changes in the buffer, as in `fedavg`.
+        compress: compressor of the clients' changes, as in `fedavg`.
 
     The options `local_steps`, `optimiser`, `batch` and `concurrency`, and the weights w_i, work as in `fedasync`.
 
@@ -167,15 +186,50 @@ class FedBuff(Asynchronous):
 
     buffer: Count = 10
     server_step: Positive = 1.0
+    robust: Robust | None = None
+    compress: Compression | None = None
+    _sizes: tuple[int, ...] = field(default=(), init=False, repr=False)
+
+    def resolve(self, setting: Setting) -> Self:
+        """Raise an error if the buffer is too small for the robust rule, or if clients have different weights."""
+        if self.buffer < needed_clients(self.robust):
+            raise InputError(
+                f"algorithm.robust: the rule needs {needed_clients(self.robust)} changes, but the buffer holds "
+                f"{self.buffer}. Reduce bad, or increase buffer"
+            )
+        refuse_weights(self.robust, setting.problem.scale)
+        return super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes))
+
+    def packet(self, change: torch.Tensor, rng: Draws) -> Packet | None:
+        return None if self.compress is None else compressed(self.compress, change, rng, "change", self._sizes)
 
     def start(self, x: torch.Tensor) -> Buffered:
         """Start from the common point with an empty buffer."""
-        return Buffered(x, 0, torch.zeros_like(x))
+        if self.robust is None:
+            return Buffered(x, 0, torch.zeros_like(x))
+        return RobustlyBuffered(x, 0, x[:0], 0, torch.zeros_like(x))
+
+    def _with_robust_change(self, s: RobustlyBuffered, change: torch.Tensor, rng: Draws | None) -> RobustlyBuffered:
+        assert self.robust is not None
+        changes = torch.cat([s.changes, change])
+        if len(changes) < self.buffer:
+            return replace(s, changes=changes, count=len(changes))
+        mean = applied(self.robust, changes, s.last[0], rng)[None]
+        return RobustlyBuffered(s.x + self.server_step * mean, s.version + 1, changes[:0], 0, mean)
 
     def receive(
-        self, s: Buffered, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float, client: int = 0
+        self,
+        s: Buffered,
+        given: torch.Tensor,
+        made: torch.Tensor,
+        staleness: int,
+        weight: float,
+        client: int = 0,
+        rng: Draws | None = None,
     ) -> Buffered:
         """Add a client's change to the buffer. If the buffer is full, update the model."""
+        if isinstance(s, RobustlyBuffered):
+            return self._with_robust_change(s, self.share(staleness, weight) * (made - given), rng)
         changes = s.changes + self.share(staleness, weight) * (made - given)
         count = s.count + 1
         if count < self.buffer:

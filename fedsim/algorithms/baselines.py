@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar
 
 import numpy as np
 import torch
 
-from fedsim.algorithms.fedavg import OnGradients
-from fedsim.algorithms.federated import Memory
+from fedsim.algorithms.federated import Memory, OnGradients
 from fedsim.algorithms.participation import Participants
 from fedsim.algorithms.server_step import ServerOptimiser
 from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Setting, SyncAlgorithm
@@ -54,10 +54,13 @@ class LocalOnly(OnGradients):
     paper: ClassVar[str] = "the usual baseline without communication"
     provenance: ClassVar[Provenance] = "reconstruction"
     communicates: ClassVar[bool] = False
+    lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(("server", "robust", "compress"), "it sends nothing")
 
     server: ServerOptimiser | None = field(default=None, init=False)
     weights: list[NonNegativeFloat] | None = field(default=None, init=False)
     safeguard: bool = field(default=False, init=False)
+    robust: None = field(default=None, init=False)
+    compress: None = field(default=None, init=False)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         # Local training never uses a graph, so the other methods' note about an unused graph would be misleading.
@@ -103,6 +106,7 @@ class Centralised(LocalOnly):
     kind: ClassVar[str] = "centralised"
     paper: ClassVar[str] = "the usual baseline on pooled data"
     pools_records: ClassVar[bool] = True
+    lacks: ClassVar[Mapping[str, str]] = {**LocalOnly.lacks, "participants": "it trains on the records of all clients"}
 
     participants: Participants | None = field(default=None, init=False)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
@@ -55,6 +56,10 @@ class DeComFL(SyncAlgorithm):
 
     kind: ClassVar[str] = "decomfl"
     paper: ClassVar[str] = "Li et al., ICLR 2025"
+    lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("optimiser", "epochs", "clip_grad", "server", "robust", "compress"),
+        "clients send single numbers, from which all others must repeat the same plain steps",
+    )
     provenance: ClassVar[Provenance] = "reconstruction"
     needs: ClassVar[tuple[str, ...]] = ("common start", "values", "no local layers", "no statistics")
     goals: ClassVar[tuple[str, ...]] = ("minimum",)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
 
@@ -50,6 +51,10 @@ class DIFF2BVRLSGD(DIFF2GD):
     kind: ClassVar[str] = "diff2_bvr_l_sgd"
     only_sums: ClassVar[bool] = False  # The model of a round comes from a single worker.
     paper: ClassVar[str] = "Murata & Suzuki, ICML 2023"
+    lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("participants", "optimiser", "epochs", "server", "robust", "compress"),
+        "its privacy guarantee covers only its own steps and sums",
+    )
     provenance: ClassVar[Provenance] = "reconstruction"
 
     local_steps: Annotated[int, Field(ge=1, le=200)] = 4

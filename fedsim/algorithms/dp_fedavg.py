@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from pydantic import model_validator
 
-from fedsim.algorithms.federated import ServerState
+from fedsim.algorithms.federated import ServerState, WithEta, with_whole_passes
+from fedsim.algorithms.optimisers import LocalOptimiser, fitted, refitted
 from fedsim.algorithms.private import PrivateAlgorithm, radius
+from fedsim.algorithms.server_step import ServerOptimiser
 from fedsim.api.algorithm import Draws, Oracle, Sampling, Setting
 from fedsim.api.privacy import Charge, Planned, Release, Spend, Subsample
 from fedsim.api.ranges import Count, Positive, Share
@@ -36,12 +40,14 @@ class DPFedAvg(PrivateAlgorithm):
     as 0.
 
     Attributes:
-        eta: step size of the local steps, a number or a schedule.
+        eta: step size of plain local steps, a number or a schedule. Set either this or `optimiser`.
         local_steps: number of local steps per round, K.
         batch: sampling of records for the local steps, such as `{size: 8}`. By default, gradients use all records.
         clip_model: clipping radius S, the largest norm of a client's change.
         client_rate: probability q that a client participates in a round.
         server_eta: step size of the server.
+
+    The options `optimiser`, `epochs`, `clip_grad` and `server` work as in `fedavg`. Only `clip_model` affects privacy.
 
     Reference: McMahan, Ramage, Talwar & Zhang, *Learning differentially private recurrent language models*, ICLR 2018.
     """
@@ -51,12 +57,34 @@ class DPFedAvg(PrivateAlgorithm):
     unit: ClassVar = "user"
     radii: ClassVar[tuple[str, ...]] = ("clip_model",)
 
-    eta: StepSize
+    lacks: ClassVar[Mapping[str, str]] = {
+        "participants": "its guarantee depends on how clients are sampled, which client_rate sets",
+        **dict.fromkeys(("robust", "compress"), "its noise is calibrated for the plain sum of the clipped changes"),
+    }
+
+    eta: StepSize | None = None
     local_steps: Count = 1
     clip_model: Positive | None = None
     client_rate: Share = 1.0
     server_eta: StepSize = 1.0
     batch: Sampling | None = None
+    optimiser: LocalOptimiser | None = None
+    epochs: Count | None = None
+    clip_grad: Positive | None = None
+    server: ServerOptimiser | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _whole_passes(cls, section: Any) -> Any:
+        return with_whole_passes(section)
+
+    def __post_init__(self) -> None:
+        self._plain()
+
+    def _plain(self) -> WithEta:
+        """Return the method without privacy, which has the local steps and the server's step of this round."""
+        options = ("eta", "optimiser", "local_steps", "epochs", "batch", "clip_grad", "server")
+        return WithEta(**{name: getattr(self, name) for name in options}).in_round(0)
 
     def resolve(self, setting: Setting) -> Any:
         """Raise an error for settings that cannot be private.
@@ -71,7 +99,16 @@ class DPFedAvg(PrivateAlgorithm):
                 "are secret only if the server is trusted, and every client must add its share of the noise "
                 "otherwise. Use client_rate: 1, or trust: central"
             )
-        return super().resolve(setting)
+        if self.epochs is not None and self.batch is not None and self.batch.kind not in ("epoch", "full_batches"):
+            raise InputError(f"algorithm.batch.kind: got {self.batch.kind}, which has no epochs. Use epoch")
+        optimiser = self.optimiser and fitted(self.optimiser, setting.problem)
+        return super().resolve(setting).derived(optimiser=optimiser)
+
+    def in_round(self, k: int) -> Self:
+        current = super().in_round(k)
+        if current.optimiser is None or self.optimiser is None:
+            return current
+        return current.derived(optimiser=refitted(current.optimiser, self.optimiser))
 
     @property
     def _charge(self) -> Charge:
@@ -82,7 +119,8 @@ class DPFedAvg(PrivateAlgorithm):
         return (Planned("model", setting.rounds, rate=self.client_rate),)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ServerState:
-        return ServerState(await self.begin(x0))
+        x = await self.begin(x0)
+        return ServerState(x, self._plain().memory(x))
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.bool_] | None:
         """Register the release of this round, then sample the participating clients in secret."""
@@ -93,14 +131,13 @@ class DPFedAvg(PrivateAlgorithm):
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Run the clients' local steps, then move the server's model by the private mean of the changes."""
-        y = s.x.expand(len(f.nodes), -1)
-        for _ in range(self.local_steps):
-            y = y - self.eta * f.own(f.gradient(y, self.batch, rng))
-        change = y - s.x
+        plain = self._plain()
+        change = plain.train(s.x, k, f, rng).x - s.x
         most = radius(self.clip_model)
         if self.clip_model is not None:
             change = _clipped(change, most)
-        return ServerState(s.x + self.server_eta * await Release(k, change / self.client_rate, self._charge, most))
+        mean = await Release(k, change / self.client_rate, self._charge, most)
+        return ServerState(*await plain.advance(s, k, s.x + self.server_eta * mean, f))
 
 
 def _clipped(change: torch.Tensor, most: float) -> torch.Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
@@ -55,6 +56,10 @@ class FedNest(SyncAlgorithm):
 
     kind: ClassVar[str] = "fednest"
     paper: ClassVar[str] = "Tarzanagh et al., ICML 2022"
+    lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("participants", "optimiser", "epochs", "clip_grad", "server", "robust", "compress"),
+        "its plain steps are corrected by exact means over all clients",
+    )
     provenance: ClassVar[Provenance] = "reconstruction"
     needs: ClassVar[tuple[str, ...]] = ("common start",)
     goals: ClassVar[tuple[str, ...]] = ("bilevel",)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
@@ -27,6 +28,8 @@ class OnValues(Averaging):
             records. By default, they are all records.
     """
 
+    lacks: ClassVar[Mapping[str, str]] = {"epochs": "a black box has no records to pass through"}
+
     estimator: Estimator = GAUSSIAN
     optimiser: Optimiser = ADAM
     batch: Sampling | None = None
@@ -46,7 +49,7 @@ class OnValues(Averaging):
         return super().resolve(setting)
 
     def estimate(self, f: Oracle, x: torch.Tensor, rng: Draws, purpose: str, at: Ints | None = None) -> torch.Tensor:
-        return f.own(self.estimator(f, x, rng, purpose, f.sample(self.batch, rng)))
+        return self.limited(f.own(self.estimator(f, x, rng, purpose, f.sample(self.batch, rng))), f)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -168,6 +171,8 @@ class FiniteDifferenceSGD(FedZO):
 
     kind: ClassVar[str] = "fd_sgd"
     paper: ClassVar[str] = "plain SGD on two-point estimates (Nesterov & Spokoiny, 2017)"
+    lacks: ClassVar[Mapping[str, str]] = {**OnValues.lacks, "optimiser": "it takes one plain step of the size step"}
+
     step: StepSize
     local_steps: Count = field(default=1, init=False)
     optimiser: Optimiser = field(default=ADAM, init=False)

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
-from fedsim import InputError, Rows, Sampling, Serve, StepSize, SyncAlgorithm
+from fedsim import InputError, Rows, Serve, Shared
+from fedsim.algorithms.federated import WithEta
+from fedsim.algorithms.participation import Poisson, drawn
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
-from fedsim.api.ranges import Count, Positive
+from fedsim.api.ranges import Positive
+from fedsim.compression.packets import Decoded, WrappedPacket
 
 
 @dataclass
 class State:
-    """The model of each node."""
+    """The model of each node, if all nodes take part in every round and the server has no optimiser."""
 
     x: Rows
+    moments: Shared | None = None
 
 
 def trusted_mean(changes: torch.Tensor, _: Any) -> tuple[torch.Tensor, None]:
@@ -29,8 +36,8 @@ def trusted_mean(changes: torch.Tensor, _: Any) -> tuple[torch.Tensor, None]:
     return norms[0] * (trust * units[1:]).sum(dim=0, keepdim=True) / trust.sum().clamp(min=tiny), None
 
 
-@dataclass(frozen=True)
-class FLTrust(SyncAlgorithm):
+@dataclass(frozen=True, kw_only=True)
+class FLTrust(WithEta):
     """Federated learning that trusts each client as far as its change agrees with that on the server's records.
 
     Use it against Byzantine clients, if the server has some clean records. Node 0 holds these: its gradients count, and
@@ -39,10 +46,10 @@ class FLTrust(SyncAlgorithm):
         t_i = max(0, cos(g_i, g_0)),   x = x + alpha |g_0| sum_i t_i g_i / |g_i| / sum_i t_i
 
     Attributes:
-        eta: step size, a number or a schedule.
-        local_steps: number of gradient steps of a client in a round.
         alpha: step size of the server.
-        batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
+        participants: participating clients, as in `fedavg`, but without node 0, which always takes part.
+
+    The other options work as in `fedavg`, except for `robust`. Clients have no weights.
 
     Reference: Cao, Fang, Liu & Gong, *FLTrust: Byzantine-robust Federated Learning via Trust Bootstrapping*, NDSS 2021.
 
@@ -55,28 +62,53 @@ class FLTrust(SyncAlgorithm):
     paper: ClassVar[str] = "Cao et al., NDSS 2021"
     provenance: ClassVar[Provenance] = "reconstruction"
     needs: ClassVar[tuple[str, ...]] = ("gradient", "common start")
+    keeps_layers: ClassVar[bool] = True
+    lacks: ClassVar[Mapping[str, str]] = {"robust": "it is a robust rule itself"}
 
-    eta: StepSize
-    local_steps: Count = 1
     alpha: Positive = 1.0
-    batch: Sampling | None = None
+    robust: None = field(default=None, init=False)
 
     @property
     def aggregates_robustly(self) -> bool:
         return True
 
+    @property
+    def plays_in_cohorts(self) -> bool:
+        return not (self.participants is None and self.epochs is None and self.server is None)
+
+    @property
+    def tolerates_faults(self) -> bool:
+        """False, because every round needs node 0."""
+        return False
+
     def resolve(self, setting: Setting) -> Self:
         if setting.adversary is not None and setting.adversary.bad(setting.n)[0]:
             raise InputError("adversary.nodes: node 0 holds the records of the server in fltrust. List other nodes")
-        return super().resolve(setting)
+        if self.participants == setting.n:
+            raise InputError(f"algorithm.participants: node 0 is no client in fltrust. Use at most {setting.n - 1}")
+        return super().resolve(setting).derived(_sends_changes=True)
 
-    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        return State(x0)
+    async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64] | None:
+        # A custom function names nodes, whereas fedsim samples among the clients.
+        nodes = np.arange(1 if isinstance(self.participants, int | Poisson) else 0, n)
+        chosen = drawn(self.participants, k, len(nodes), rng, self._base)
+        return None if chosen is None else np.union1d([0], nodes[chosen])
 
-    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        x = s.x
-        for _ in range(self.local_steps):
-            g = f.gradient(x, self.batch, rng)
-            x = x - self.eta * g
-        change, _ = await Serve(x - s.x, trusted_mean, at=0)
-        return State(s.x + self.alpha * change)
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> Any:
+        return await super().start(x0, f, rng) if self.plays_in_cohorts else State(x0)
+
+    def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> WrappedPacket:
+        """Return the compressed changes. That of node 0 is not sent, and stays exact."""
+        packet = super().packed(change, f, purpose)
+        values = torch.where(torch.from_numpy(f.nodes == 0).to(change.device)[:, None], change, packet.dense)
+        return WrappedPacket(values, Decoded(values[:, : sum(self._sizes)].cpu(), packet.lengths()))
+
+    async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
+        """Return the trusted mean of the changes. Only the server has it, if the clients are sampled."""
+
+        def server(changes: torch.Tensor, nodes: Any) -> tuple[torch.Tensor, torch.Tensor]:
+            mean, _ = trusted_mean(changes, nodes)
+            return mean, mean
+
+        reply, mean = await Serve(await self.sent(message[0], f), server, at=0)
+        return (self.alpha * (mean if self.plays_in_cohorts else reply),), {}

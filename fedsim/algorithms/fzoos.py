@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Literal, Self
 
@@ -137,6 +138,11 @@ class FZooS(Federated):
     on_device: ClassVar[bool] = False  # its surrogates are compiled for the CPU
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
     paper: ClassVar[str] = "Shu, Lin, Dai & Low, arXiv 2308.04077, Algorithm 1"
+    lacks: ClassVar[Mapping[str, str]] = {
+        "epochs": "a black box has no records to pass through",
+        "clip_grad": "its steps follow surrogates, and no gradients of the problem",
+        **dict.fromkeys(("server", "robust", "compress"), "its correction needs the exact means of the clients"),
+    }
     reference: ClassVar[dict[str, Any]] = {
         "kernel": "matern52",
         "length_scale": "fit_each_call",

@@ -11,38 +11,81 @@ import torch
 from numpy.typing import NDArray
 from pydantic import Field
 
-from fedsim import InputError, Sampling, Serve, Shared, StepSize, SyncAlgorithm
+from fedsim import InputError, Problem, Serve
+from fedsim.algorithms.federated import ServerState, Update, WithEta
+from fedsim.algorithms.robust import applied
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
-from fedsim.api.ranges import Count, Share
-from fedsim.compression import Packed
+from fedsim.api.ranges import Share
+from fedsim.compression import Packed, compressed
+from fedsim.compression.packets import Decoded
+
+NO_CHAIN = "problem: heterofl needs a network that is a chain of linear or convolutional layers. Use mlp"
 
 
-@dataclass
-class State:
-    """The whole model, which only the server has."""
+def weights_in_order(problem: Problem) -> list[str]:
+    """Return the names of the weights, in the order in which they act on a record.
 
-    x: Shared
+    Raises:
+        InputError: a weight does not depend on all earlier ones, so that the layers form no chain.
+    """
+    # For each weight, the fewest weights on which the result of an operation with it depends.
+    needed: dict[str, frozenset[str]] = {}
+
+    def trace(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> float:
+        names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
+        known: dict[Any, frozenset[str]] = {None: frozenset()}
+
+        def weights_of(operation: Any) -> frozenset[str]:
+            if operation not in known:
+                name = names.get(id(getattr(operation, "variable", None)))
+                sources = [weights_of(source) for source, _ in operation.next_functions]
+                weights = known[operation] = frozenset([name] if name else []).union(*sources)
+                for weight in weights if len(sources) > 1 else ():
+                    needed[weight] = min(needed.get(weight, weights), weights, key=len)
+            return known[operation]
+
+        with torch.enable_grad():
+            weights_of(model.loss(model(inputs), labels).grad_fn)
+        return 0.0
+
+    first = np.zeros(1, np.int64)
+    problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first, (), records=1)
+    order = sorted(needed, key=lambda weight: len(needed[weight]))
+    if any(needed[weight] != set(order[: place + 1]) for place, weight in enumerate(order)):
+        raise InputError(NO_CHAIN)
+    return order
 
 
-def factors(shapes: list[list[int]], rate: float) -> torch.Tensor:
-    """Return the factor of each parameter in a submodel: 0 outside of it, 1 in its last layer, otherwise 1 / rate."""
-    last = max(place for place, shape in enumerate(shapes) if len(shape) > 1)
-    parts = [torch.zeros(shape, dtype=torch.float64) for shape in shapes]
-    kept = 1
-    units = 1
-    for place, part in enumerate(parts):
-        if part.dim() > 1:
-            # After a convolution, a layer may have several inputs for each channel.
-            inputs = kept * part.shape[1] // units
-            units = len(part)
-            kept = units if place == last else math.ceil(rate * units)
-            part = part[:, :inputs]
-        part[:kept] = 1.0 if place >= last else 1 / rate
-    return torch.cat([part.flatten() for part in parts])
+def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torch.Tensor:
+    """Return the factor of each parameter in a submodel: 0 outside of it, 1 in its last layer, otherwise 1 / rate.
+
+    Raises:
+        InputError: the shapes of the layers do not chain, or a tensor is no weight or bias of one of them.
+    """
+    parts = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
+    unused = set(parts)
+    kept = units = 1
+    for weight in order:
+        outputs, inputs, *_ = shapes[weight]
+        # After a convolution, a layer may have several inputs for each channel.
+        if inputs % units:
+            raise InputError(NO_CHAIN)
+        kept_inputs = kept * inputs // units
+        units = outputs
+        kept = units if weight == order[-1] else math.ceil(rate * units)
+        factor = 1.0 if weight == order[-1] else 1 / rate
+        parts[weight][:kept, :kept_inputs] = factor
+        bias = weight.removesuffix("weight") + "bias"
+        if bias in parts:
+            parts[bias][:kept] = factor
+        unused -= {weight, bias}
+    if unused:
+        raise InputError(NO_CHAIN)
+    return torch.cat([part.flatten() for part in parts.values()])
 
 
-@dataclass(frozen=True)
-class HeteroFL(SyncAlgorithm):
+@dataclass(frozen=True, kw_only=True)
+class HeteroFL(WithEta):
     """Federated averaging of submodels: every client trains and sends only a share of each hidden layer.
 
     Use it if clients differ in bandwidth. Client i has the first `ceil(r_i h)` of the h units of each hidden layer, and
@@ -50,12 +93,11 @@ class HeteroFL(SyncAlgorithm):
     must be a chain of linear or convolutional layers, without norms.
 
     Attributes:
-        eta: step size, a number or a schedule.
         rates: shares r_i of the clients. A list that is shorter than the number of clients is repeated.
-        participants: number of clients in a round, by default all.
-        order: whether clients participate in `turns`, or are sampled at `random`, as in the paper.
-        local_steps: number of gradient steps of a client in a round.
-        batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
+        order: whether a number of `participants` take part in `turns`, or are sampled at `random`, as in the paper.
+
+    The other options work as in `fedavg`. A robust rule applies to each group of parameters that the same clients have
+    trained, if these are enough for it.
 
     Reference: Diao, Ding & Tarokh, *HeteroFL: Computation and Communication Efficient Federated Learning for
     Heterogeneous Clients*, ICLR 2021.
@@ -65,8 +107,7 @@ class HeteroFL(SyncAlgorithm):
     the gradient of a submodel takes the time of the whole model.
 
     Differences from the authors' code: that code has static batch norm, masks absent labels, and can change the rates
-    in every round. It clips gradients at 1, and uses momentum 0.9, weight decay 5e-4 and epochs. No options reproduce
-    it.
+    in every round. It uses `clip_grad: 1`, `epochs`, and an `optimiser` with momentum 0.9 and weight decay 5e-4.
     """
 
     kind: ClassVar[str] = "heterofl"
@@ -75,47 +116,95 @@ class HeteroFL(SyncAlgorithm):
     needs: ClassVar[tuple[str, ...]] = ("gradient", "common start", "no statistics")
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
 
-    eta: StepSize
     rates: Annotated[list[Share], Field(min_length=1)]
-    participants: Count | None = None
     order: Literal["turns", "random"] = "turns"
-    local_steps: Count = 1
-    batch: Sampling | None = None
     _factors: Any = field(default=None, init=False, repr=False)
+    _weights: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        tensors = setting.problem.tensors()[0]
-        shapes = [tensor["shape"] for tensor in tensors]
-        is_chain = all(len(tensor["shape"]) > 1 or tensor["name"].endswith("bias") for tensor in tensors)
-        if not is_chain or sum(map(math.prod, shapes)) != setting.dim or len(shapes[0]) < 2:
-            raise InputError("problem: heterofl needs a network whose layers are all linear or convolutional. Use mlp")
-        if max(self.participants or 0, len(self.rates)) > setting.n:
-            raise InputError(f"algorithm: got more participants or rates than the {setting.n} clients. Use fewer")
-        by_rate = {rate: factors(shapes, rate).to(setting.problem.dtype) for rate in self.rates}
-        return super().resolve(setting).derived(_factors=[by_rate[rate] for rate in self.rates])
+        shapes = {tensor["name"]: tensor["shape"] for tensor in setting.problem.tensors()[0]}
+        if sum(map(math.prod, shapes.values())) != setting.dim:
+            raise InputError(NO_CHAIN)
+        if len(self.rates) > setting.n:
+            raise InputError(f"algorithm.rates: got more rates than the {setting.n} clients. Use fewer")
+        order = weights_in_order(setting.problem)
+        by_rate = {rate: factors(shapes, order, rate).to(setting.problem.dtype) for rate in self.rates}
+        weights = torch.from_numpy(setting.problem.scale)
+        return super().resolve(setting).derived(_factors=[by_rate[rate] for rate in self.rates], _weights=weights)
 
-    async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64]:
-        size = self.participants or n
+    async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[Any] | None:
+        size = self.participants
+        if not isinstance(size, int):
+            return await super().cohort(k, n, rng)
         if self.order == "turns":
             return (k * size + np.arange(size)) % n
         return rng.shared("clients").permutation(n)[:size]
 
-    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        return State(x0[:1])
+    def factors_of(self, nodes: NDArray[np.int64], like: torch.Tensor) -> torch.Tensor:
+        """Return the factors of the submodels of these nodes, `[nodes, dim]`."""
+        return torch.stack([self._factors[node % len(self.rates)] for node in (0, *nodes)])[1:].to(like)
 
-    async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        def of(nodes: NDArray[np.int64]) -> torch.Tensor:
-            return torch.stack([self._factors[i % len(self.rates)] for i in (0, *nodes)])[1:].to(s.x)
+    def submodels(self, x: torch.Tensor, nodes: NDArray[np.int64]) -> Packed:
+        """Return the messages with the parts of x that these nodes have."""
+        return Packed(lambda v: v, (x.expand(len(nodes), -1), self.factors_of(nodes, x) > 0))
 
-        def submodels(x: torch.Tensor, nodes: NDArray[np.int64]) -> Packed:
-            return Packed(lambda v: v, (x.expand(len(nodes), -1), of(nodes) > 0))
+    async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
+        """Send every client its submodel, then run the common round."""
+        await Serve(None, lambda _, nodes: (self.submodels(s.x, nodes), None))
+        return await super().round(s, k, f, rng)
+
+    def train_clients(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> Update:
+        factors = self.factors_of(f.nodes, s.x)
+
+        def direction(f: Oracle, x: torch.Tensor) -> torch.Tensor:
+            factor = factors[: len(x)]
+            g = f.own(f.gradient(factor * x, self.batch, rng))
+            # The penalty is that of the weights, and not of the scaled ones.
+            return self.limited(factor * (g - f.regular_gradient(factor * x)) + f.regular_gradient(x), f)
+
+        return Update(self.train(self.submodels(s.x, f.nodes).dense, k, f, rng, direction=direction).x)
+
+    def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> Decoded:
+        """Return the changes, each compressed as a vector of the parameters of its submodel."""
+        assert self.compress is not None
+        assert f.rng is not None
+        name = f.rng.fresh(purpose)
+        values = torch.zeros_like(change)
+        lengths = np.zeros(len(change), np.int64)
+        for place, factor in enumerate(self._factors):
+            inside = (factor > 0).to(change.device)
+            sizes = [int(part.sum()) for part in inside.split(self._sizes)]
+            packet = compressed(self.compress, change[:, inside], f.rng, name, sizes)
+            has_rate = f.nodes % len(self.rates) == place
+            values[torch.from_numpy(has_rate).to(change.device)[:, None] & inside] = packet.dense[has_rate].flatten()
+            lengths[has_rate] = packet.lengths()[has_rate]
+        return Decoded(values, lengths)
+
+    async def exchange(self, s: ServerState, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
+        """Return the mean of each parameter over the clients that have trained it."""
 
         def combine(uploads: torch.Tensor, nodes: NDArray[np.int64]) -> tuple[None, torch.Tensor]:
-            trained = of(nodes) > 0
-            return None, torch.where(trained.any(dim=0), (uploads * trained).sum(dim=0) / trained.sum(dim=0), s.x)
+            trained = self.factors_of(nodes, s.x) > 0
+            if self.robust is not None:
+                return None, self._robust_mean(uploads, trained, s, f)
+            weights = trained * self._weights[nodes, None].to(s.x)
+            mean = (uploads * weights).sum(dim=0) / weights.sum(dim=0)
+            return None, torch.where(weights.any(dim=0), mean, 0 * s.x if self._sends_changes else s.x)
 
-        x, _ = await Serve(None, lambda _, nodes: (submodels(s.x, nodes), None))
-        factor = of(f.nodes)
-        for _ in range(self.local_steps):
-            x = x - self.eta * factor * f.gradient(factor * x, self.batch, rng)
-        return State((await Serve(submodels(x, f.nodes), combine))[1])
+        sent = await self.sent(self.submodels(message[0], f.nodes).dense, f)
+        _, mean = await Serve(self.submodels(sent, f.nodes) if isinstance(sent, torch.Tensor) else sent, combine)
+        return (mean,), {} if self.robust is None else {"change": mean}
+
+    def _robust_mean(self, changes: torch.Tensor, trained: torch.Tensor, s: ServerState, f: Oracle) -> torch.Tensor:
+        assert self.robust is not None
+        assert s.change is not None
+        changes = changes.cpu()
+        trained = trained.cpu()
+        mean = torch.zeros_like(changes[:1])
+        # The submodels are nested, so the number of its clients identifies a group of parameters.
+        counts = trained.sum(dim=0)
+        for count in counts[counts >= self.min_clients].unique().tolist():
+            group = counts == count
+            rows = changes[trained[:, group][:, 0]][:, group]
+            mean[0, group] = applied(self.robust, rows, s.change[0].cpu()[group], f.rng)
+        return mean.to(s.x.device)

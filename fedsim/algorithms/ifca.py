@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Self
 import torch
 
 from fedsim.algorithms.personalised import Personalised
+from fedsim.algorithms.robust import Median, applied
 from fedsim.api.algorithm import Draws, Model, Oracle, Provenance, Setting
 from fedsim.api.ranges import Count, Finite, Positive
 from fedsim.api.requests import Collect, Shared
@@ -17,9 +18,13 @@ from fedsim.errors import InputError
 
 @dataclass
 class ClusterState:
-    """The models of the clusters with their running statistics, `[1, clusters, dim + buffers]`."""
+    """The models of the clusters with their running statistics, `[1, clusters, dim + buffers]`.
+
+    With a robust rule, `change [1, clusters, dim]` has its last results.
+    """
 
     models: Shared
+    change: Shared | None = None
 
 
 def total_loss(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -41,7 +46,8 @@ class IFCA(Personalised):
         spread: standard deviation of the noise that separates the initial models from the common start.
         starts: the initial models, `[clusters][dim]`, instead of random ones.
 
-    The other options work as in `fedavg`, except for `server` and `safeguard`.
+    The other options work as in `fedavg`, except for `server` and `safeguard`. A robust rule applies to each
+    cluster that has enough clients for it.
 
     Reference: Ghosh, Chung, Yin & Ramchandran, *An efficient framework for clustered federated learning*, NeurIPS 2020,
     with model averaging.
@@ -57,6 +63,10 @@ class IFCA(Personalised):
     paper: ClassVar[str] = "Ghosh, Chung, Yin & Ramchandran, NeurIPS 2020"
     provenance: ClassVar[Provenance] = "reconstruction"
     shares_buffers: ClassVar[bool] = False
+    keeps_layers: ClassVar[bool] = False
+    lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("server", "safeguard"), "its server has several models, and a cluster may have no clients in a round"
+    )
     scalars: ClassVar[int] = 1
     scalars_are: ClassVar[str] = "number of the cluster"
 
@@ -87,13 +97,33 @@ class IFCA(Personalised):
         return torch.stack([f.statistic(total_loss, model[None]) for model in s.models[0]]).argmin(0)
 
     async def round(self, s: ClusterState, k: int, f: Oracle, rng: Draws) -> ClusterState:
-        def means(rows: torch.Tensor) -> torch.Tensor:
-            groups = [rows[rows[:, -1] == number, :-1] for number in range(self.clusters)]
-            return torch.stack([g.mean(0) if len(g) else w.to(g) for g, w in zip(groups, s.models[0], strict=True)])
+        models = s.models[0]
+        last = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
+
+        def means(parts: tuple[torch.Tensor, ...]) -> torch.Tensor:
+            sent, statistics, clusters = parts
+            new = models.to("cpu", copy=True)
+            for number, model in enumerate(new):
+                rows = torch.cat([sent, statistics], dim=1)[clusters == number]
+                if len(rows) >= self.min_clients:
+                    model[:] = self.of_cluster(rows, model[: f.dim], last[number].cpu(), rng)
+            return new
 
         chosen = self.chosen(s, f)
-        x = self.train(s.models[0, chosen], k, f, rng).x
-        return ClusterState(await Collect(torch.cat([x, chosen[:, None].to(x)], dim=1), means))
+        x = self.with_loss(s, f).train(models[chosen], k, f, rng).x
+        parameters, statistics = x.split([f.dim, x.shape[1] - f.dim], dim=1)
+        sent = await self.sent(parameters - models[chosen, : f.dim], f) if self._sends_changes else parameters
+        (new,) = await Collect((sent, statistics, chosen.to(x)), lambda parts: (means(parts),))
+        return ClusterState(new, (new - s.models)[..., : f.dim] if self.aggregates_robustly else None)
+
+    def of_cluster(self, rows: torch.Tensor, old: torch.Tensor, last: torch.Tensor, rng: Draws) -> torch.Tensor:
+        """Return the new model of a cluster, from the messages of its clients with their running statistics."""
+        dim = len(old)
+        if self.robust is None:
+            mean = rows.mean(0)
+        else:
+            mean = torch.cat([applied(self.robust, rows[:, :dim], last, rng), Median()(rows[:, dim:], None)])
+        return torch.cat([old + mean[:dim], mean[dim:]]) if self._sends_changes else mean
 
     def local_model(self, s: ClusterState, f: Oracle) -> torch.Tensor:
         return s.models[0, self.chosen(s, f)]

@@ -7,7 +7,8 @@ from typing import Literal
 
 import torch
 
-from fedsim.algorithms.robust import Robust, needed_clients
+from fedsim.algorithms.robust import Robust, applied, needed_clients
+from fedsim.api.algorithm import Draws
 from fedsim.api.ranges import Count
 
 
@@ -35,7 +36,7 @@ class NearestNeighbours:
         """Smallest number of participating clients."""
         return max(self.bad + 1, needed_clients(self.then))
 
-    def __call__(self, v: torch.Tensor, last: torch.Tensor | None) -> torch.Tensor:
+    def __call__(self, v: torch.Tensor, last: torch.Tensor | None, rng: Draws | None = None) -> torch.Tensor:
         # Sorting puts NaN last, so a client with such values is far from all others.
         nearest = (((v - row) ** 2).sum(dim=1).argsort(stable=True)[: len(v) - self.bad] for row in v)
-        return self.then(torch.stack([v[rows].mean(dim=0) for rows in nearest]), last)
+        return applied(self.then, torch.stack([v[rows].mean(dim=0) for rows in nearest]), last, rng)

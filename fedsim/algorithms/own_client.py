@@ -10,7 +10,7 @@ import torch
 from pydantic import Field
 from pydantic.json_schema import SkipJsonSchema
 
-from fedsim.algorithms.federated import WithServer
+from fedsim.algorithms.federated import Aggregating, WithServer
 from fedsim.algorithms.server_step import ServerOptimiser, moved_towards
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
 from fedsim.api.requests import Mean, Shared
@@ -25,15 +25,17 @@ class OwnState:
         x: the server's model.
         moments: state of the server's optimiser.
         metrics: metrics of the last round, `[1, names]`.
+        change: last result of robust aggregation.
     """
 
     x: Shared
     moments: Shared | None
     metrics: Shared | None = None
+    change: Shared | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
-class OwnClient(WithServer):
+class OwnClient(Aggregating, WithServer):
     """Federated averaging with a custom function as the client.
 
     Use it for local training that is not one of fedsim's optimisers, such as distillation, boosting, or another
@@ -51,7 +53,7 @@ class OwnClient(WithServer):
             before the first round.
         server: optimiser of the server, as in `fedavg`. By default, the server uses the mean itself.
 
-    The option `participants` works as in `fedavg`.
+    The options `participants`, `robust` and `compress` work as in `fedavg`.
 
     fedsim does not count the computations inside the function. If the scenario describes a cluster, a call takes as
     long as one gradient over the returned number of samples, for any number of steps. A client sends and receives dim
@@ -64,15 +66,25 @@ class OwnClient(WithServer):
     provenance: ClassVar[Provenance] = "reconstruction"
     weighs_samples: ClassVar[bool] = True
     keeps_layers: ClassVar[bool] = True
+    lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("optimiser", "epochs", "local_steps", "clip_grad"), "your function trains the clients"
+    )
 
     client: Annotated[str, Field(pattern=r".+:.+")] | SkipJsonSchema[Callable[..., Any]]
     report: list[str] = field(default_factory=list)
     server: ServerOptimiser | None = None
     _work: Any = field(default=None, init=False, repr=False)
+    _samples: ClassVar[torch.Tensor | None] = None  # that the clients of the current round have used
 
     def resolve(self, setting: Setting) -> Self:
         """Import the function."""
         return super().resolve(setting).derived(_work=find("client", self.client, setting.base))
+
+    def weight(self, f: Oracle) -> torch.Tensor | None:
+        return f.weights if self._samples is None else self._samples
+
+    async def plain_mean(self, message: Any, f: Oracle) -> Any:
+        return await Mean(message, self.weight(f), models=(True, False))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> OwnState:
         x = await self.begin(x0, f)
@@ -81,11 +93,14 @@ class OwnClient(WithServer):
     async def round(self, s: OwnState, k: int, f: Oracle, rng: Draws) -> OwnState:
         """Call the function for each client, then average the models."""
         done = f.delegate(self._work, s.x, self.report)
-        to, metrics = await Mean((done.rows, done.metrics.to(done.rows)), done.samples, models=(True, False))
+        sent = await self.sent(done.rows - s.x, f) if self._sends_changes else done.rows
+        last = torch.zeros_like(s.x) if s.change is None else s.change
+        mean, metrics = await self.derived(_samples=done.samples).aggregate((sent, done.metrics.to(s.x)), f, last)
+        to = s.x + mean if self._sends_changes else mean
         moments = s.moments
         if self.server is not None:
             to, moments = moved_towards(self.server, s.x, to, moments, k)
-        return OwnState(to, moments, metrics.double())
+        return OwnState(to, moments, metrics.double(), mean if self.aggregates_robustly else None)
 
     def state_metrics(self, s: OwnState, f: Oracle) -> Mapping[str, torch.Tensor | None]:
         """Return the metrics that the clients reported in the last round."""

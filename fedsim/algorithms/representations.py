@@ -9,11 +9,13 @@ from typing import Any, ClassVar, Literal, Self
 import torch
 from torch.nn.functional import cosine_similarity, one_hot, pad
 
+from fedsim.algorithms.federated import Update
 from fedsim.algorithms.personalised import Personalised, PersonalState
 from fedsim.api.algorithm import Draws, Model, Oracle, Provenance, Setting
+from fedsim.api.problem import Problem
 from fedsim.api.ranges import NonNegativeFloat, Positive
 from fedsim.api.requests import Rows, Shared, Sum
-from fedsim.errors import InputError
+from fedsim.errors import InputError, did_you_mean, few
 
 FAR = 1e4  # distance from the prototype of a class that no client has sent
 
@@ -34,7 +36,12 @@ class OnFeatures(Personalised):
             head = setting.problem.tensor_names[-1].rpartition(".")[0]
         else:
             head = self.head
-        setting.problem.mask([head or "*"], "algorithm.head")
+        setting.problem.mask(["*"], "algorithm.head")
+        module = setting.problem.module
+        layers = [] if module is None else [name for name, _ in module.named_modules()]
+        if head not in layers:
+            hint = did_you_mean(head, layers)
+            raise InputError(f"algorithm.head: the model has no layer {head!r}{hint}. Use one of {few(layers[1:])}")
         return super().resolve(setting).derived(head=head)
 
 
@@ -76,13 +83,28 @@ class MOON(OnFeatures):
         cosines = [cosine_similarity(z.flatten(1), model(inputs, w, self.head)[1].flatten(1)) for w in others]
         return model.loss(outputs, labels) - self.gamma * (torch.stack(cosines) / self.temperature).log_softmax(0)[0]
 
-    async def round(self, s: PersonalState, k: int, f: Oracle, rng: Draws) -> PersonalState:
-        loss = {"loss": self.loss, "given": (f.whole(s.x), s.own)}
-        x = self.train(s.x, k, f, rng, direction=lambda f, x: self.gradient(f, x, self.batch, **loss)).x
-        return PersonalState(*await self.advance(s, k, await self.mean(x, f), f), f.whole(x))
+    def given(self, s: PersonalState, f: Oracle) -> tuple[torch.Tensor, ...]:
+        return f.whole(f.with_layers(s.x)), s.own
+
+    def train_clients(self, s: PersonalState, k: int, f: Oracle, rng: Draws) -> Update:
+        x = super().train_clients(s, k, f, rng).x
+        return Update(x, kept={"own": f.whole(x)})
 
     def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
         return s.x
+
+
+def _linear_layer(problem: Problem, head: str) -> str:
+    """Return the name of the linear layer that gets the features: the head, or the layer after its dropout."""
+    assert problem.module is not None
+    layers = [(name, layer) for name, layer in problem.module.named_modules() if not list(layer.children())]
+    first = next(place for place, (name, _) in enumerate(layers) if f"{name}.".startswith(f"{head}.".lstrip(".")))
+    # In an evaluation, these layers do not change the features.
+    unchanged = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
+    name = next((name for name, layer in layers[first:] if not isinstance(layer, unchanged)), "?")
+    if not {f"{name}.{tensor}".lstrip(".") for tensor in ("weight", "bias")} <= {*problem.tensor_names}:
+        raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
+    return name
 
 
 @dataclass
@@ -112,8 +134,8 @@ class FedProto(OnFeatures):
         predict: with `nearest`, clients predict the class of the nearest prototype, as in the paper. Their evaluated
             and saved models then have a linear head that computes this. With `head`, they use their trained head.
 
-    The other options work as in `fedavg`, except for `server` and `safeguard`. Running statistics stay with the
-    clients.
+    The other options work as in `fedavg`, except for `server`, `safeguard`, `robust` and `compress`. Running
+    statistics stay with the clients.
 
     Reference: Tan et al., *FedProto: Federated prototype learning across heterogeneous clients*, AAAI 2022.
 
@@ -129,17 +151,24 @@ class FedProto(OnFeatures):
     paper: ClassVar[str] = "Tan et al., AAAI 2022"
     provenance: ClassVar[Provenance] = "reconstruction"
     shares_buffers: ClassVar[bool] = False
+    keeps_layers: ClassVar[bool] = False
+    lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("server", "safeguard", "robust", "compress"), "its clients send prototypes, and no change of a model"
+    )
 
     gamma: NonNegativeFloat = 1.0
     predict: Literal["head", "nearest"] = "head"
     server: None = field(default=None, init=False)
     safeguard: bool = field(default=False, init=False)
+    robust: None = field(default=None, init=False)
+    compress: None = field(default=None, init=False)
+    _linear: str = field(default="", init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error if the nearest prototype has no linear head to compute it."""
         resolved = super().resolve(setting)
-        if self.predict == "nearest" and not {*resolved.of_head("weight", "bias")} <= {*setting.problem.tensor_names}:
-            raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
+        if self.predict == "nearest":
+            return resolved.derived(_linear=_linear_layer(setting.problem, str(resolved.head)))
         return resolved
 
     @property
@@ -147,8 +176,8 @@ class FedProto(OnFeatures):
         return 0
 
     def of_head(self, *names: str) -> list[str]:
-        """Return the full names of tensors of the head."""
-        return [f"{self.head}.{name}".lstrip(".") for name in names]
+        """Return the full names of tensors of the linear layer that predicts."""
+        return [f"{self._linear}.{name}".lstrip(".") for name in names]
 
     def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, prototypes: torch.Tensor) -> torch.Tensor:
         """Return the losses of the records. A class without a prototype has no distance."""
@@ -166,12 +195,13 @@ class FedProto(OnFeatures):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> PrototypeState:
         return PrototypeState(x0)
 
+    def given(self, s: PrototypeState, f: Oracle) -> tuple[torch.Tensor, ...]:
+        assert s.prototypes is not None
+        return (s.prototypes,)
+
     async def round(self, s: PrototypeState, k: int, f: Oracle, rng: Draws) -> PrototypeState:
-        if s.prototypes is None:
-            loss = {}
-        else:
-            loss = {"loss": self.loss, "given": (s.prototypes,)}
-        own = self.train(s.own, k, f, rng, direction=lambda f, x: self.gradient(f, x, self.batch, **loss)).x
+        trainer = self if s.prototypes is None else self.with_loss(s, f)
+        own = trainer.train(s.own, k, f, rng).x
         sums = f.statistic(self.sums, own)
         total = (await Sum((sums / sums[..., -1:].clamp(min=1)).flatten(1))).reshape(1, *sums.shape[1:])
         new = total / total[..., -1:].clamp(min=1)

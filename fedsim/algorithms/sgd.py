@@ -9,11 +9,12 @@ from typing import ClassVar, Literal, Self
 import torch
 
 from fedsim.algorithms.dproxsgt import WithUpdateRule, nonzeros, step_constants
+from fedsim.algorithms.federated import Aggregating
 from fedsim.algorithms.optimisers import PLAIN, ModelUpdateRule, fitted
 from fedsim.algorithms.steps import clipped
 from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Sampling, Setting, SyncAlgorithm
 from fedsim.api.ranges import Count, Positive, Share
-from fedsim.api.requests import Mean, Mix, Rows
+from fedsim.api.requests import Mean, Mix, Rows, Shared
 from fedsim.api.step_sizes import StepSize
 from fedsim.api.traits import Traits
 
@@ -25,14 +26,16 @@ class ModelState:
     Attributes:
         x: models.
         moments: state of the optimiser.
+        change: last result of robust aggregation.
     """
 
     x: Rows
     moments: Rows | None = None
+    change: Shared | None = None
 
 
 @dataclass(frozen=True)
-class AllReduceSGD(SyncAlgorithm):
+class AllReduceSGD(Aggregating):
     """All-reduce SGD: centralised proximal SGD on the mean gradient of all nodes.
 
     Use it as a baseline without a graph, to see what decentralised communication costs. All nodes have the same model:
@@ -50,6 +53,8 @@ class AllReduceSGD(SyncAlgorithm):
         order: `mean_first` is the formula above. `prox_first` takes every node's proximal step before the average,
             `x = mean_i prox(x - eta g_i)`, as the DProxSGT authors' code does. This is a different method, which only
             converges to a neighbourhood of the minimiser and loses the exact zeros.
+
+    The options `robust` and `compress` work as in `fedavg`, on the changes `-eta g_i`.
 
     Reference: none, because this is the textbook method.
     """
@@ -82,12 +87,24 @@ class AllReduceSGD(SyncAlgorithm):
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         if self.order == "prox_first":
             x, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
-            return ModelState((await Mean(f.prox(x, self.eta))).expand_as(x).clone(), moments)
-        mean = await Mean(g)
+            x = f.prox(x, self.eta)
+            if not self._sends_changes:
+                return ModelState((await Mean(x)).expand_as(x).clone(), moments)
+            mean, change = await self._mean_change(x - s.x, s, f)
+            return ModelState(s.x + mean, moments, change)
+        # Rules and compressors have a scale, whereas the built-in attacks only need the direction of the change.
+        has_scale = self.robust is not None or self.compress is not None
+        factor = -(self.eta or 1.0) if has_scale else -1.0
+        change = None
+        if self._sends_changes:
+            mean, change = await self._mean_change(factor * g, s, f)
+            mean = mean / factor
+        else:
+            mean = await Mean(g)
         if len(mean) > 1:
             # Local layers differ between nodes.
             x, moments = self.optimiser(s.x, mean, s.moments, k, self.eta)
-            return ModelState(f.prox(x, self.eta), moments)
+            return ModelState(f.prox(x, self.eta), moments, change)
         # All rows are equal, so the optimiser computes only the first one.
         first = None if s.moments is None else s.moments[:1]
         x, moments = self.optimiser(s.x[:1], mean, first, k, self.eta)
@@ -95,7 +112,12 @@ class AllReduceSGD(SyncAlgorithm):
             moments = None
         else:
             moments = moments.expand(len(g), -1, -1)
-        return ModelState(f.prox(x.expand_as(g).clone(), self.eta), moments)
+        return ModelState(f.prox(x.expand_as(g).clone(), self.eta), moments, change)
+
+    async def _mean_change(self, v: torch.Tensor, s: ModelState, f: Oracle) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Return the aggregated changes, and the same as a robust rule remembers it."""
+        mean = await self.mean(v, f, v.new_zeros(1, f.dim) if s.change is None else s.change)
+        return mean, self.remembered((mean,), f) if self.aggregates_robustly else None
 
 
 @dataclass

@@ -31,6 +31,7 @@ SUMMARIES = {
     "sign_flip": "sends the negative message, times `strength`",
     "alie": "sends the honest mean minus `strength` standard deviations",
     "ipm": "sends the negative mean of the honest messages, times `strength`",
+    "none": "sends true messages, for attacks on `records`",
 }
 TRAITS = """To choose a method for a network without a server:
 

@@ -344,6 +344,8 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
     loc = item["loc"][1:]
     if what == "missing":
         return (), MISSING
+    if what == "unexpected_keyword_argument" and len(loc) == 1 and path[-1] in getattr(cls, "lacks", ()):
+        return (), f"{getattr(cls, 'kind', cls.__name__)} has no such option, because {cls.lacks[path[-1]]}. Remove it"
     if what == "unexpected_keyword_argument":
         known = list(dict.fromkeys(key for one in _dataclasses_at(cls, loc[:-1]) for key in _keys(one)))
         hint = FORMER.get(path[-1]) or did_you_mean(path[-1], known)

@@ -98,6 +98,13 @@ class Runner(Protocol):
     ) -> None:
         """Start to use files in the run's folder; see `Feature.open`."""
 
+    def finish(self) -> None:
+        """Check a run that has reached its end. All ranks call this.
+
+        Raises:
+            InputError: the run has ignored a setting.
+        """
+
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, np.ndarray]]:
         """Return tables for the run's folder; see `Feature.logs`."""
         return {}

@@ -204,6 +204,10 @@ class RoundDraws:
         # A block without rows may skip calls for rows, so shared ones are counted separately.
         return self._numbered("shared" if is_shared else "rows")
 
+    def fresh(self, name: str) -> str:
+        self._calls[name,] = self._calls.get((name,), 0) + 1
+        return f"{name}, call {self._calls[name,]}"
+
     @contextmanager
     def section(self) -> Iterator[None]:
         outer = self._scope

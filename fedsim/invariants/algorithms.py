@@ -186,6 +186,7 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
     report.held.append("the global random generators are not used")
     straight = trials.runner()
     straight.advance(length)
+    straight.finish()
     _same(trials, whole[-1:], [_state(straight)], "if the run is not observed")
     _same(trials, whole[-1:], [_state(_resumed(trials, length))], "if the run is saved and resumed")
     report.held.append("observing, saving and resuming do not change the result")

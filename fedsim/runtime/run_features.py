@@ -34,7 +34,7 @@ def features_of(p: Prepared) -> Iterator[Feature]:
     guard = guard_of(p)
     if guard is not None:
         yield guard
-    if p.setting.adversary is not None:
+    if p.setting.adversary is not None and p.setting.adversary.forges_messages:
         from fedsim.engine.features.adversary import Adversary
 
         yield Adversary(p.setting.adversary, p.scenario.base)

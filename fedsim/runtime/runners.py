@@ -112,7 +112,8 @@ def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
     s = p.scenario
     common = p.setting.common_start
     unit = s.schedule.get("unit")
-    adversary = p.setting.adversary and Adversary(p.setting.adversary, s.base)
+    attack = p.setting.adversary
+    adversary = Adversary(attack, s.base) if attack is not None and attack.forges_messages else None
     parts = p.algorithm, p.problem, p.layout, separate(x0), common, s.seed, p.platform
     return ServerEvents(*parts, unit, s.stop, adversary)
 

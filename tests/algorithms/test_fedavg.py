@@ -131,6 +131,7 @@ def test_compressed_differences_are_exact():
 def ends(method, rounds=7, **more):
     made = player(method, SERVER, **more)
     made.advance(rounds)
+    made.finish()
     return answers(made)[0]
 
 
@@ -216,8 +217,8 @@ def test_bad_nodes_are_given_by_number_drawn_or_refused():
         with pytest.raises(InputError, match=r"at least one node, but not all"):
             Attack(nodes).drawn(20, np.random.default_rng(1))
     adversary = Adversary(Attack([1], strength=3.0))
-    adversary.join(SimpleNamespace(network=None, layout=SimpleNamespace(n=2)))
-    sent = adversary.replaced(torch.ones(2, 1), np.arange(2))
+    adversary.join(SimpleNamespace(network=None, layout=SimpleNamespace(n=2), problem=images()))
+    sent = adversary.replaced(torch.ones(2, 1), np.arange(2), np.ones(2, bool))
     assert sent[:, 0].tolist() == [1, -3]
 
 
@@ -247,7 +248,9 @@ def test_a_rule_of_ones_own_applies_what_it_is_given_or_refuses_it():
     assert np.array_equal(ends(Same(**given), adversary=attack), ends(FedAvg(**given), adversary=attack))
     with pytest.raises(InputError, match=r"algorithm\.robust: clipping needs the result of the last round"):
         ends(Same(**given | {"robust": CentredClipping(1.0)}))
-    with pytest.raises(InputError, match=r"algorithm\.server: the round of Same ignores this setting.*self\.advance"):
+    with pytest.raises(
+        InputError, match=r"algorithm\.server: the rounds of Same have ignored this setting.*self\.advance"
+    ):
         ends(Same(**given, server=SGD(step=0.5)))
     halved = {"local_steps": 5, "optimiser": SGD(step=0.05), "server": SGD(step=0.5)}
     assert np.array_equal(ends(Elsewhere(**halved)), ends(FedAvg(**halved)))

@@ -192,7 +192,7 @@ def test_fine_tuning_does_not_change_the_run(tmp_path):
     [
         ({"kind": "fedper"}, r"needs personal layers .* local: \['head'\]"),
         ({"kind": "fedbn"}, r"local: \['BatchNorm\*'\]"),
-        ({"kind": "moon", "head": "heed"}, r"algorithm\.head: 'heed' is no trained layer .*did you mean 'head'"),
+        ({"kind": "moon", "head": "heed"}, r"algorithm\.head: the model has no layer 'heed' .*did you mean 'head'"),
         ({"kind": "ditto", "tune_layers": ["x"]}, r"algorithm\.tune_layers: 'x' is no trained layer"),
         ({"kind": "ifca", "starts": [[1.0]]}, "Give 2 lists of 43 numbers"),
         ({"kind": "ifca", "safeguard": True}, "safeguard"),

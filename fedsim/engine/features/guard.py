@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.frozen import field_values
 from fedsim.api.privacy import Charge, Perturb, PrivateRequest, Release, Spend, Subsample
-from fedsim.api.requests import Request, Sum
+from fedsim.api.requests import Attacked, Request, Sum
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.bounds import Spent
 from fedsim.engine.feature import Feature, PassOn, Run
@@ -108,7 +108,7 @@ class Guard(Feature):
         """Return each block's answer to its private request."""
         first = requests[0]
         if not isinstance(first, PrivateRequest):
-            if not self._is_releasing and self._run.round > self._perturbed:
+            if not (self._is_releasing or isinstance(first, Attacked)) and self._run.round > self._perturbed:
                 self._unprotected.add(type(first).__name__)
             return pass_on(requests)
         if isinstance(first, Spend):

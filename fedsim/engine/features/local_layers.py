@@ -22,7 +22,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from fedsim.api.requests import Collect, Gather, Mix, OfRows, Route, Serve, Sum
+from fedsim.api.requests import Attacked, Collect, Gather, Mix, Route, Serve, Sum, WithValues
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.compression.packets import WrappedPacket
 from fedsim.engine.feature import Feature, PassOn, Run
@@ -87,7 +87,7 @@ class LocalLayers(Feature):
             Unsupported: the request does not support local layers.
         """
         first = requests[0]
-        if not isinstance(first, OfRows | Route):
+        if not isinstance(first, WithValues):
             return pass_on(requests)
         pieces = self._pieces(first)
         if not any(pieces):
@@ -97,6 +97,8 @@ class LocalLayers(Feature):
         if isinstance(first, Serve | Collect):
             return self._through_server(requests, shortened, pieces, pass_on)
         pairs = zip(_passed_on(shortened, pass_on), requests, strict=True)
+        if isinstance(first, Attacked):
+            return [LocalLayers._completed(self, answer, pieces, _own(request)) for answer, request in pairs]
         if isinstance(first, Gather | Route):
             return [self._received(answer, request, pieces) for answer, request in pairs]
         return [self._completed(answer, pieces, _own(request)) for answer, request in pairs]

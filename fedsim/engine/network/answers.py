@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Collect, Gather, Gathered, Mean, Mix, OfRows, Route, Serve, Sum
+from fedsim.api.requests import Attacked, Collect, Gather, Gathered, Mean, Mix, Route, Serve, Sum, WithValues
 from fedsim.columns import Counts
 from fedsim.engine.feature_calls import NO_HOOKS, FeatureCalls
 from fedsim.engine.network.exchange_plans import Plan, Plans
@@ -122,7 +122,7 @@ class LocalNetwork:
         # Features act on the messages of nodes, and a download has none.
         if isinstance(first, Serve) and first.v is None:
             return answered_together(requests, self.respond)
-        if not isinstance(first, OfRows | Route):
+        if not isinstance(first, WithValues):
             return answer(requests)
         for request, rows in zip(requests, self._blocks, strict=True):
             refuse_misfit(request, rows.stop - rows.start, self._layout.n)
@@ -134,6 +134,8 @@ class LocalNetwork:
 
     def respond(self, requests: list[Any]) -> list[Any]:
         """Return the network's own answers, after all features have seen the requests."""
+        if isinstance(requests[0], Attacked):
+            return [request.v for request in requests]
         if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
             if requests[0].rows is None:
                 taking_part = self.here
@@ -246,6 +248,12 @@ class LocalNetwork:
             answers.append(Gathered(rows_of(chosen), own, nodes[chosen], weights[begin:end].astype(NUMPY[self.dtype])))
         return answers
 
+    def senders(self, request: Mix | Gather) -> list[Gathered]:
+        """Return the neighbours from which the rows of each block receive in a request, without their values."""
+        masks = [mask for mask in (request.rows, self.here) if mask is not None]
+        rows = np.logical_and.reduce(masks) if masks else None
+        return self._neighbours(self._plans.of(request.matrix or "row", rows), torch.from_numpy)
+
     def _sum(self, requests: list[Any], mean: bool) -> list[torch.Tensor]:
         values = [dense(r.v) for r in requests]
         if requests[0].weight is None:
@@ -309,17 +317,22 @@ class LocalNetwork:
             self._counts.exchanges += (up is not None) + (down is not None)
         return [(answer, memory) for answer in answers]
 
-    def everyone(self, values: torch.Tensor) -> tuple[torch.Tensor, NDArray[np.int64]]:
-        """Return the rows of the participating nodes of all ranks on the CPU, and their ascending numbers, for free."""
+    def everyone(
+        self, values: torch.Tensor, nodes: NDArray[np.int64] | None = None
+    ) -> tuple[torch.Tensor, NDArray[np.int64]]:
+        """Return the rows of the participating nodes of all ranks on the CPU, and their ascending numbers, for free.
+
+        `nodes` has the node of each row of `values`. By default, there is one row for each node.
+        """
         rows = values.detach().cpu()
-        nodes = self.nodes
+        nodes = self.nodes if nodes is None else nodes
         if self._layout.size > 1:
             gather = self._layout.transport.all_gather
             array = np.ascontiguousarray(rows.numpy())
             nodes = np.concatenate([part.view(np.int64) for part in gather(as_bytes(nodes))])
             parts = [part.view(array.dtype).reshape(-1, array.shape[1]) for part in gather(as_bytes(array))]
             rows = torch.from_numpy(np.concatenate(parts))
-        order = np.argsort(nodes)
+        order = np.argsort(nodes, kind="stable")
         if self.here is not None:
             order = order[self.here[nodes[order]]]
         return rows[torch.from_numpy(order)], nodes[order]

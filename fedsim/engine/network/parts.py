@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from fedsim.api.requests import Collect, Gather, Mean, Packet, Route, Serve, Sum
+from fedsim.api.requests import Attacked, Collect, Gather, Mean, Packet, Route, Serve, Sum
 from fedsim.compression.packets import Decoded
 from fedsim.engine.network.request_rows import dense, lengths_of
 from fedsim.errors import RunError
@@ -46,7 +46,7 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
         if isinstance(first, Route) and not isinstance(requests[0].v, torch.Tensor):
             raise RunError("Route: got parts of different types. Convert them to the type that is sent")
         return [tuple(replace(one, values=part) for part in _split(one.values, forms)) for one in answer(requests)]
-    if not isinstance(first, Sum):
+    if not isinstance(first, Sum | Attacked):
         # Averages of integers are real numbers.
         forms = [form if form.dtype.is_floating_point else _Form(form.shape, torch.float64) for form in forms]
     if isinstance(first, Sum | Mean):

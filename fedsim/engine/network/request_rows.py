@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import OfRows, Packet, Request, Route, Serve
+from fedsim.api.requests import OfRows, Packet, Request, Route, Serve, WithValues
 from fedsim.errors import RunError
 
 # A lookup is faster than asking an empty tensor for its NumPy type.
@@ -30,7 +30,7 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
         RunError: the request does not fit. The message contains the actual and the expected shape or type.
     """
     what = type(request).__name__
-    if not isinstance(request, OfRows | Route):
+    if not isinstance(request, WithValues):
         return  # `refuse_disagreement` explains this error.
     is_tuple = isinstance(request.v, tuple)
     parts: Any = request.v if is_tuple else (request.v,)

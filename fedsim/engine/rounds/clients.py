@@ -151,6 +151,8 @@ class Clients:
         else:
             members = None
         oracles = [everybody.among(cohort.nodes[rows], members) for rows in blocks]
+        for oracle in oracles if before is not None else ():
+            oracle.server = getattr(shared_fields(before), "x", None)
         for prepare in network.hooks.begin_blocks:
             prepare(oracles, cohort)
         try:
@@ -161,6 +163,8 @@ class Clients:
         finally:
             everybody.take_over(oracles[0])
         share(states)
+        for oracle in oracles:
+            oracle.server = None  # The old model needs memory.
         self.played = states, [f.nodes for f in oracles]
         # Late clients keep the state that they had before the round.
         if network.here is None:

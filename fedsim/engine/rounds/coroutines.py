@@ -20,6 +20,7 @@ from fedsim.engine.streams import RoundDraws, Streams
 from fedsim.errors import InputError, RunError
 
 if TYPE_CHECKING:
+    from fedsim.api.algorithm import SyncAlgorithm
     from fedsim.engine.feature import Run
     from fedsim.engine.network.answers import LocalNetwork
     from fedsim.engine.oracle import BlockOracle
@@ -41,6 +42,9 @@ class Player:
     def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
         """Return the new state of each block. The list `given` is emptied, so that the old states can be freed."""
         self._active = [self._draws(f.nodes, step) for f in oracles]
+        for f, draws in zip(oracles, self._active, strict=True):
+            f.rng = draws
+            f.trained = ()
         blocks = list(map(begin, given, oracles, self._active))
         given.clear()
         return drive(blocks, self)
@@ -58,6 +62,13 @@ class Player:
     def kept_safe(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return what the algorithm gets of a tensor that is needed again. Built-in methods never change one."""
         return tensor
+
+    def for_round(self, k: int) -> SyncAlgorithm:
+        """Return the algorithm that runs round k."""
+        return self._run.algorithm.in_round(k)
+
+    def refuse_ignored_options(self) -> None:
+        """Check at the end of a run that its rounds have applied all options. All ranks call this."""
 
     def compare_processes(self, state: Any) -> None:
         """Check the shared fields of a state on all ranks, which all call this."""

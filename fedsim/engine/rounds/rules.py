@@ -16,19 +16,20 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Collect, Gathered, Routed, Serve
+from fedsim.api.requests import Attacked, Collect, Gathered, Routed, Serve
 from fedsim.api.rows import alike
 from fedsim.engine.rounds.coroutines import Begin, Player
 from fedsim.engine.states import parts_of
 from fedsim.engine.streams import START, RoundDraws, Streams
-from fedsim.errors import BrokenRule, RunError
+from fedsim.errors import BrokenRule, InputError, RunError
 from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
+    from fedsim.api.algorithm import SyncAlgorithm
     from fedsim.engine.feature import Run
     from fedsim.engine.oracle import BlockOracle
 
-SAVED = "rules.notes"  # the name of the notes in a checkpoint
+SAVED = "rules"  # the name of the findings in a checkpoint
 NEW_TENSORS = "Compute a new tensor instead, as in `v = v * 2` for `v *= 2` or `v.mul_(2)`"
 
 
@@ -61,6 +62,27 @@ class CheckedPlayer(Player):
         self.violations: dict[str, str] = {}
         self._watched: list[_Watched] = []
         self._when = ""
+        self._options = dict(run.algorithm.options_to_apply)
+        self._read: set[str] = set()
+        self._has_played = False
+
+    def for_round(self, k: int) -> SyncAlgorithm:
+        algorithm = super().for_round(k)
+        return algorithm.derived(_read_options=self._read) if self._options else algorithm
+
+    def refuse_ignored_options(self) -> None:
+        """Reject options that no round has read. An option may only be needed in some rounds, or on some ranks."""
+        if not self._options:
+            return
+        were_read = self._run.total(np.array([int(name in self._read) for name in self._options]))
+        for (name, advice), was_read in zip(self._options.items(), were_read, strict=True):
+            if self._has_played and not was_read:
+                error = InputError(
+                    f"algorithm.{name}: the rounds of {self._run.algorithm.called} have ignored this setting. Remove"
+                    f" it, or {advice}"
+                )
+                error.on_all_ranks = True
+                raise error
 
     def kept_safe(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.clone()
@@ -79,6 +101,7 @@ class CheckedPlayer(Player):
         self._look_for_changes()
         self._watched = []
         self._check_fields(states, step == START)
+        self._has_played = step != START
         return states
 
     def answer(self, requests: list[Any]) -> list[Any]:
@@ -91,7 +114,8 @@ class CheckedPlayer(Player):
         if calls_server:
             self._look_for_changes(by_server=True)
         self._check_message(what, getattr(first, "v", None))
-        self._watch(f"the answer to {what}", [list(_tensors(answer)) for answer in answers])
+        if not isinstance(first, Attacked):
+            self._watch(f"the answer to {what}", [list(_tensors(answer)) for answer in answers])
         return answers
 
     def _draws(self, nodes: NDArray[np.int64], step: int) -> RoundDraws:
@@ -207,13 +231,17 @@ class CheckedPlayer(Player):
         return list(self.violations.values())
 
     def save(self) -> dict[str, NDArray]:
-        if not self.violations:
-            return {}
-        return {SAVED: np.frombuffer(json.dumps(self.violations).encode(), np.uint8)}
+        record = {"violations": self.violations, "read": sorted(self._read & self._options.keys())}
+        return {SAVED: np.frombuffer(json.dumps(record).encode(), np.uint8)}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
-        if SAVED in saved:
-            self.violations = json.loads(saved[SAVED].tobytes())
+        if SAVED not in saved:
+            # An earlier version has not recorded which options its rounds have read.
+            self._options = {}
+            return
+        record = json.loads(saved[SAVED].tobytes())
+        self.violations = record["violations"]
+        self._read.update(record["read"])
 
 
 def _tensors(answer: Any) -> Iterator[torch.Tensor]:

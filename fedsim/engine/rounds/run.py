@@ -252,7 +252,7 @@ class Rounds(Runner):
         return True
 
     def _play_round(self, k: int) -> None:
-        algorithm = self._algorithm.in_round(k)
+        algorithm = self.player.for_round(k)
         if self._hooks.present:
             here = self._features.present()
         else:
@@ -296,6 +296,9 @@ class Rounds(Runner):
         # Function values stay counted, because they have been evaluated.
         self.counts.restore({**counts, "queries": self.counts.queries})
         return True
+
+    def finish(self) -> None:
+        self.player.refuse_ignored_options()
 
     def outputs(self) -> torch.Tensor:
         """Return every node's model with its buffers, `[rows, dim + buffers]`; see `Outputs.models`."""
