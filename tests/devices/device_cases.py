@@ -147,6 +147,11 @@ CASES = {
     "fedavg-safeguard-l2": case({**FEDAVG, "safeguard": True}, problem=mlp(l2=0.01)),
     "fedavg-weights": case({**FEDAVG, "participants": 3}, problem=mlp(weights=[1, 2, 3, 4, 5])),
     "fedavg-krum": case({**FEDAVG, "robust": {"kind": "krum", "bad": 1}}, adversary={"nodes": [1], "kind": "alie"}),
+    "fedavg-bucketing": case(
+        {**FEDAVG, "robust": {"kind": "bucketing", "then": {"kind": "median"}}, "compress": {"kind": "top_k", "k": 5}},
+        adversary={"nodes": [1], "kind": "ipm", "records": {"kind": "flip_labels"}},
+    ),
+    "fedavg-multi_krum": case({**FEDAVG, "robust": {"kind": "multi_krum", "bad": 1}}, adversary={"nodes": [1]}),
     "fedavg-median": case({**FEDAVG, "robust": {"kind": "median"}}, adversary={"nodes": [1]}),
     "fedavg-nearest": case(
         {**FEDAVG, "robust": {"kind": "nearest_neighbours", "bad": 1, "then": {"kind": "median"}}},

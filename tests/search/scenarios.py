@@ -66,6 +66,8 @@ VALUES = {
     "failures": [{"retries": 1, "penalty": 3.0}],
     "start": [[0.1, 0.2, 0.3]],
     "algorithm.weights": [[1, 2, 0, 3]],
+    "records": [{"kind": "flip_labels"}, {"kind": "backdoor", "size": 1}],
+    "record.tests": [{"flipped": {"kind": "flip_labels", "share": 0.5}}],
     "cluster.loss": [0.05, 0.5, {"p": 0.3, "r": 0.4}],
     "cluster.file": ["phones", "homes", "sites"],
     "cluster.devices": [str(DEVICES)],

@@ -20,6 +20,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -37,7 +38,7 @@ from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.held_out import TestScore
 from fedsim.problems.minimiser import minimiser
 from fedsim.runtime.observing.metric_times import MetricTimes
-from fedsim.runtime.observing.scores import Cache, Scores
+from fedsim.runtime.observing.scores import PREDICTION, Cache, Scores
 from fedsim.system.generators import seeded
 
 if TYPE_CHECKING:
@@ -62,11 +63,13 @@ class Evaluation(NamedTuple):
         models: names of the algorithm's further models.
         scores: computes metrics from outputs and labels.
         tuned_on: the metric of `select`. If it is a score, it is recorded together with its value on the test records.
+        prediction: the algorithm's function `(model, inputs, ...) -> outputs`, if it has one.
     """
 
     models: Sequence[str] = ()
     scores: Scores | None = None
     tuned_on: str = ""
+    prediction: Callable[..., torch.Tensor] | None = None
 
 
 class _Models(NamedTuple):
@@ -106,7 +109,13 @@ class Observer:
         attack: Attack | None = None,
         evaluation: Evaluation | None = None,
     ) -> None:
-        self._models, scores, tuned_on = evaluation or Evaluation()
+        self._models, scores, tuned_on, self._prediction = evaluation or Evaluation()
+        self._predicts_with = tuple(signature(self._prediction).parameters)[2:] if self._prediction else ()
+        if unknown := [name for name in self._predicts_with if name not in self._models]:
+            raise InputError(
+                f"algorithm: its method `prediction` has the argument {unknown[0]}, but there is no such model. Return "
+                "one under this name from the method `models`"
+            )
         self._scores = scores or Scores(problem, layout, {}, Path())
         self.named: Callable[[str], torch.Tensor] | None = None
         self._problem = problem
@@ -194,6 +203,7 @@ class Observer:
         for records, scores in (("test", custom), ("validation", (*usual, *custom))):
             scopes = [scope for scope in ("own_", "") if problem.has_records(records, own=bool(scope))]
             names += [f"{scope}{records}_{score}" for scope in scopes for score in scores]
+        names += [f"test_{name}_{usual[0]}" for name in problem.test_sets]
         names += [f"{name}.unseen" for name in self.client_metrics if problem.unseen_clients]
         return names
 
@@ -245,14 +255,28 @@ class Observer:
         return values
 
     def _values(self, names: Sequence[str], x: torch.Tensor, common: torch.Tensor) -> dict[str, float | None]:
-        models = {"": _Models(x, common, {})}
+        models = {"": _Models(x, common, self._new_cache())}
         with self._repeatable():
             return {name: self.times.timed(name, self._of_model, name, models) for name in names}
+
+    def _new_cache(self) -> Cache:
+        """Return an empty cache for the nodes' models, with the algorithm's `prediction` if it has one."""
+        function = self._prediction
+        if function is None:
+            return {}
+        given = [self._rows_of(name) for name in self._predicts_with]
+        means = [self.mean_of(rows)[0] for rows in given]
+
+        def of_row(row: int | None) -> Callable[..., torch.Tensor]:
+            own = means if row is None else [rows[row] for rows in given]
+            return lambda model, inputs: function(model, inputs, *(v.to(model.device, copy=True) for v in own))
+
+        return {PREDICTION: of_row}
 
     @property
     def needs_only_models(self) -> bool:
         """Whether the metrics are known to depend on nothing but the nodes' models, so that they can wait."""
-        is_plain = self._is_builtin and not (self._models or self._private or self._has_own_metrics)
+        is_plain = self._is_builtin and not (self._models or self._prediction or self._private or self._has_own_metrics)
         return is_plain and not self._scores.custom and self._problem.is_compiled
 
     def of_group(self, xs: Sequence[torch.Tensor], names: Sequence[str]) -> list[dict[str, float | None]]:
@@ -322,7 +346,7 @@ class Observer:
 
     def of_clients(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name."""
-        own: Cache = {}
+        own = self._new_cache()
         values = {}
         with self._repeatable():
             for name, metric in self.client_metrics.items():

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 Cache = dict[tuple[str, ...], Any]  # the predictions of some models by scope and records, and their scores
+# With this key, a cache has the method's `prediction` for a row of the models, or for None, the common model.
+PREDICTION = ("prediction",)
 
 
 def _of_sklearn(name: str, *arguments: torch.Tensor, **options: Any) -> float:
@@ -186,7 +188,9 @@ class Scores:
         problem = self._problem
         if not match or not problem.answer_kinds():
             return False
-        scope, records, score, over = match.groups()
+        scope, records, score, over = self._parts(name)
+        if records not in ("test", "validation") and scope in ("own_", "pooled_"):
+            raise InputError(f"record.metrics: all nodes share the records of {name!r}. Remove {scope}")
         if score not in self._functions:
             if score in BUILT_IN:
                 why = "does not fit these labels"
@@ -220,7 +224,7 @@ class Scores:
             left_out: mask `[n]` of the nodes that do not count.
             cache: the predictions of these models so far.
         """
-        scope, records, score, over = _parts(name)
+        scope, records, score, over = self._parts(name)
         numbers = np.arange(self._layout.n)
         if over == "unseen":
             counted = numbers >= len(numbers) - self._problem.unseen_clients
@@ -262,20 +266,35 @@ class Scores:
 
     def of_nodes(self, name: str, x: torch.Tensor, cache: Cache) -> torch.Tensor:
         """Return the score of each of this rank's nodes, `[rows]`, with nan where it is undefined."""
-        scope, records, score, _ = _parts(name)
+        scope, records, score, _ = self._parts(name)
         if (scope, records, score) not in cache:
             values = [self._score(score, own) for own in self._predictions(scope, records, x, cache)]
             cache[scope, records, score] = torch.from_numpy(np.array(values, np.float64))
         return cache[scope, records, score]
 
+    def _parts(self, name: str) -> tuple[str, ...]:
+        """Return the groups of `SCORED`. The name of a further test set is part of the records."""
+        match = SCORED.fullmatch(name)
+        assert match is not None
+        scope, records, score, over = match.groups("")
+        test_set, _, rest = score.partition("_")
+        if records == "test" and rest and test_set in self._problem.test_sets:
+            return scope, f"test_{test_set}", rest, over
+        return scope, records, score, over
+
     def _predictions(self, scope: str, records: str, x: torch.Tensor, cache: Cache) -> list[Predictions]:
         if (scope, records) not in cache:
             states = self._problem.node_states
             answers = []
-            for row, node in zip(x, self._layout.nodes.tolist() if scope else [None], strict=True):
+            for place, node in enumerate(self._layout.nodes.tolist() if scope else [None]):
                 with states.viewing(node) if states else nullcontext():
                     owner = node if scope == "own_" else None
-                    answers.append(self._problem.predictions(row, records, owner, self._needs_outputs))
+                    arguments = x[place], records, owner, self._needs_outputs
+                    if PREDICTION in cache:
+                        function = cache[PREDICTION](place if scope else None)
+                        answers.append(self._problem.predictions_by(function, *arguments))
+                    else:
+                        answers.append(self._problem.predictions(*arguments))
             cache[scope, records] = answers
         return cache[scope, records]
 
@@ -310,12 +329,6 @@ class Scores:
         values = of_all(rows.numpy())
         order = np.argsort(every, kind="stable")
         return torch.from_numpy(values[order[counted[every[order]]]])
-
-
-def _parts(name: str) -> tuple[str, ...]:
-    match = SCORED.fullmatch(name)
-    assert match is not None
-    return match.groups("")
 
 
 def _of_user(name: str, function: Callable[..., Any], p: Predictions) -> float:

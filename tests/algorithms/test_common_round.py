@@ -1,0 +1,368 @@
+"""The common round of federated methods: every method with every common option, against one plain loop."""
+
+import math
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cosine_similarity, cross_entropy
+
+from fedsim.algorithms.robust import Bucketing, Bulyan, Median, MultiKrum
+from fedsim.errors import InputError
+from fedsim.runtime.build import prepare
+from fedsim.scenario.load import load_study
+
+SIZES = (3, 11, 1, 7, 9, 6)
+N = len(SIZES)
+ROUNDS = 3
+RNG = np.random.default_rng(0)
+# All records of a client are equal, so the loop needs no batches, whereas the numbers of steps still differ.
+INPUTS = torch.from_numpy(RNG.standard_normal((N, 1, 4)))
+LABELS = torch.tensor([[0], [1], [2], [1], [0], [0]])
+SHAPES = ((4, 4), (4,), (3, 4), (3,))
+DIM = 35
+START = torch.from_numpy(RNG.normal(0, 0.5, DIM))
+CLUSTERS = torch.stack([START, START.flip(0)])
+HEAD = torch.arange(DIM) >= 20
+HALF = torch.cat([2 * (torch.arange(16) < 8), 2 * (torch.arange(4) < 2), torch.arange(12) % 4 < 2, torch.ones(3)])
+
+
+def chosen(k, n, rng):
+    """Return four of the six clients."""
+    return [0, *(1 + (2 * k + np.arange(3)) % 5)]
+
+
+def network():
+    model = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 3)).double()
+    nn.utils.vector_to_parameters(START.clone(), model.parameters())
+    return model
+
+
+METHODS = {
+    "fedavg": {},
+    "fedprox": {"gamma": 0.5},
+    "scaffold": {},
+    "fednova": {},
+    "feddyn": {"alpha": 0.5},
+    "diloco": {"server": {"kind": "sgd", "step": 1}},
+    "fedavg_ft": {},
+    "ditto": {"gamma": 0.5},
+    "pfedme": {"gamma": 0.5, "inner_steps": 2, "inner_step": 0.3},
+    "fedper": {},
+    "fedbn": {},
+    "fedrep": {"personal": 2},
+    "moon": {"gamma": 0.5, "head": "2"},
+    "fedproto": {"gamma": 0.5, "head": "2"},
+    "ifca": {"starts": CLUSTERS.tolist()},
+    "fltrust": {},
+    "heterofl": {"rates": [1.0, 0.5]},
+    "hierarchical_fedavg": {"group": 3},
+}
+OPTIONS = {
+    "participants": f"{Path(__file__)}:chosen",
+    "optimiser": {"kind": "sgd", "step": 0.1, "momentum": 0.5},
+    "epochs": 1,
+    "clip_grad": 0.3,
+    "server": {"kind": "sgd", "step": 0.7, "momentum": 0.5},
+    "robust": {"kind": "median"},
+    "compress": {"kind": "top_k", "k": 9},
+}
+REJECTED = {
+    "fedproto": ("server", "robust", "compress"),
+    "ifca": ("server",),
+    "fltrust": ("robust",),
+    "hierarchical_fedavg": ("participants", "server", "compress"),
+    "dp_fedavg": ("participants", "robust", "compress"),
+}
+PERSONAL_HEAD = ("fedper", "fedbn", "fedrep")
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory):
+    """The section of the records."""
+    file = tmp_path_factory.mktemp("round") / "records.npz"
+    np.savez(file, x=INPUTS[:, 0].numpy().repeat(SIZES, 0), y=LABELS[:, 0].numpy().repeat(SIZES))
+    return {"kind": "npz", "file": str(file), "features": "x", "label": "y", "task": "classification"}
+
+
+def played(data, kind, options, weights="samples", **sections):
+    """Return the runner of a method after its rounds."""
+    records = [part.tolist() for part in np.split(np.arange(sum(SIZES)), np.cumsum(SIZES)[:-1])]
+    problem = {"kind": "module", "model": f"{Path(__file__)}:network", "data": data, "weights": weights}
+    problem |= {"partition": {"kind": "listed", "records": records}, "local": ["2"] if kind in PERSONAL_HEAD else []}
+    steps = {"batch": {"size": 4}} if "epochs" in options else {"local_steps": 2}
+    scenario = {
+        "topology": {"kind": "complete" if kind == "hierarchical_fedavg" else "server", "n": N},
+        "problem": problem,
+        "algorithm": {"kind": kind, "optimiser": {"kind": "sgd", "step": 0.2}, **steps, **options},
+        "schedule": {"horizon": ROUNDS},
+    }
+    runner = prepare(load_study(scenario | sections).runs[0]).runner()
+    runner.start()
+    runner.advance(ROUNDS)
+    return runner
+
+
+def forward(x, i):
+    """Return the outputs and the features of client i's record."""
+    a, b, c, d = (part.reshape(shape) for part, shape in zip(x.split([16, 4, 12, 3]), SHAPES, strict=True))
+    z = (INPUTS[i] @ a.T + b).tanh()
+    return z @ c.T + d, z
+
+
+def loss(x, i):
+    return cross_entropy(forward(x, i)[0], LABELS[i])
+
+
+def median(rows):
+    return torch.stack(list(rows)).quantile(0.5, dim=0)
+
+
+class Loop:
+    """The methods as their papers state them, client by client. `own` and `mean` are what clients and server keep."""
+
+    def __init__(self, kind, options, weights):
+        self.kind, self.options, self.weights = kind, options, weights
+        self.step = 0.1 if "optimiser" in options else 0.2
+        self.momentum = 0.5 if "optimiser" in options else 0.0
+        self.x, self.velocity, self.mean = START, 0 * START, 0 * START
+        self.own = [0 * START if kind in ("scaffold", "feddyn", "diloco") else START] * N
+        self.errors = [0 * START] * N
+        self.clusters, self.prototypes = list(CLUSTERS), {}
+
+    def steps(self, i, count=None):
+        return (count or 1) * math.ceil(SIZES[i] / 4) if "epochs" in self.options else count or 2
+
+    def gradient(self, x, i, function=loss, only=1):
+        x = x.clone().requires_grad_()
+        g = only * torch.autograd.grad(function(x, i), x)[0]
+        return g * min(1, 0.3 / g.norm()) if "clip_grad" in self.options else g
+
+    def train(self, x, i, direction=None, count=None):
+        velocity = self.own[i] if self.kind == "diloco" else 0
+        for _ in range(self.steps(i, count)):
+            velocity = self.momentum * velocity + (direction(x) if direction else self.gradient(x, i))
+            x = x - self.step * velocity
+        if self.kind == "diloco":
+            self.own[i] = velocity
+        return x
+
+    def compressed(self, change):
+        if "compress" not in self.options:
+            return change
+        return change * (change.abs() >= change.abs().topk(9).values[-1])
+
+    def aggregated(self, messages):
+        if "robust" in self.options:
+            return median(messages.values())
+        return sum(self.weights[i] * v for i, v in messages.items()) / sum(self.weights[i] for i in messages)
+
+    def change(self, i):
+        """Train client i, and return the change of the server's model."""
+        x, own, kind = self.x, self.own[i], self.kind
+        if kind in PERSONAL_HEAD:
+            x = torch.where(HEAD, own, x)
+            if kind == "fedrep":
+                x = self.train(x, i, lambda u: self.gradient(u, i, only=HEAD), 2)
+            self.own[i] = self.train(x, i, lambda u: self.gradient(u, i, only=~HEAD if kind == "fedrep" else 1))
+            return ~HEAD * (self.own[i] - x)
+        direction, inner, seen = None, [x], []
+        if kind in ("fedprox", "feddyn"):
+            direction = lambda u: self.gradient(u, i) + 0.5 * (u - x) - (own if kind == "feddyn" else 0)  # noqa: E731
+        elif kind == "scaffold":
+
+            def direction(u):
+                seen.append(self.gradient(u, i))
+                return seen[-1] + self.mean - own
+        elif kind == "pfedme":
+
+            def direction(u):
+                for _ in range(2):
+                    inner[0] = inner[0] - 0.3 * (self.gradient(inner[0], i) + 0.5 * (inner[0] - u))
+                return 0.5 * (u - inner[0])
+        elif kind == "moon":
+
+            def contrastive(u, i):
+                cosines = torch.cat([cosine_similarity(forward(u, i)[1], forward(w, i)[1]) for w in (x, own)])
+                return loss(u, i) - 0.5 * (cosines / 0.5).log_softmax(0)[0]
+
+            direction = lambda u: self.gradient(u, i, contrastive)  # noqa: E731
+        elif kind == "heterofl" and i % 2:
+            direction = lambda u: self.gradient(u, i, lambda u, i: loss(HALF * u, i))  # noqa: E731
+        new = self.train(x, i, direction)
+        if kind == "ditto":
+            self.own[i] = self.train(own, i, lambda u: self.gradient(u, i) + 0.5 * (u - x))
+        elif kind == "scaffold":
+            self.own[i] = sum(seen) / len(seen)
+        elif kind != "diloco":
+            self.own[i] = {"feddyn": own - 0.5 * (new - x), "pfedme": inner[0]}.get(kind, new)
+        return new - x
+
+    def round(self, k):
+        clients = chosen(k, N, None) if "participants" in self.options else range(N)
+        if hasattr(self, self.kind):
+            return getattr(self, self.kind)(k, clients)
+        before = list(self.own)
+        changes = {i: self.change(i) for i in clients}
+        share = sum(self.weights[i] for i in clients) / sum(self.weights)
+        if self.kind == "fednova":
+            lengths = {i: sum(sum(self.momentum**j for j in range(t + 1)) for t in range(self.steps(i))) for i in clients}
+            changes = {i: v / lengths[i] for i, v in changes.items()}
+        if self.kind == "diloco":
+            changes = {i: v + self.errors[i] for i, v in changes.items()}
+            for i, v in changes.items():
+                self.errors[i] = v - self.compressed(v)
+        sent = {i: self.compressed(v) for i, v in changes.items()}
+        change = self.aggregated(sent)
+        if self.kind == "fednova":
+            change = change * self.aggregated({i: torch.tensor(a, dtype=torch.float64) for i, a in lengths.items()})
+        elif self.kind == "scaffold":
+            self.mean = self.mean + share * self.aggregated({i: self.compressed(self.own[i] - before[i]) for i in sent})
+        elif self.kind == "feddyn":
+            self.mean = self.mean - 0.5 * share * change
+            change = change - self.mean / 0.5
+        elif self.kind == "heterofl":
+            wide = {i: v for i, v in sent.items() if i % 2 == 0}
+            change = torch.where(HALF > 0, change, self.aggregated(wide))
+        elif self.kind == "fltrust":
+            trust = {i: cosine_similarity(v, changes[0], dim=0).relu() for i, v in sent.items() if i}
+            total = sum(t * sent[i] / sent[i].norm() for i, t in trust.items())
+            change = changes[0].norm() * total / max(sum(trust.values()), 1e-300)
+        self.velocity = 0.5 * self.velocity + change
+        self.x = self.x + (0.7 * self.velocity if "server" in self.options else change)
+        return None
+
+    def ifca(self, k, clients):
+        self.weights = [1] * N
+        best = {i: int(loss(self.clusters[1], i) < loss(self.clusters[0], i)) for i in clients}
+        for number, x in enumerate(self.clusters):
+            if sent := {i: self.compressed(self.train(x, i) - x) for i in clients if best[i] == number}:
+                self.clusters[number] = x + self.aggregated(sent)
+
+    def hierarchical_fedavg(self, k, clients):
+        for group in (range(3), range(3, 6)):
+            x = self.own[group[0]]
+            self.own[group[0] : group[0] + 3] = [x + self.aggregated({i: self.train(x, i) - x for i in group})] * 3
+        if k % 2:
+            self.own = [sum(w * x for w, x in zip(self.weights, self.own, strict=True)) / sum(self.weights)] * N
+
+    def fedproto(self, k, clients):
+        def near(u, i):
+            prototype = self.prototypes.get(int(LABELS[i]))
+            return loss(u, i) + (0 if prototype is None else 0.5 * (forward(u, i)[1] - prototype).square().mean())
+
+        features = {}
+        for i in clients:
+            self.own[i] = self.train(self.own[i], i, lambda u, i=i: self.gradient(u, i, near))
+            features.setdefault(int(LABELS[i]), []).append(forward(self.own[i], i)[1])
+        self.prototypes |= {label: sum(rows) / len(rows) for label, rows in features.items()}
+
+    def model(self, i):
+        """Return the model that client i uses, or the server's one if the client tunes it first."""
+        if self.kind == "ifca":
+            return min(self.clusters, key=lambda x: loss(x, i))
+        if self.kind in PERSONAL_HEAD:
+            return torch.where(HEAD, self.own[i], self.x)
+        return self.own[i] if self.kind in ("ditto", "pfedme", "fedproto", "hierarchical_fedavg") else self.x
+
+
+def selections(kind):
+    """Return each option that a method has, with partial participation, and then all of them together."""
+    names = [name for name in OPTIONS if name not in REJECTED.get(kind, ())]
+    partly = ["participants"] if "participants" in names else []
+    return [[], *(list(dict.fromkeys([*partly, name])) for name in names), names]
+
+
+@pytest.mark.parametrize(
+    ("kind", "names"), [pytest.param(k, names, id="-".join([k, *names])) for k in METHODS for names in selections(k)]
+)
+def test_every_method_has_the_common_options(data, kind, names):
+    """With unequal clients, the models after three rounds are those of the plain loop."""
+    options = {name: OPTIONS[name] for name in names}
+    is_uniform = "robust" in names
+    runner = played(data, kind, METHODS[kind] | options, "uniform" if is_uniform else "samples")
+    loop = Loop(kind, options, [1] * N if is_uniform else SIZES)
+    for k in range(ROUNDS):
+        loop.round(k)
+    models = runner.named_outputs("server") if kind == "fedavg_ft" else runner.outputs()
+    assert (models - torch.stack([loop.model(i) for i in range(N)])).abs().max() < 1e-12
+
+
+@pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind, names in REJECTED.items() for name in names])
+def test_an_option_without_a_meaning_is_rejected_with_the_reason(data, kind, name):
+    """The message names the key and the reason, and does not call the key unknown."""
+    with pytest.raises(InputError, match=rf"algorithm\.{name}: .*\b(its?|messages) ") as error:
+        played(data, kind, METHODS.get(kind, {}) | {name: OPTIONS[name]}, "uniform")
+    assert "unknown" not in str(error.value)
+
+
+LIKE_FEDAVG = {
+    "fedprox": {"gamma": 0},
+    "scaffold": {"gamma": 0},
+    "fednova": {},
+    "diloco": {"server": {"kind": "sgd", "step": 1}},
+    "fedavg_ft": {},
+    "ditto": {},
+    "moon": {"gamma": 0, "head": "2"},
+    "heterofl": {"rates": [1.0]},
+    "ifca": {"clusters": 1, "starts": [START.tolist()]},
+    "hierarchical_fedavg": {"group": N},
+}
+RULES = {
+    "median": {},
+    "trimmed": {"bad": 1},
+    "krum": {"bad": 1},
+    "multi_krum": {"bad": 1},
+    "geometric_median": {},
+    "clipping": {"radius": 0.1},
+    "nearest_neighbours": {"bad": 1, "then": {"kind": "median"}},
+    "bucketing": {"then": {"kind": "median"}},
+}
+COMPRESSORS = {"top_k": {"k": 9}, "random_k": {"k": 9}, "qsgd": {"levels": 4}}
+SITUATIONS = {
+    **{kind: ({}, "samples", {"kind": kind, "strength": 2}) for kind in ("sign_flip", "alie", "ipm")},
+    "flip_labels": ({}, "samples", {"records": {"kind": "flip_labels"}}),
+    "weights": ({}, [1.0, 2.0, 0.5, 4.0, 1.0, 3.0], None),
+    **{kind: ({"robust": {"kind": kind, **keys}}, "uniform", {"kind": "alie"}) for kind, keys in RULES.items()},
+    **{kind: ({"compress": {"kind": kind, **keys}}, "samples", {"kind": "ipm"}) for kind, keys in COMPRESSORS.items()},
+}
+
+
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_methods_that_reduce_to_fedavg_equal_it(data, situation):
+    """Attacks, rules, weights and compressors mean the same, however a method encodes its messages."""
+    options, weights, attack = SITUATIONS[situation]
+    sections = {"adversary": {"nodes": [1], **attack}} if attack else {}
+    differences = {}
+    for kind, own in LIKE_FEDAVG.items():
+        # DiLoCo feeds the errors of its compressor back, and IFCA gives all clients the same weight.
+        if "compress" in options and kind in ("diloco", "hierarchical_fedavg"):
+            continue
+        given = (options, "uniform" if kind == "ifca" else weights)
+        if kind in ("fedprox", "ifca", "hierarchical_fedavg"):
+            expected = played(data, "fedavg", *given, **sections).outputs()
+        runner = played(data, kind, own | options, given[1], **sections)
+        models = runner.named_outputs("server") if kind in ("fedavg_ft", "ditto") else runner.outputs()
+        differences[kind] = float((models - expected).abs().max())
+    assert {kind: size for kind, size in differences.items() if not size < 1e-10} == {}
+
+
+def test_rules_give_the_numbers_of_public_libraries():
+    """Multi-Krum and Bulyan equal Flower 1.42, and Multi-Krum and bucketing equal ByzFL."""
+    v = torch.from_numpy(np.random.default_rng(0).standard_normal((11, 3)))
+    v[-2:] += 2
+
+    class Order:
+        fresh = shared = lambda self, name: self
+        permutation = staticmethod(lambda n: [4, 9, 2, 10, 6, 1, 7, 8, 3, 0, 5])
+
+    multi_krum = [0.35654306251821744, 0.1526587444585992, 0.1492843822671736]
+    for result, numbers in (
+        (MultiKrum(2)(v, None), multi_krum),
+        (MultiKrum(2, nearest=8)(v, None), multi_krum),
+        (Bulyan(2)(v, None), [0.21408695820685528, -0.19125397956384607, 0.09146212377089802]),
+        (Bucketing(Median())(v, None, Order()), [-0.15579014910637168, -0.016084594861043078, 0.22870225543899403]),
+    ):
+        assert result.tolist() == pytest.approx(numbers, abs=1e-15)
