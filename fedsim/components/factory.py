@@ -407,7 +407,9 @@ def dataclasses_in(hint: Any) -> Iterator[type]:
 
 def kinds_of(cls: type) -> tuple[str, ...]:
     """Return the kinds of a dataclass in a union, which its field `kind` lists."""
-    return get_args(get_type_hints(cls).get("kind"))
+    kinds = get_args(get_type_hints(cls).get("kind"))
+    # The field may also accept the name of a custom function.
+    return tuple(kind for part in kinds for kind in (get_args(part) or [part]) if isinstance(kind, str))
 
 
 @dataclass(frozen=True)

@@ -162,8 +162,6 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
             raise InputError(f"problem.partition.unseen: {who} trains on all nodes. Remove it, or use fedavg")
         virtual = scenario.schedule.get("kind") not in ("live", "cluster")
         _refuse_what_stays(problem, algorithm, sections.get("privacy"), virtual)
-        if "adversary" in sections or algorithm.aggregates_robustly:
-            refuse_statistics(problem)
         for name in () if isinstance(algorithm, SyncAlgorithm) else order.sections():
             if scenario.sections.get(name) is not None:
                 raise InputError(

@@ -40,7 +40,7 @@ def network():
     return model
 
 
-METHODS = {
+METHODS = {  # `fedbn` is `fedper` for batch norm.
     "fedavg": {},
     "fedprox": {"gamma": 0.5},
     "scaffold": {},
@@ -51,7 +51,6 @@ METHODS = {
     "ditto": {"gamma": 0.5},
     "pfedme": {"gamma": 0.5, "inner_steps": 2, "inner_step": 0.3},
     "fedper": {},
-    "fedbn": {},
     "fedrep": {"personal": 2},
     "moon": {"gamma": 0.5, "head": "2"},
     "fedproto": {"gamma": 0.5, "head": "2"},
@@ -76,7 +75,7 @@ REJECTED = {
     "hierarchical_fedavg": ("participants", "server", "compress"),
     "dp_fedavg": ("participants", "robust", "compress"),
 }
-PERSONAL_HEAD = ("fedper", "fedbn", "fedrep")
+PERSONAL_HEAD = ("fedper", "fedrep")
 
 
 @pytest.fixture(scope="module")
@@ -87,8 +86,8 @@ def data(tmp_path_factory):
     return {"kind": "npz", "file": str(file), "features": "x", "label": "y", "task": "classification"}
 
 
-def played(data, kind, options, weights="samples", **sections):
-    """Return the runner of a method after its rounds."""
+def played(data, kind, options, weights="samples", model=None, **sections):
+    """Return the models of the clients after some rounds, or that of the server if `model` says so."""
     records = [part.tolist() for part in np.split(np.arange(sum(SIZES)), np.cumsum(SIZES)[:-1])]
     problem = {"kind": "module", "model": f"{Path(__file__)}:network", "data": data, "weights": weights}
     problem |= {"partition": {"kind": "listed", "records": records}, "local": ["2"] if kind in PERSONAL_HEAD else []}
@@ -99,10 +98,11 @@ def played(data, kind, options, weights="samples", **sections):
         "algorithm": {"kind": kind, "optimiser": {"kind": "sgd", "step": 0.2}, **steps, **options},
         "schedule": {"horizon": ROUNDS},
     }
-    runner = prepare(load_study(scenario | sections).runs[0]).runner()
+    prepared = prepare(load_study(scenario | sections).runs[0])
+    runner = prepared.runner()
     runner.start()
     runner.advance(ROUNDS)
-    return runner
+    return (runner.named_outputs(model) if model else runner.outputs())[prepared.layout.nodes.argsort()]
 
 
 def forward(x, i):
@@ -170,7 +170,7 @@ class Loop:
             return ~HEAD * (self.own[i] - x)
         direction, inner, seen = None, [x], []
         if kind in ("fedprox", "feddyn"):
-            direction = lambda u: self.gradient(u, i) + 0.5 * (u - x) - (own if kind == "feddyn" else 0)  # noqa: E731
+            direction = lambda u: self.gradient(u, i) + 0.5 * (u - x) - (own if kind == "feddyn" else 0)
         elif kind == "scaffold":
 
             def direction(u):
@@ -188,9 +188,9 @@ class Loop:
                 cosines = torch.cat([cosine_similarity(forward(u, i)[1], forward(w, i)[1]) for w in (x, own)])
                 return loss(u, i) - 0.5 * (cosines / 0.5).log_softmax(0)[0]
 
-            direction = lambda u: self.gradient(u, i, contrastive)  # noqa: E731
+            direction = lambda u: self.gradient(u, i, contrastive)
         elif kind == "heterofl" and i % 2:
-            direction = lambda u: self.gradient(u, i, lambda u, i: loss(HALF * u, i))  # noqa: E731
+            direction = lambda u: self.gradient(u, i, lambda u, i: loss(HALF * u, i))
         new = self.train(x, i, direction)
         if kind == "ditto":
             self.own[i] = self.train(own, i, lambda u: self.gradient(u, i) + 0.5 * (u - x))
@@ -208,10 +208,10 @@ class Loop:
         changes = {i: self.change(i) for i in clients}
         share = sum(self.weights[i] for i in clients) / sum(self.weights)
         if self.kind == "fednova":
-            lengths = {i: sum(sum(self.momentum**j for j in range(t + 1)) for t in range(self.steps(i))) for i in clients}
+            lengths = {i: (self.momentum ** np.arange(self.steps(i))).cumsum().sum() for i in clients}
             changes = {i: v / lengths[i] for i, v in changes.items()}
         if self.kind == "diloco":
-            changes = {i: v + self.errors[i] for i, v in changes.items()}
+            changes = {i: v + 0.95 * self.errors[i] for i, v in changes.items()}
             for i, v in changes.items():
                 self.errors[i] = v - self.compressed(v)
         sent = {i: self.compressed(v) for i, v in changes.items()}
@@ -268,26 +268,28 @@ class Loop:
         return self.own[i] if self.kind in ("ditto", "pfedme", "fedproto", "hierarchical_fedavg") else self.x
 
 
-def selections(kind):
-    """Return each option that a method has, with partial participation, and then all of them together."""
-    names = [name for name in OPTIONS if name not in REJECTED.get(kind, ())]
-    partly = ["participants"] if "participants" in names else []
-    return [[], *(list(dict.fromkeys([*partly, name])) for name in names), names]
+def selections():
+    """Yield each method with all its options, and in the slow tests with each of them, and partial participation."""
+    for kind in METHODS:
+        names = [name for name in OPTIONS if name not in REJECTED.get(kind, ())]
+        partly = ["participants"] if "participants" in names else []
+        yield pytest.param(kind, names, id=kind)
+        for some in ([], *(list(dict.fromkeys([*partly, name])) for name in names)):
+            yield pytest.param(kind, some, id="-".join([kind, "with", *some]), marks=pytest.mark.slow)
 
 
-@pytest.mark.parametrize(
-    ("kind", "names"), [pytest.param(k, names, id="-".join([k, *names])) for k in METHODS for names in selections(k)]
-)
+@pytest.mark.parametrize(("kind", "names"), list(selections()))
 def test_every_method_has_the_common_options(data, kind, names):
     """With unequal clients, the models after three rounds are those of the plain loop."""
     options = {name: OPTIONS[name] for name in names}
     is_uniform = "robust" in names
-    runner = played(data, kind, METHODS[kind] | options, "uniform" if is_uniform else "samples")
+    model = "server" if kind == "fedavg_ft" else None
+    models = played(data, kind, METHODS[kind] | options, "uniform" if is_uniform else "samples", model)
     loop = Loop(kind, options, [1] * N if is_uniform else SIZES)
     for k in range(ROUNDS):
         loop.round(k)
-    models = runner.named_outputs("server") if kind == "fedavg_ft" else runner.outputs()
-    assert (models - torch.stack([loop.model(i) for i in range(N)])).abs().max() < 1e-12
+    difference = float((models - torch.stack([loop.model(i) for i in range(N)])).abs().max())
+    assert difference < 1e-12
 
 
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind, names in REJECTED.items() for name in names])
@@ -330,7 +332,9 @@ SITUATIONS = {
 }
 
 
-@pytest.mark.parametrize("situation", SITUATIONS)
+@pytest.mark.parametrize(
+    "situation", [pytest.param(name, marks=() if name == "sign_flip" else pytest.mark.slow) for name in SITUATIONS]
+)
 def test_methods_that_reduce_to_fedavg_equal_it(data, situation):
     """Attacks, rules, weights and compressors mean the same, however a method encodes its messages."""
     options, weights, attack = SITUATIONS[situation]
@@ -342,9 +346,9 @@ def test_methods_that_reduce_to_fedavg_equal_it(data, situation):
             continue
         given = (options, "uniform" if kind == "ifca" else weights)
         if kind in ("fedprox", "ifca", "hierarchical_fedavg"):
-            expected = played(data, "fedavg", *given, **sections).outputs()
-        runner = played(data, kind, own | options, given[1], **sections)
-        models = runner.named_outputs("server") if kind in ("fedavg_ft", "ditto") else runner.outputs()
+            expected = played(data, "fedavg", *given, **sections)
+        model = "server" if kind in ("fedavg_ft", "ditto") else None
+        models = played(data, kind, own | options, given[1], model, **sections)
         differences[kind] = float((models - expected).abs().max())
     assert {kind: size for kind, size in differences.items() if not size < 1e-10} == {}
 

@@ -358,8 +358,6 @@ def test_outputs_and_labels_of_unlike_shapes_are_refused(loss):
     ("model", "sections", "words"),
     [
         (network, {"algorithm": {"kind": "gossip_sgd", "step": 0.1}}, "running statistics"),
-        (network, {"adversary": {"nodes": [0]}}, "running statistics .* robust means do not protect"),
-        (network, {"algorithm": AVERAGING | {"robust": {"kind": "median"}}}, "robust means do not protect"),
         (
             network,
             {"algorithm": {"kind": "dp_sgd", "eta": 0.1, "clip_grad": 1.0}},
