@@ -1,5 +1,5 @@
 name: defences
-claim: A rule that stops one attack may fail against another.
+claim: Robust rules stop attacks that defeat the mean, but cost accuracy.
 topology: {kind: server, n: 15}
 problem:
   kind: multinomial

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from fedsim.results.result import Result
 
 Sections = Mapping[str, Any]
+SENT_MODELS = ("scaffold", "feddyn", "fedavg_ft", "ditto", "pfedme", "fedrep", "moon", "ifca", "hierarchical_fedavg")
 
 
 @dataclass(frozen=True)
@@ -107,6 +108,18 @@ CORRECTIONS: tuple[Correction, ...] = (
         "0.3.0",
         lambda scenario, facts: scenario["problem"]["kind"] == "byte_language" and facts["totals"]["queries"],
         "byte_language answered the queries of all clients with the value at the point of the first one",
+    ),
+    Correction(
+        "0.4.0",
+        lambda scenario, facts: scenario["adversary"] and scenario["algorithm"]["kind"] in SENT_MODELS,
+        "the attack forged whole models instead of their changes, so that it could be far stronger than in fedavg",
+    ),
+    Correction(
+        "0.4.0",
+        lambda scenario, facts: (
+            scenario["algorithm"]["kind"] in ("fltrust", "heterofl") and scenario["problem"]["weights"] != "uniform"
+        ),
+        "problem.weights scaled the local steps of the clients",
     ),
     Correction(
         "0.4.0",
