@@ -5,7 +5,7 @@ the best of 500 cells of a random search in the same space. It shares no code wi
 cells. Both are judged on the tuning seed, by the cost at which the straight line between two observations of the
 logarithm reaches the target.
 
-The references take about 20 CPU minutes, so `baselines.json` keeps them. Remove it to compute them again.
+The references take about 13 CPU minutes, so `baselines.json` keeps them. Remove it to compute them again.
 """
 
 import json

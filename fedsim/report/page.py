@@ -142,6 +142,8 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
                 first, second = (second, first)
             second = "; ".join(filter(None, (second, verdict.others.removeprefix("; "))))
             lines.append((view.title, f"{first}.", second and f"{second}."))
+        elif has_ended and not said.question.is_final:
+            lines.append((view.title, f"{_with_signs(str(said.question))}: {texts(said.question.spread(own))[0]}.", ""))
         elif has_ended and isinstance(final := final_value(own, said.metric), tuple):
             spent = f"{texts(final_value(own, said.cost))[0]} {column_of(said.cost).label}"
             lines.append((view.title, f"Final {column_of(said.metric).label}: {texts(final)[0]}, after {spent}.", ""))

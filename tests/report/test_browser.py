@@ -183,7 +183,7 @@ def test_the_live_page_of_a_tuning_has_details_before_a_cell_is_selected(tmp_pat
     tuned = RING | {"name": "tuned", "sweep": {"algorithm.eta": [0.01, 0.05]}}
     look = lambda *_: seen.append(watch.data()["html"]["rest"])
     result = fedsim.sweep(tuned, select={"metric": "distance", "seeds": 1}, folder=tmp_path, progress=look)
-    assert "Tuning: Not all of 2 runs finished: 1 finished, 1 waiting." in seen[0]
+    assert "The tuning has had 2 runs so far: 1 finished, 1 waiting." in seen[0]
     assert f"algorithm.eta</th><td>{result.runs[0].settings['algorithm']['eta']}" in seen[-1]
 
 

@@ -351,7 +351,7 @@ def test_tuning_is_shown_with_its_doubts(tuned):
     assert page.text.count("† D-PSGD: algorithm.eta at its upper end 0.1 of its grid; the best may lie beyond") == 3
     assert "Reason: the rival <has> one knob" in page.text
     assert (
-        "with the lowest distance at 200 communications (median over seeds) was selected. Only the tuning seeds 100"
+        "lowest squared distance to optimum at 200 communications (median over seeds) was selected. Only the tuning"
         in page.text
     )
     assert page.tables["Tuning runs that did not finish"][1][-1] == "its process ended with code -9"

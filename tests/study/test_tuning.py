@@ -114,3 +114,15 @@ def test_a_budget_per_node_ends_tuning_runs(tmp_path):
     select = {"metric": "loss", "seeds": 1, "at": {"communications_per_node": 10}}
     study = load_study(SMALL | {"select": select, "report": {"topology.n": [4, 8]}})
     assert [run.stop for run in study.tuning] == [{"communications": 40}] * 2 + [{"communications": 80}] * 2
+
+
+def test_test_records_decide_no_tie_of_a_selection_on_other_records(tmp_path):
+    """Cells with equal validation accuracy keep their order, whichever has the better test accuracy."""
+    runs = []
+    for eta, test_accuracy in ((0.1, 0.2), (0.3, 0.9)):
+        run(tmp_path / str(eta), "A", 0, [0.5, 1.0], metric="validation_accuracy")
+        result = fedsim.load(tmp_path / str(eta))
+        result.metrics["test_accuracy"] = test_accuracy
+        runs.append(({"eta": eta}, result))
+    (choice,) = choose(Select(metric="validation_accuracy"), {"A": runs}, {"A": {"eta": (0.1, 0.3)}})
+    assert (choice.cell, choice.decided) == ({"eta": 0.1}, "their order alone")

@@ -8,6 +8,7 @@ from scipy.stats import ttest_rel
 from written_results import study
 
 import fedsim
+from fedsim.report.page import live_data
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import latex
 
@@ -98,6 +99,13 @@ def test_a_study_of_final_values_prints_them_first(tmp_path):
     frame = fedsim.compare(ending(tmp_path, A=[2, 2], B=[1, 1]))
     assert str(frame).startswith("**final loss**\n\n| variant | loss |\n|---|---|\n| B | 1 |\n| A | 2 |")
     assert "bytes" in frame
+
+
+def test_the_page_of_one_variant_answers_at_the_budget(tmp_path):
+    """There is no sentence without a rival, but the headline is still about the question."""
+    data = live_data(fedsim.answer(study(tmp_path, [("A", 0, [9, 4, 3, 1])], question=AT_20)), "")
+    assert "<h1>loss at bytes = 20: 3.</h1>" in data["html"]["top"]
+    assert data["views"][0]["variants"][0]["atBudget"]["loss"][0] == 3
 
 
 def test_a_run_that_diverges_after_the_budget_keeps_its_value(tmp_path):
