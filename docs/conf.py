@@ -46,6 +46,7 @@ REDIRECTS = {
     "live": "several-machines.html",
     "networks": "pytorch.html",
     "report": "results.html",
+    "search": "studies.html#ranges",
     "your-own": "custom-algorithms.html",
 }
 ALGORITHMS = """
