@@ -63,7 +63,9 @@ class ByHand:
     """What both scripts share: parameters `x [n, dim]`, running statistics `s [n, .]`, matrix, records."""
 
     def __init__(self, model: nn.Module, problem: ModuleProblem, ring: Topology) -> None:
-        self.n, self.model, self.a, self.b = problem.n, model, problem._a, problem._b
+        self.n = problem.n
+        self.model = model
+        self.a, self.b = problem._rows.feed(torch.arange(len(problem.data)))
         self.W = torch.from_numpy(mixing_matrix(ring).toarray()).float()
         self.x = torch.cat([p.detach().reshape(-1) for p in model.parameters()]).repeat(self.n, 1)
         statistics = [b.reshape(-1) for b in model.buffers() if b.is_floating_point()]

@@ -9,6 +9,7 @@ import torch
 from problems.networks.user_models import Net
 from torch import nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 
 import fedsim
 from fedsim.problems.networks import row_gradients
@@ -35,6 +36,7 @@ PROVED = {
     "views": lambda m, x: m.a(x.view(len(x), 2, 2).transpose(1, 2).reshape(x.size(0), -1)),
     "comprehension": lambda m, x: torch.cat([block(x) for block in m.blocks], dim=1),
     "mode": lambda m, x: F.dropout(m.a(x), 0.5, m.training).log_softmax(-1),
+    "pooled": lambda m, x: F.max_pool1d(torch.relu(m.a(x))[:, None], 2).flatten(1),
     "recurrent": lambda m, x: m.gru(x.view(-1, 2, 2))[0][:, -1],
 }
 UNPROVED = {
@@ -53,6 +55,8 @@ UNPROVED = {
     "setting": lambda m, x: m.a(x) * SETTINGS["scale"],
     "clock": lambda m, x: m.a(x) * time.time(),
     "log": lambda m, x: LOG.append(x) or m.a(x),
+    "checkpoint": lambda m, x: checkpoint(m.a, x, use_reentrant=False),
+    "threads": lambda m, x: m.a(x) * torch.get_num_threads(),
     "chance": lambda m, x: m.a(x) if torch.rand(()) < 2 else x,
 }
 
