@@ -63,7 +63,6 @@ class IFCA(Personalised):
     paper: ClassVar[str] = "Ghosh, Chung, Yin & Ramchandran, NeurIPS 2020"
     provenance: ClassVar[Provenance] = "reconstruction"
     shares_buffers: ClassVar[bool] = False
-    keeps_layers: ClassVar[bool] = False
     lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("server", "safeguard"), "its server has several models, and a cluster may have no clients in a round"
     )

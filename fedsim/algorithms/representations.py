@@ -71,6 +71,7 @@ class MOON(OnFeatures):
     """
 
     kind: ClassVar[str] = "moon"
+    keeps_layers: ClassVar[bool] = True
     paper: ClassVar[str] = "Li, He & Song, CVPR 2021"
     provenance: ClassVar[Provenance] = "reconstruction"
 
@@ -151,7 +152,6 @@ class FedProto(OnFeatures):
     paper: ClassVar[str] = "Tan et al., AAAI 2022"
     provenance: ClassVar[Provenance] = "reconstruction"
     shares_buffers: ClassVar[bool] = False
-    keeps_layers: ClassVar[bool] = False
     lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("server", "safeguard", "robust", "compress"), "its clients send prototypes, and no change of a model"
     )

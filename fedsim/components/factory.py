@@ -189,10 +189,17 @@ def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
         hints = get_type_hints(type(made), include_extras=True)
     else:
         hints = {}
-    keys = [(name, hints[name]) for name in given if any(dataclasses_in(hints.get(name)))]
+    keys = [(name, hints[name]) for name in given if _takes_components(hints.get(name))]
     if not keys:
         return {}
     return vars(make(make_dataclass("Keys", keys, frozen=True), {name: given[name] for name, _ in keys}, at=at))
+
+
+def _takes_components(hint: Any) -> bool:
+    """Return whether an annotation contains a dataclass, or the mark of registered components."""
+    if isinstance(hint, Registered) or any(dataclasses_in(hint)):
+        return True
+    return any(map(_takes_components, get_args(hint)))
 
 
 def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -> Any:

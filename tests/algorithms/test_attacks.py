@@ -133,7 +133,7 @@ class Gossip(fedsim.SyncAlgorithm):
         return State(await fedsim.Mix(s.x - 0.1 * f.gradient(s.x)))
 
 
-@pytest.mark.parametrize("kind", ["fedavg", "ditto", "scaffold", "fltrust"])
+@pytest.mark.parametrize("kind", ["fedavg", "fedavg_ft", "scaffold", "fltrust"])
 @pytest.mark.parametrize("local", [["2"], ["3"]], ids=["personal norm", "personal head"])
 def test_batch_norm_and_personal_layers_work_under_attack(tmp_path, kind, local):
     """A defence keeps the loss small, although one client sends a thousand times its negative change."""
@@ -178,3 +178,18 @@ def test_a_method_defines_its_predictions(tmp_path):
         loss, alone = cross_entropy(outputs, labels), cross_entropy(whole(inputs), labels)
     expected = [loss, loss, (outputs.argmax(1) == labels).double().mean(), alone]
     assert result.metrics[metrics].iloc[-1].tolist() == pytest.approx([float(value) for value in expected])
+
+
+@dataclass(frozen=True, kw_only=True)
+class Halved(FedAvg):
+    def target(self, s, received, f):
+        return s.x + received[0] / 2, {}
+
+
+@pytest.mark.parametrize("options", [{}, {"robust": {"kind": "bucketing", "then": {"kind": "median"}}}])
+def test_a_custom_server_always_receives_changes(tmp_path, options):
+    """Half of the received change is a server step of 0.5, with or without options that need changes."""
+    keys = {"weights": "uniform"}
+    expected = run(tmp_path / "a", FEDAVG | options | {"server": {"kind": "sgd", "step": 0.5}}, keys=keys)
+    result = run(tmp_path / "b", Halved(**STEPS, **options), keys=keys)
+    assert torch.allclose(vector(result), vector(expected), rtol=0, atol=1e-14)
