@@ -370,3 +370,59 @@ def test_rules_give_the_numbers_of_public_libraries():
         (Bucketing(Median())(v, None, Order()), [-0.15579014910637168, -0.016084594861043078, 0.22870225543899403]),
     ):
         assert result.tolist() == pytest.approx(numbers, abs=1e-15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("situation", ["alie", "ipm", "median", "clipping", "top_k"])
+def test_allreduce_sgd_equals_one_local_step(data, situation):
+    """Its attacks, rules and compressors act as those of FedAvg do."""
+    options, _, attack = SITUATIONS[situation]
+    sections = {"adversary": {"nodes": [1], **attack}}
+    expected = played(data, "fedavg", options | {"local_steps": 1}, "uniform", **sections)
+    sections["algorithm"] = {"kind": "allreduce_sgd", "eta": 0.2, **options}
+    assert (played(data, "", {}, "uniform", **sections) - expected).abs().max() < 1e-10
+
+
+@pytest.mark.slow
+def test_private_averaging_without_noise_has_the_common_options(data):
+    """Without the section `privacy`, `dp_fedavg` is the loop of FedAvg."""
+    options = {name: value for name, value in OPTIONS.items() if name not in REJECTED["dp_fedavg"]}
+    loop = Loop("fedavg", options, [1] * N)
+    for k in range(ROUNDS):
+        loop.round(k)
+    assert (played(data, "dp_fedavg", options, "uniform") - loop.x).abs().max() < 1e-12
+
+
+def test_an_attack_without_honest_clients_uses_their_last_messages(data):
+    """After one round of client 0, the attacker sends twice the opposite of that change in each round."""
+    options = {"participants": lambda k, n, rng: [min(k, 1)]}
+    models = played(data, "fedavg", options, adversary={"nodes": [1], "kind": "ipm", "strength": 2})
+    assert (models - (START - 3 * Loop("fedavg", {}, SIZES).change(0))).abs().max() < 1e-12
+
+
+class Backwards(nn.Module):
+    """The network of the other tests, which creates its output layer first."""
+
+    def __init__(self):
+        super().__init__()
+        hidden, _, self.head = network()
+        self.hidden = hidden
+
+    def forward(self, inputs):
+        return self.head(self.hidden(inputs).tanh())
+
+
+def test_heterofl_follows_the_forward_pass_and_counts_the_penalty_once(data):
+    """The order of `__init__` does not matter, and `l2` shrinks a trained weight as in a whole model."""
+    records = np.split(np.arange(sum(SIZES)), np.cumsum(SIZES)[:-1])
+    partition = {"kind": "listed", "records": [part.tolist() for part in records]}
+    problem = {"kind": "module", "model": f"{Path(__file__)}:Backwards", "data": data, "partition": partition}
+    models = played(data, "heterofl", {"rates": [0.5]}, problem=problem | {"l2": 0.1, "weights": "uniform"})
+    loop, x = Loop("heterofl", {}, [1] * N), START
+
+    def direction(u, i):
+        return loop.gradient(u, i, lambda u, i: loss(HALF * u, i)) + 0.1 * u * (HALF > 0)
+
+    for _ in range(ROUNDS):
+        x = sum(loop.train(x, i, lambda u, i=i: direction(u, i)) for i in range(N)) / N
+    assert (models - x.roll(15)).abs().max() < 1e-12
