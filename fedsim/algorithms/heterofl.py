@@ -31,7 +31,7 @@ def weights_in_order(problem: Problem) -> list[str]:
     # For each weight, the fewest weights on which the result of an operation with it depends.
     needed: dict[str, frozenset[str]] = {}
 
-    def trace(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> float:
+    def trace(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
         known: dict[Any, frozenset[str]] = {None: frozenset()}
 
@@ -46,7 +46,7 @@ def weights_in_order(problem: Problem) -> list[str]:
 
         with torch.enable_grad():
             weights_of(model.loss(model(inputs), labels).grad_fn)
-        return 0.0
+        return torch.zeros(())
 
     first = np.zeros(1, np.int64)
     problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first, (), records=1)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Literal, Self
 
 import torch
@@ -68,10 +68,12 @@ class AllReduceSGD(Aggregating):
     batch: Sampling | None = None
     clip: Positive | None = None
     order: Literal["mean_first", "prox_first"] = "mean_first"
+    _common: bool = field(default=True, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
         """Find the matrices and biases that the optimiser treats differently."""
-        return super().resolve(setting).derived(optimiser=fitted(self.optimiser, setting.problem))
+        optimiser = fitted(self.optimiser, setting.problem)
+        return super().resolve(setting).derived(optimiser=optimiser, _common=setting.common_start)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return how many parameters Muon trains."""
@@ -79,7 +81,9 @@ class AllReduceSGD(Aggregating):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ModelState:
         """Start all nodes at the mean of their starting points."""
-        x = (await Mean(x0)).expand_as(x0).clone()
+        mean = await Mean(x0)
+        # Byzantine nodes cannot forge a start that all nodes know.
+        x = (x0 if self._attacked and self._common else mean).expand_as(x0).clone()
         return ModelState(x, self.optimiser.start(x))
 
     async def round(self, s: ModelState, k: int, f: Oracle, rng: Draws) -> ModelState:

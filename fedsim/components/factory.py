@@ -113,7 +113,7 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
     for key, one in zip(_keys(type(value)), (one for one in fields(value) if one.init), strict=True):
         given = getattr(value, one.name)
         if given is not None or one.default is not None:
-            keys[key] = given.tolist() if hasattr(given, "tolist") else as_data(given, mark)
+            keys[key] = given.tolist() if given is not None and hasattr(given, "tolist") else as_data(given, mark)
     return keys
 
 

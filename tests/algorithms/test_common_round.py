@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cosine_similarity, cross_entropy
 
+import fedsim
 from fedsim.algorithms.robust import Bucketing, Bulyan, Median, MultiKrum
 from fedsim.errors import InputError
 from fedsim.runtime.build import prepare
@@ -426,3 +427,26 @@ def test_heterofl_follows_the_forward_pass_and_counts_the_penalty_once(data):
     for _ in range(ROUNDS):
         x = sum(loop.train(x, i, lambda u, i=i: direction(u, i)) for i in range(N)) / N
     assert (models - x.roll(15)).abs().max() < 1e-12
+
+
+@pytest.mark.slow
+def test_fedbuff_compresses_and_aggregates_robustly(tmp_path):
+    """A compressor that keeps everything changes no model, and the median withstands an attack that ruins the mean."""
+    scenario = {
+        "topology": {"kind": "server", "n": N},
+        "problem": {"kind": "quadratic", "dim": 4},
+        "cluster": {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}},
+        "schedule": {"horizon": 12},
+        "record": {"metrics": ["distance"], "every": 12},
+    }
+    method = {"kind": "fedbuff", "buffer": 5, "local_steps": 1, "optimiser": {"kind": "sgd", "step": 0.02}}
+    attack = {"adversary": {"nodes": [1], "strength": 20}}
+    cases = [({}, {}), *(({"compress": {"kind": "top_k", "k": k}}, {}) for k in (4, 1))]
+    cases += [({}, attack), ({"robust": {"kind": "median"}}, attack)]
+    plain, whole, sparse, attacked, defended = (
+        fedsim.run(scenario | sections, algorithm=method | options, folder=tmp_path / str(number)).metrics.iloc[-1]
+        for number, (options, sections) in enumerate(cases)
+    )
+    assert whole["distance"] == pytest.approx(plain["distance"], rel=1e-9)
+    assert sparse["bytes"] < plain["bytes"]
+    assert defended["distance"] < attacked["distance"] / 10

@@ -46,6 +46,7 @@ class Adversary(Feature):
     def __init__(self, attack: Attack, base: Path = Path()) -> None:
         self._attack = attack
         self._function: Callable[..., torch.Tensor] | None = None
+        assert attack.kind is not None
         if callable(attack.kind) or ":" in attack.kind:
             self._function = registry.find("adversary", attack.kind, base)
         # The first three parameters of a custom attack may have any names.
@@ -142,7 +143,7 @@ class Adversary(Feature):
         if self._attack.kind == "sign_flip":
             return torch.where(bad, -self._attack.strength * v, v)
         if self._function is not None:
-            rows, senders = self._network.everyone(v[sends], nodes[sends])
+            rows, senders = self._network.everyone(v[torch.from_numpy(sends)], nodes[sends])
             forged = self._by_function(rows, senders, None)
             if forged is rows:
                 return v
@@ -186,8 +187,9 @@ class Adversary(Feature):
         """Return the messages of all nodes after a custom attack, or `rows` itself if none of them is Byzantine."""
         assert self._function is not None
         is_bad = self._is_bad[senders]
-        own = rows[is_bad]
-        honest = self._recalled(None if is_bad.all() else rows[~is_bad], rows)
+        bad = torch.from_numpy(is_bad)
+        own = rows[bad]
+        honest = self._recalled(None if is_bad.all() else rows[~bad], rows)
         if not len(own):
             return rows
         facts = {
@@ -202,14 +204,19 @@ class Adversary(Feature):
         if not isinstance(forged, torch.Tensor) or forged.shape not in (own.shape, own.shape[1:], own[:1].shape):
             raise RunError(f"adversary.kind: the function must return a tensor {list(own.shape)}, or one row for all")
         result = rows.clone()
-        result[is_bad] = forged.to(rows)
+        result[bad] = forged.to(rows)
         return result
+
+    def _remember(self, rows: torch.Tensor, senders: Nodes) -> None:
+        """Store the honest ones among the messages of these senders, if there are any."""
+        honest = rows[torch.from_numpy(~self._is_bad[senders])]
+        self._recalled(honest if len(honest) else None, rows)
 
     def _by_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
         """Return the honest answers with the messages that the attack forges for each receiver."""
         rows, senders = self._network.everyone(v)
         # A rank without a Byzantine neighbour must remember the same honest messages as the others.
-        self._recalled(None if self._is_bad[senders].all() else rows[~self._is_bad[senders]], rows)
+        self._remember(rows, senders)
         results = []
         for answer, heard, block in zip(answers, self._network.senders(request), self._network.blocks, strict=True):
             values = (answer.values if isinstance(request, Gather) else answer).clone()
@@ -254,7 +261,7 @@ class Adversary(Feature):
             known = self._recalled(self._statistics(rows, ~self._is_bad[senders], tree_sum), rows)
             known = self._statistics(rows, self._is_bad[senders], tree_sum) if known is None else known
             assert known is not None
-            forged[is_bad] = self._from_statistics(known).to(items.device)
+            forged[torch.from_numpy(is_bad)] = self._from_statistics(known).to(items.device)
             return forged
         # The items of a node keep their order among those of all ranks.
         order = np.argsort(nodes, kind="stable")
@@ -262,7 +269,7 @@ class Adversary(Feature):
         places = senders.searchsorted(nodes) + earlier_of_node[np.argsort(order)]
         if "receiver" not in self._wanted:
             return self._by_function(rows, senders, None)[places].to(items.device)
-        self._recalled(None if self._is_bad[senders].all() else rows[~self._is_bad[senders]], rows)
+        self._remember(rows, senders)
         for receiver in np.unique(receivers[is_bad]).tolist():
             chosen = is_bad & (receivers == receiver)
             forged[chosen] = self._by_function(rows, senders, receiver)[places[chosen]].to(items.device)

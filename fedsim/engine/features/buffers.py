@@ -134,14 +134,15 @@ class _Averaged(Feature):
     def _route(self, requests: list[Route]) -> None:
         """Send the buffers with items that are long enough for a model. A node takes the mean of those that it gets."""
         problem = self._run.problem
-        if not self._is_training or dense(requests[0].v).shape[1:].numel() < problem.dim - problem.local_dim:
+        message: Any = requests[0].v  # A tuple of parts has been joined.
+        if not self._is_training or dense(message).shape[1:].numel() < problem.dim - problem.local_dim:
             return
         items = [f.buffers[request.source] for f, request in zip(self._oracles, requests, strict=True)]
         self._is_served = False
         means = []
         for oracle, received in zip(self._oracles, self._send(requests, items), strict=True):
             pairs = zip(oracle.buffers[:, : self._sent], received.by_row(), strict=True)
-            means.append(torch.stack([sum(rows) / len(rows) if len(rows) else own for own, rows in pairs]))
+            means.append(torch.stack([sum(rows[1:], rows[0]) / len(rows) if len(rows) else own for own, rows in pairs]))
         self._receive(means)
 
     def _receive(self, means: Sequence[torch.Tensor]) -> None:

@@ -131,7 +131,7 @@ class LocalLayers(Feature):
     def _joined_pieces(self, request: Any) -> Pieces:
         """Return the pieces of a single tensor that is longer than a model."""
         dim = self._model.width
-        widths = self._concatenations.widths.get(dense(request.v), [])
+        widths = self._concatenations.widths.get(dense(request.v)) or []
         if dim in widths:
             return [self._model if width == dim else _Piece(width, width) for width in widths]
         count, rest = divmod(dense(request.v).shape[1], dim)

@@ -281,7 +281,7 @@ class LocalNetwork:
         self._charge_sum(requests, weight, mask, size if length is None else length(total))
         return [total] * len(requests)
 
-    def _collect(self, requests: list[Any], of: Callable[[torch.Tensor], torch.Tensor]) -> list[torch.Tensor]:
+    def _collect(self, requests: list[Any], of: Callable[[torch.Tensor], Any]) -> list[torch.Tensor]:
         values = torch.cat([dense(r.v) for r in requests])
         answer = of(self.everyone(values)[0])[None].to(values.device)
         self._charge_sum(requests, None, None if self.here is None else self.here[self.nodes], answer.nbytes)
