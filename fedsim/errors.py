@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import difflib
 import os
+import shlex
+import subprocess
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -45,6 +48,10 @@ class InputError(FedsimError, ValueError):
 
 class Unsupported(InputError):
     """The combination of options is not supported. The message names the part that does not support it."""
+
+
+class Unavailable(InputError):
+    """The scenario is valid, but this machine lacks something that it needs, such as a GPU or an unchanged file."""
 
 
 class MissingModel(InputError):
@@ -106,6 +113,11 @@ def quoted(value: object, most: int = 100) -> str:
     """Return the Python representation of a value for an error message. Long values are shortened."""
     text = repr(value)
     return text if len(text) <= most else f"{text[:most]}..."
+
+
+def shell_word(value: object) -> str:
+    """Return a path or a text as one word of a command that the user can paste into the shell of this system."""
+    return subprocess.list2cmdline([str(value)]) if sys.platform == "win32" else shlex.quote(str(value))
 
 
 def printable(text: str) -> str:

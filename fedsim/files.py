@@ -1,4 +1,4 @@
-"""Atomic writing of files, locks that are released when a process ends, and the cache folder."""
+"""Atomic writing of files, their hashes, and the cache folder."""
 
 from __future__ import annotations
 
@@ -96,59 +96,6 @@ def writing(file: Path) -> Iterator[None]:
         yield
     except OSError as error:
         raise InputError(f"{file}: cannot be written: {error.strerror}; give another place (--out)") from error
-
-
-def locked(file: int, wait: bool) -> bool:
-    """Lock an open file for this process. Return False if another process has the lock and `wait` is False.
-
-    The result is True if the operating system (Windows) or the file system does not support such locks.
-    """
-    if sys.platform == "win32":
-        return True
-    import fcntl
-
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-    except BlockingIOError:
-        return False
-    except OSError:
-        pass
-    return True
-
-
-@contextmanager
-def alone(folder: Path) -> Iterator[None]:
-    """Prevent other commands from writing to a folder at the same time. Wait for commands that already do."""
-    held = opened(folder)
-    try:
-        locked(held, wait=True)
-        yield
-    finally:
-        os.close(held)
-
-
-def opened(folder: Path) -> int:
-    """Open a folder in order to lock it. Windows cannot open folders, so there it opens an unrelated file."""
-    return os.open(os.devnull if sys.platform == "win32" else folder, os.O_RDONLY)
-
-
-def abandoned(folder: Path) -> bool:
-    """Return whether no process has locked a folder, or False if this is unknown."""
-    if sys.platform == "win32":
-        return False
-    import fcntl
-
-    try:
-        file = opened(folder)
-    except OSError:
-        return False
-    try:
-        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # a shared lock, so that several processes can test it
-    except OSError:
-        return False
-    finally:
-        os.close(file)
-    return True
 
 
 def shipped_folders(what: str) -> list[Path]:

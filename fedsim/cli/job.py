@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from fedsim.errors import Diverged, InputError, RunError, folder_of
+from fedsim.errors import Diverged, InputError, RunError, folder_of, shell_word
 from fedsim.results.folder import RUN, continuation, to_json
 
 
@@ -40,7 +39,7 @@ def left_behind(error: BaseException) -> str:
     if isinstance(error, InputError) or folder is None or not Path(folder).exists():
         return ""
     if isinstance(error, Diverged):
-        return f"\nresults  {folder}\nreport   fedsim report {shlex.quote(str(folder))}"
+        return f"\nresults  {folder}\nreport   fedsim report {shell_word(folder)}"
     on = continuation(Path(folder))
     return f"\nresults  {folder}; {on}" if on else ""  # Otherwise, nothing was written.
 

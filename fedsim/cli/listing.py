@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from fedsim.cli.arguments import Json
-from fedsim.errors import InputError, did_you_mean
+from fedsim.errors import InputError, did_you_mean, shell_word
 from fedsim.files import writing
 from fedsim.results.folder import to_json
 
@@ -23,7 +22,7 @@ def init(
     text = (Path(__file__).parents[1] / "first_scenario.yaml").read_text(encoding="utf-8")
     with writing(file):
         file.write_text(text.replace("FILE", str(file)), encoding="utf-8")
-    argument = shlex.quote(str(file))
+    argument = shell_word(file)
     print(f"{file}   (next: fedsim check {argument}, then fedsim run {argument})")
 
 

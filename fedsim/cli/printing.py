@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from pathlib import Path
 from typing import Any
 
 from fedsim.cli.job import leads
-from fedsim.errors import InputError
+from fedsim.errors import InputError, shell_word
 from fedsim.files import writing
 from fedsim.results.folder import to_json
 
@@ -57,7 +56,7 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
     for file in files:
         print(f"{LABELS.get(file.suffix, 'figure'):<8} {file}")
     if is_terminal and not any(file.suffix == ".html" for file in files):
-        print(f"report   fedsim report {shlex.quote(str(result.folder))}")
+        print(f"report   fedsim report {shell_word(result.folder)}")
 
 
 def _print_comparison(result: Any, files: list[Path], is_terminal: bool) -> list[Path]:

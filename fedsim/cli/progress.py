@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.cli.compilation import compilation_explained, write_to_stderr
 from fedsim.columns import column_of
+from fedsim.errors import shell_word
 from fedsim.system.debuggers import before_debugging
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
         TextColumn("{task.description}", markup=False),
         BarColumn(),
         TimeRemainingColumn(),
-        TextColumn("{task.fields[facts]}"),
+        TextColumn("{task.fields[facts]}", markup=False),
     )
     with Bar(*columns, console=Console(stderr=True), transient=True) as bar, before_debugging(bar.stop):
         tasks: dict[str, Any] = {}
@@ -93,7 +93,7 @@ class _SweepDisplay:
         self.live = Live(self._bar, console=Console(stderr=True), transient=True)
 
     def start(self, name: str, sweep: dict[str, Any]) -> None:
-        self._hint = f"\nwatch    fedsim watch {shlex.quote(str(sweep['folder']))}"
+        self._hint = f"\nwatch    fedsim watch {shell_word(sweep['folder'])}"
         self(name, 0, sweep["runs"], {"failed": 0})
 
     def __call__(self, name: str, now: float, total: float, row: dict[str, Any]) -> None:

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from fedsim.errors import InputError
+from fedsim.errors import InputError, shell_word
 
 UNTRUSTED = "FEDSIM_UNTRUSTED"
 Code = tuple[str, Path]  # a name such as `file.py:Class`, a command or an app, and the folder in which it is looked up
@@ -66,6 +65,4 @@ def reason(folder: str | Path, danger: str) -> str:
 
 def refusal(folder: str | Path, why: str) -> InputError:
     """Return the error for a folder that is not safe to use, with the command to trust it."""
-    return InputError(
-        f"{why}. If you trust it, `fedsim resume --trust {shlex.quote(str(folder))}` makes the folder yours"
-    )
+    return InputError(f"{why}. If you trust it, `fedsim resume --trust {shell_word(folder)}` makes the folder yours")

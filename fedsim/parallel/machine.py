@@ -8,15 +8,18 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedsim.errors import InputError
+from fedsim.errors import InputError, Unavailable
 from fedsim.system.memory import M_MMAP_MAX, M_TRIM_THRESHOLD, group_limits, set_allocator
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
+
+_is_checking = ContextVar("is_checking", default=False)
 
 
 @cache
@@ -151,19 +154,11 @@ def usable(device: str, transport: Transport) -> Device:
     Raises:
         InputError: cuda without a device.
     """
-    if device == "cpu":
-        return Device(device)
+    if device == "cpu" or _is_checking.get():
+        return Device("cpu")
     import torch
 
-    if not torch.cuda.is_available():
-        if torch.version.cuda is None:
-            built = "built for the CPU"
-        else:
-            built = f"built for CUDA {torch.version.cuda}"
-        raise InputError(
-            f"engine.device: got cuda, but torch {torch.__version__} ({built}) finds no CUDA device "
-            "here. Use device: cpu, or install a torch with CUDA on a machine that has a GPU"
-        )
+    refuse_missing_gpu()
     _forbid_short_products()
     torch.backends.cudnn.deterministic = True
     from fedsim.parallel.links import own_device
@@ -172,6 +167,37 @@ def usable(device: str, transport: Transport) -> Device:
     number, alone = own_device(torch.cuda.device_count(), transport, lambda i: str(getattr(of(i), "uuid", i)))
     torch.cuda.set_device(number)
     return Device(f"cuda:{number}", alone)
+
+
+def refuse_missing_gpu() -> None:
+    """Raise `Unavailable` if this machine has no CUDA device. This takes no memory of a device."""
+    import torch
+
+    if not torch.cuda.is_available():
+        built = "the CPU" if torch.version.cuda is None else f"CUDA {torch.version.cuda}"
+        raise Unavailable(
+            f"engine.device: got cuda, but torch {torch.__version__} (built for {built}) finds no CUDA device "
+            "here. Use device: cpu, or install a torch with CUDA on a machine that has a GPU"
+        )
+
+
+@contextmanager
+def only_checking(is_checking: bool = True) -> Iterator[None]:
+    """Prepare all runs for the CPU in this context, because other processes will compute them."""
+    token = _is_checking.set(is_checking)
+    try:
+        yield
+    finally:
+        _is_checking.reset(token)
+
+
+def visible_gpus() -> list[str]:
+    """Return the values of `CUDA_VISIBLE_DEVICES` that give a new process one of this process's GPUs."""
+    import torch
+
+    count = torch.cuda.device_count()
+    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
+    return listed.split(",")[:count] if listed else [str(number) for number in range(count)]
 
 
 def _forbid_short_products() -> None:
@@ -187,7 +213,7 @@ def _forbid_short_products() -> None:
         return
     # Since torch 2.9 every operation has its own switch, and the old names only reset what these inherit.
     for operations in (cuda.matmul, cudnn.conv, cudnn.rnn):  # pyright: ignore[reportAttributeAccessIssue]
-        operations.fp32_precision = "ieee"
+        operations.fp32_precision = "ieee"  # pyright: ignore[reportAttributeAccessIssue]
 
 
 def free_cores() -> int:

@@ -18,12 +18,13 @@ from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
+from filelock import BaseFileLock, FileLock, Timeout
 from numpy.typing import NDArray
 
 from fedsim.errors import RunError
-from fedsim.files import locked
 from fedsim.privacy.gaussian import epsilon_of, mu_of
 from fedsim.privacy.sampled import Events, total_epsilon
+from fedsim.system.locks import can_lock
 
 FILE = "ledger.jsonl"
 TOLERANCE = 1e-9  # allowed relative excess over the budget, for rounding
@@ -93,6 +94,7 @@ class Ledger:
         self._square_so_far = self._square
         self._seal = hashlib.sha256()
         self._sink: IO[bytes] | None = None
+        self._lock: BaseFileLock | None = None
         self.promised: Events | None = None
         self._allowed: list[Counter[tuple[float, float, int | None]]] = []
         self._stride = 64
@@ -263,11 +265,9 @@ class Ledger:
         """
         file = folder / FILE
         with _reporting():
+            self._lock = _locked(file)
             # Without a buffer, a full disk is reported at the line that does not fit, and only once.
             sink = file.open("ab", buffering=0)
-        if not locked(sink.fileno(), wait=False):  # two processes with the same run would use its budget twice
-            sink.close()
-            raise RunError(f"{file}: another process simulates this run. Wait until it ends")
         self._sink = sink
         if not again:
             sink.truncate(0)
@@ -345,6 +345,8 @@ class Ledger:
         """
         sink = self._sink
         self._sink = None
+        if self._lock is not None:
+            self._lock.release()
         if sink is not None:
             with sink, _reporting():
                 os.fsync(sink.fileno())
@@ -422,3 +424,15 @@ def _entry(line: str, number: int) -> Entry:
     except (ValueError, TypeError):
         pass
     raise RunError(f"{FILE}, line {number}: {line[:80]!r} is not a release. The file was damaged or edited")
+
+
+def _locked(file: Path) -> BaseFileLock | None:
+    """Lock a ledger, because two processes with the same run would use its budget twice."""
+    if not can_lock(file.parent):  # The marker of the run's folder then keeps others out.
+        return None
+    lock = FileLock(file.with_name(f".{file.name}.lock"), thread_local=False)
+    try:
+        lock.acquire(blocking=False)
+    except Timeout:
+        raise RunError(f"{file}: another process simulates this run. Wait until it ends") from None
+    return lock

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import yaml
 
+from fedsim.errors import shell_word
 from fedsim.results.folder import SCENARIO
 from fedsim.results.result import Result
 
@@ -68,7 +68,7 @@ def _whole(study: StudyResult) -> list[tuple[str, list[str]]]:
     words = ["fedsim", "sweep" if "sweep" in study.facts else "run", "study.yaml"]
     words += [f"{key}={_value(v)}" for key, v in source["overrides"].items()]
     words += ["--short"] if source["short"] else []
-    line = " ".join(shlex.quote(word) for word in [*words, "--folder", "again"])
+    line = " ".join(shell_word(word) for word in [*words, "--folder", "again"])
     return [("The whole study, tuning included (study.yaml is printed below)", [line])]
 
 
@@ -101,7 +101,7 @@ def _lines(result: Result | StudyResult, runs: list[Result], command: str) -> li
 
 
 def _quoted(path: Path) -> str:
-    return shlex.quote(str(path))
+    return shell_word(path)
 
 
 def _notes(runs: list[Result]) -> list[str]:

@@ -7,7 +7,6 @@ import json
 import math
 import os
 import re
-import shlex
 import sys
 import zipfile
 import zlib
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.components.trust import is_distrusting
-from fedsim.errors import InputError
+from fedsim.errors import InputError, shell_word
 from fedsim.files import patiently, sha256_of, temporary, whole
 from fedsim.flower import REPLIES
 from fedsim.results import growing_arrays
@@ -200,7 +199,7 @@ class RunFolder:
 
 def continuation(root: Path) -> str:
     """Return the command that resumes an unfinished run or study, or an empty text if the folder contains neither."""
-    command = f"`fedsim resume {shlex.quote(str(root))}`"
+    command = f"`fedsim resume {shell_word(root)}`"
     if (root / "study.json").exists():
         return f"{command} continues its unfinished runs"
     if (root / CHECKPOINT / MANIFEST).exists():

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import math
-import os
 import threading
-import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from functools import cached_property
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,9 +13,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.errors import InputError
-from fedsim.files import locked, opened, unwritable
+from fedsim.files import unwritable
 from fedsim.results.folder import RUN, RunFolder
 from fedsim.results.recorder import Recorder, metrics_hash, read_metrics
+from fedsim.system.locks import holding
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -60,12 +58,11 @@ class Journal:
                 with self._reporting():
                     self._files.write_pending(scenario)
             except BaseException:
-                os.close(self._held)
+                self._held.close()
                 raise
 
-    @cached_property
-    def saved(self) -> dict[str, NDArray] | None:
-        """The arrays of the last intact checkpoint, with `journal.rows` and `journal.wall_seconds`, or None."""
+    def read_checkpoint(self) -> dict[str, NDArray] | None:
+        """Return the arrays of the last intact checkpoint, with `journal.rows` and `journal.wall_seconds`, or None."""
         found = self._files.load_checkpoint(self._inputs)
         if found is None:
             return None
@@ -149,7 +146,7 @@ class Journal:
                         if facts["status"] == "finished" and self._drops_checkpoints:
                             self._files.remove_checkpoints()
                     finally:
-                        os.close(self._held)  # Another process may now resume the run.
+                        self._held.close()  # Another process may now resume the run.
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:
@@ -175,18 +172,18 @@ def _made(root: Path) -> RunFolder:
         raise InputError(f"{root}: this folder cannot be created ({error.strerror}). Choose another one") from error
 
 
-def _held(root: Path) -> int:
+def _held(root: Path) -> ExitStack:
     """Lock the folder of an active run. The operating system releases the lock when this process ends.
 
     Raises:
         InUse: another process simulates this run, and both would write to the same files.
     """
-    held = opened(root)
-    until = time.monotonic() + PATIENCE
-    # Commands that check whether a run is active also lock its folder for a moment.
-    while not locked(held, wait=False):
-        if time.monotonic() > until:
-            os.close(held)
-            raise InUse(f"{root}: another process is simulating this run. Wait until it ends")
-        time.sleep(0.02)
+    held = ExitStack()
+    try:
+        is_held = held.enter_context(holding(root, PATIENCE))
+    except OSError as error:
+        raise unwritable(root, error) from error
+    if not is_held:
+        held.close()
+        raise InUse(f"{root}: another process is simulating this run. Wait until it ends")
     return held

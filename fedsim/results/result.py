@@ -16,9 +16,9 @@ import fedsim
 from fedsim.columns import COSTS, count_of, declare_scores
 from fedsim.components.parse import read_written_yaml
 from fedsim.errors import InputError, printable
-from fedsim.files import abandoned
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, read_facts
 from fedsim.results.recorder import read_metrics
+from fedsim.system.locks import is_abandoned
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -143,7 +143,7 @@ class Result(_Folder):
         """
         status = self.facts["status"]
         is_here = status == "running" and self.facts.get("machine", {}).get("host") == platform.node()
-        if is_here and abandoned(self.folder):
+        if is_here and is_abandoned(self.folder):
             # The run may also have ended since its facts were read.
             latest = RunFolder(self.folder).read_run()["status"]
             return "interrupted" if latest == "running" else status

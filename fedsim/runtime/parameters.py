@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.api.frozen import with_fields
+from fedsim.components.parse import read_yaml
 from fedsim.parallel.collectives import compute_on_root
-from fedsim.results.corrections import corrections_of, version_of
-from fedsim.results.folder import RUN, RunFolder, from_json, to_json
+from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json
+from fedsim.results.versions import has_started, notes_on_continuation, version_of
+from fedsim.runtime.first_defaults import first_defaults
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
@@ -41,7 +43,7 @@ class Started:
 
     Attributes:
         version: version of fedsim that started the run, or None if it has not started yet.
-        notes: notes for the results about corrections since then.
+        notes: notes for the results, if this is another version.
     """
 
     version: str | None = None
@@ -75,20 +77,15 @@ def _started(folder: Path) -> dict[str, Any]:
         return {}
     files = RunFolder(folder)
     facts = files.read_run()
-    if "versions" not in facts:
+    if not has_started(facts):
         return {}
     checkpoint = next(iter(files.checkpoints()), {})
-    corrections = corrections_of(folder, facts)
     version = version_of(facts)
     return {
         "version": version,
-        "notes": [
-            f"started with fedsim {version}, in which {correction.sentence}; run the scenario again for corrected"
-            " numbers"
-            for correction in corrections
-        ],
+        "notes": notes_on_continuation(facts),
         "parameters": checkpoint.get("parameters") or facts.get("parameters", {}),
-        "defaults": {name: value for correction in corrections for name, value in correction.parameters.items()},
+        "defaults": first_defaults(read_yaml(folder / SCENARIO)[0], facts) if version == "0.1.0" else {},
         "multipliers": facts.get("privacy", {}).get("multipliers"),
     }
 

@@ -6,19 +6,18 @@ address. An error on the safe side is harmless, since different hashes of equal 
 
 from __future__ import annotations
 
+import dis
 import hashlib
 import pickle
-import site
 import sys
-import sysconfig
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache, cached_property
 from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType, ModuleType, SimpleNamespace
 from typing import Any
 
-from fedsim.files import sha256_of
+from fedsim.components import user_code
 
 # Python derives these attributes of a class from the others, or fills them while the program runs.
 DERIVED = ("_abc_impl", "__dict__", "__weakref__", "__slotnames__", "__dataclass_fields__", "__dataclass_params__")
@@ -64,10 +63,10 @@ def _content(obj: Any) -> Any:
         data = obj.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
         return str(obj.dtype), tuple(obj.shape), obj.requires_grad, data
     if isinstance(obj, ModuleType):
-        file = _own_file(obj.__name__)
-        return obj.__name__, file and sha256_of(file)
+        return obj.__name__, _own_modules([obj.__name__]) or None
     if isinstance(obj, CodeType):
-        return obj.co_code, obj.co_consts, obj.co_names
+        imported = _own_modules(_imported_by(obj))
+        return obj.co_code, obj.co_consts, obj.co_names, *([imported] if imported else [])
     if isinstance(obj, FunctionType):
         closure = [cell.cell_contents for cell in obj.__closure__ or ()]
         if _is_installed(obj.__module__):
@@ -91,6 +90,21 @@ def _content(obj: Any) -> Any:
     return None
 
 
+def _own_modules(names: Iterable[str]) -> dict[str, str]:
+    return user_code.hashes_of(names, Path.cwd())
+
+
+def _imported_by(code: CodeType) -> Iterator[str]:
+    """Yield the modules that the import statements inside of a function may name."""
+    module = ""
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "IMPORT_NAME":
+            module = instruction.argval
+            yield module
+        elif instruction.opname == "IMPORT_FROM":
+            yield f"{module}.{instruction.argval}"
+
+
 def _names(code: CodeType) -> Iterator[str]:
     yield from code.co_names
     for inner in code.co_consts:
@@ -104,17 +118,4 @@ def _cached_names(cls: type) -> set[str]:
 
 
 def _is_installed(module: str | None) -> bool:
-    return module is not None and module != "__main__" and module in sys.modules and _own_file(module) is None
-
-
-def _own_file(module: str) -> Path | None:
-    """Return the file of a module, unless it belongs to fedsim, to Python or to an installed package."""
-    if module in sys.modules:
-        file = vars(sys.modules[module]).get("__file__")
-    else:
-        file = None
-    installed = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
-    is_own = file and module.partition(".")[0] != "fedsim" and not file.startswith(installed)
-    if file and is_own and Path(file).is_file():
-        return Path(file)
-    return None
+    return module is not None and module != "__main__" and module in sys.modules and user_code.own_file(module) is None

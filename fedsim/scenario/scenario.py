@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,9 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
 from fedsim.columns import score_in
-from fedsim.components import registry
+from fedsim.components import registry, user_code
 from fedsim.engine.features.order import FEATURES
-from fedsim.files import sha256_of
 from fedsim.scenario.apps import code_of_app
 from fedsim.scenario.provided_objects import ProvidedObjects, content_of
 from fedsim.scenario.validate import Origin
@@ -29,6 +29,7 @@ SECTIONS = (
 )
 NOT_IN_DIGEST = ("name", "claim", "record", "keep", "checkpoint", "engine")
 NOT_IN_KEY = ("transport", "block", "player", "timeout", "frames")  # keys of `engine`
+CODE = re.compile(r"(?P<module>.+\.py|\w+(\.\w+)*):[\w.]+")  # the name of a class or function
 
 
 @dataclass(frozen=True, eq=False)
@@ -55,7 +56,8 @@ class Scenario:
         is_tuning: whether this run only serves to select a cell.
         provided: Python objects that replace sections.
         given: these sections as the script has passed them.
-        sources: hashes of the custom code that the sections refer to.
+        sources: hashes of the files behind the names `file.py:Class` in the sections.
+        modules: hashes of the user's modules that the sections name, or that their code imports.
         named_files: the files that the sections refer to.
         origin: position of each key in the scenario.
         weights: default weights of the nodes in the objective.
@@ -79,6 +81,7 @@ class Scenario:
     provided: ProvidedObjects = field(default_factory=ProvidedObjects)
     given: Mapping[str, Any] = field(default_factory=dict)
     sources: Mapping[str, str] = field(default_factory=dict)
+    modules: Mapping[str, str] = field(default_factory=dict)
     named_files: tuple[str, ...] = ()
     origin: Origin = field(default_factory=Origin)
     weights: str = "uniform"
@@ -152,8 +155,15 @@ class Scenario:
 
     def marks(self) -> dict[str, Any]:
         """Return what must not change before a run is resumed: hashes of files, the digest, and recorded metrics."""
-        cluster = {"cluster": dict(self.cluster)} if self.cluster else {}
-        return {"files": self._hashes(), "scenario_digest": self.digest(), "record": dict(self.record or {}), **cluster}
+        marks = {"files": self._hashes(), "scenario_digest": self.digest(), "record": dict(self.record or {})}
+        optional = {"cluster": self.cluster, "modules": self.modules}
+        return marks | {name: dict(value) for name, value in optional.items() if value}
+
+    def loaded_code(self) -> dict[str, Any]:
+        """Return the entry of `run.json` for the files that custom code has loaded without an import statement."""
+        has_code = self.sources or self.modules or self.needs_script
+        loaded = user_code.unforeseen(self.base) if has_code else {}
+        return {"loaded": loaded} if loaded else {}
 
     def key(self) -> str:
         """Return the SHA-256 of everything that affects the result files. Runs with equal keys need not be repeated.
@@ -171,6 +181,7 @@ class Scenario:
             *([self.cluster] if self.cluster else []),
             *([self.tuned_on] if score_in(self.tuned_on) else []),
             *([self.keep] if self.keep else []),
+            *([dict(self.modules)] if self.modules else []),
             *([code] if (code := self.app_code()) else []),
             *([content_of(self.given), self.weights] if self.given else []),
         )
@@ -185,7 +196,7 @@ class Scenario:
         return {name: self.base / name for name in self.named_files}
 
     def _hashes(self) -> dict[str, str]:
-        return {name: sha256_of(place) for name, place in self.files().items()}
+        return {name: user_code.hash_of(place) for name, place in self.files().items()}
 
     def to_yaml(self) -> str:
         """Return the text of a scenario file that repeats this run, unless Python objects replaced sections."""
@@ -208,16 +219,23 @@ class Scenario:
 
 
 def own_code(section: Any, base: Path) -> dict[str, str]:
-    """Return the hashes of all custom code that a section refers to: algorithms, models, compressors and others."""
-    return {name: registry.fingerprint(name, base) or "" for name in _own_code(section, base)}
+    """Return the hashes of the files behind all names `file.py:Class` in a section."""
+    files = {name: base / module for name, module in _names_of_code(section) if module.endswith(".py")}
+    return {name: user_code.hash_of(file) for name, file in files.items() if user_code.exists(file)}
 
 
-def _own_code(value: Any, base: Path) -> set[str]:
+def own_modules(section: Any, base: Path) -> dict[str, str]:
+    """Return the hashes of the user's modules that a section names, or that its code imports."""
+    return user_code.hashes_of({module for _, module in _names_of_code(section)}, base)
+
+
+def _names_of_code(value: Any) -> Iterator[tuple[str, str]]:
+    """Yield every text of the form `module:name`, with its module."""
     if isinstance(value, Mapping | list):
-        inner = value.values() if isinstance(value, Mapping) else value
-        return set().union(*(_own_code(part, base) for part in inner))
-    known = isinstance(value, str) and ".py:" in value and (base / value.rpartition(":")[0]).is_file()
-    return {value} if known else set()
+        for part in value.values() if isinstance(value, Mapping) else value:
+            yield from _names_of_code(part)
+    elif isinstance(value, str) and (match := CODE.fullmatch(value)):
+        yield value, match["module"]
 
 
 def named_files(value: Any, base: Path) -> Iterator[str]:
@@ -241,5 +259,5 @@ def named_files(value: Any, base: Path) -> Iterator[str]:
         name = str(value).rpartition(":")[0]
     else:
         name = value
-    if isinstance(name, str) and 0 < len(name) < 1000 and (base / name).is_file():
+    if isinstance(name, str) and 0 < len(name) < 1000 and user_code.exists(base / name):
         yield name

@@ -16,13 +16,15 @@ class CheckedSection:
     Attributes:
         values: its keys and values, including defaults.
         component: the object that it describes, or None if it has errors.
-        code: hashes of the custom code that it refers to.
+        code: hashes of the files behind its names `file.py:Class`.
+        modules: hashes of the user's modules that it names, or that its code imports.
         files: the files that it refers to.
     """
 
     values: dict[str, Any]
     component: Any
     code: dict[str, str]
+    modules: dict[str, str]
     files: tuple[str, ...]
 
 

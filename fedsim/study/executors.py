@@ -7,7 +7,6 @@ lost or repeated at any time: the next one continues from the last checkpoint.
 from __future__ import annotations
 
 import os
-import pickle
 import platform
 import signal
 import sys
@@ -17,7 +16,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -29,17 +28,21 @@ from fedsim.parallel.machine import prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RUN, RunFolder
 from fedsim.runtime.user_hooks import NAMED
-from fedsim.study.pending import PAUSE, State, Until, claim, has_ended, simulate_folder
+from fedsim.study.pending import PAUSE, State, Until, claim, is_settled, simulate_folder
+from fedsim.study.shipment import Shipment, shipped
 from fedsim.study.worker_pool import KEPT
+from fedsim.system.locks import can_lock, is_abandoned
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 # Default number of jobs on submitit. Each of them spends some seconds on imports, and waits in the queue.
 JOBS = 100
+MOST_AT_ONCE = 100_000
 # Runs share global random generators, so the threads of one worker take turns.
 _ONE_AT_A_TIME = threading.Lock()
-_shared: dict[str, Any] = {}  # problems, topologies and rates that a worker keeps for its next tasks
+# The problems, topologies and rates that a worker keeps for the next tasks of a sweep, by the sweep's token.
+_shared: dict[str, dict[str, Any]] = {}
 
 
 class Executor(Protocol):
@@ -55,17 +58,19 @@ class Task:
     Attributes:
         folders: absolute paths of the runs.
         until: the budget at which runs pause, if any.
-        objects: the pickled Python objects of the runs, by folder.
+        shipment: the user's code, and the Python objects of the runs.
         environment: the variables with the hooks that the command has named, and the code that a copied folder may run.
         version: the version of fedsim that has submitted the task.
+        sweep: distinguishes sweeps, between which files may have changed.
         token: distinguishes repeated tasks, which Dask would otherwise answer from its cache.
     """
 
     folders: tuple[str, ...]
     until: Until | None
-    objects: bytes
+    shipment: Shipment
     environment: Mapping[str, str]
     version: str
+    sweep: str
     token: str
 
 
@@ -75,6 +80,7 @@ class Workers:
 
     executor: Executor
     jobs: int | None = None
+    _sweep: str = field(default_factory=lambda: uuid.uuid4().hex, init=False)
 
     def __post_init__(self) -> None:
         if isinstance(self.executor, ThreadPoolExecutor):
@@ -93,18 +99,23 @@ class Workers:
             Stopped: this process has received SIGTERM. The tasks have been cancelled.
             RunError: the executor accepts no task, or two attempts in a row neither ended a run nor saved a checkpoint.
         """
+        if not runs:
+            return
         waiting = list(runs)
         fruitless = 0
         # An error of an earlier call may have been corrected.
         for folder in waiting:
             _change_status(folder, ("failed",), status="waiting")
 
-        def collect() -> None:
+        def collect() -> bool:
             for folder in [folder for folder in waiting if _is_settled(folder, until)]:
                 waiting.remove(folder)
                 ended(folder)
+            return not waiting
 
-        with stopped_on_sigterm("stopped by a signal; the tasks on the executor were cancelled"):
+        objects = {str(folder.resolve()): _objects_of(run) for folder, run in runs.items()}
+        message = "stopped by a signal; the tasks on the executor were cancelled"
+        with stopped_on_sigterm(message), shipped(waiting[0].parent, objects) as shipment:
             while waiting:
                 free = [folder for folder in waiting if _is_free(folder)]
                 if not free:
@@ -114,60 +125,44 @@ class Workers:
                 before = _saved_work(waiting)
                 # Runs that were lost come last, so that one that kills its worker does not hold up the others.
                 free.sort(key=lambda folder: RunFolder(folder).read_run()["status"] != "waiting")
-                errors = _wait_for(self._submit({folder: runs[folder] for folder in free}, until), collect)
+                for folder in free:
+                    _change_status(folder, ("interrupted", "failed"), error=None)
+                errors = _wait_for(self._submit(free, until, shipment), collect)
                 fruitless = fruitless + 1 if _saved_work(waiting) == before else 0
                 if fruitless == 2:
                     raise _given_up(waiting, errors)
 
-    def _submit(self, runs: Mapping[Path, Scenario], until: Until | None) -> list[Any]:
+    def _submit(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
         """Submit one task for each run. If there are too many, every task gets all runs, and starts at another one."""
         submitit = sys.modules.get("submitit")
         executor: Any = self.executor
         has_arrays = submitit is not None and isinstance(executor, submitit.Executor)
-        folders = list(runs)
-        jobs = self.jobs or (JOBS if has_arrays else len(runs))
-        starts = [k * len(folders) // jobs for k in range(jobs)]
-        if jobs >= len(folders):
-            shares = [[f] for f in folders]
+        names = tuple(str(folder.resolve()) for folder in folders)
+        jobs = min(self.jobs or (JOBS if has_arrays else len(names)), len(names))
+        if jobs == len(names) or not can_lock(folders[0]):
+            shares = [names[k::jobs] for k in range(jobs)]
         else:
-            shares = [folders[k:] + folders[:k] for k in starts]
-        tasks = [_task({folder: runs[folder] for folder in share}, until) for share in shares]
+            starts = [k * len(names) // jobs for k in range(jobs)]
+            shares = [names[k:] + names[:k] for k in starts]
+        environment = {name: os.environ[name] for name in (NAMED, UNTRUSTED) if name in os.environ}
+        common = until, shipment, environment, __version__, self._sweep
+        tasks = [Task(share, *common, uuid.uuid4().hex) for share in shares]
         try:
             with executor.batch() if has_arrays else nullcontext():
                 return [executor.submit(advance, task) for task in tasks]
         except Exception as error:
             raise RunError(
-                f"executor: it accepts no tasks ({type(error).__name__}: {str(error).strip()}). Correct this, and"
-                " repeat the sweep, which keeps all results and checkpoints"
+                f"executor: it accepts no tasks ({type(error).__name__}: {str(error).strip()}). Correct this, or"
+                f" use fewer than {jobs} jobs (--jobs). Then repeat the sweep, which keeps all results and checkpoints"
             ) from error
 
 
-def _task(runs: Mapping[Path, Scenario], until: Until | None) -> Task:
-    objects = {
-        str(folder.resolve()): {name: vars(run.provided)[name] for name in run.objects} for folder, run in runs.items()
-    }
-    environment = {name: os.environ[name] for name in (NAMED, UNTRUSTED) if name in os.environ}
-    return Task(tuple(objects), until, _pickled(objects), environment, __version__, uuid.uuid4().hex)
+def _objects_of(run: Scenario) -> dict[str, Any]:
+    return {name: vars(run.provided)[name] for name in run.objects}
 
 
-def _pickled(objects: Mapping[str, Mapping[str, Any]]) -> bytes:
-    """Return the objects of a script with the code of its classes, which workers cannot import."""
-    if not any(objects.values()):
-        return pickle.dumps(objects)
-    try:
-        import cloudpickle
-
-        return cloudpickle.dumps(objects)
-    except (ImportError, pickle.PicklingError, TypeError) as error:
-        if isinstance(error, ImportError):
-            way = "Install cloudpickle"
-        else:
-            way = "Remove this part"
-        raise InputError(f"executor: the Python objects cannot be sent ({error}). {way}, or use no executor") from error
-
-
-def _wait_for(futures: Sequence[Any], collect: Callable[[], None]) -> list[str]:
-    """Wait for all tasks, and return their errors. Meanwhile, call `collect` regularly."""
+def _wait_for(futures: Sequence[Any], collect: Callable[[], bool]) -> list[str]:
+    """Wait for all tasks, and return their errors. If `collect` says that all runs have ended, cancel the others."""
     errors: list[str] = []
 
     def wait() -> None:
@@ -177,6 +172,11 @@ def _wait_for(futures: Sequence[Any], collect: Callable[[], None]) -> list[str]:
             except BaseException as error:  # Every executor has its own errors for lost workers.
                 errors.append(f"{type(error).__name__}: {str(error).strip()}")
 
+    def cancel() -> None:
+        for future in futures:
+            with suppress(Exception):
+                future.cancel()
+
     waiter = threading.Thread(target=wait, daemon=True)
     seconds = 0.0
     waiter.start()
@@ -184,20 +184,23 @@ def _wait_for(futures: Sequence[Any], collect: Callable[[], None]) -> list[str]:
         while waiter.is_alive():
             waiter.join(max(PAUSE, 10 * seconds))  # The disk may be shared with a whole cluster.
             begun = time.perf_counter()
-            collect()
+            if collect():
+                break
             seconds = time.perf_counter() - begun
-    except BaseException:
-        for future in futures:
-            with suppress(Exception):
-                future.cancel()
-        raise
+    finally:
+        # Tasks that have just finished their last run need a moment to return.
+        waiter.join(PAUSE)
+        if waiter.is_alive():
+            cancel()
     collect()
-    return errors
+    return list(errors)
 
 
 def _is_settled(folder: Path, until: Until | None) -> bool:
-    status = RunFolder(folder).read_run()["status"]
-    return status == "failed" or (status != "running" and has_ended(folder, until))
+    """Return whether a run has its result, and its worker has written all files."""
+    if RunFolder(folder).read_run()["status"] == "running" or not is_settled(folder, until):
+        return False
+    return is_abandoned(folder)
 
 
 def _is_free(folder: Path) -> bool:
@@ -220,11 +223,9 @@ def _saved_work(folders: Sequence[Path]) -> dict[Path, float]:
 
 
 def _given_up(folders: Sequence[Path], errors: Sequence[str]) -> RunError:
-    if errors:
-        reason = errors[0]
-    else:
-        reason = "its time ended before the first checkpoint"
-    for folder in folders:
+    own_errors = {folder: RunFolder(folder).read_run().get("error") for folder in folders}
+    reason = own_errors[folders[0]] or (errors[0] if errors else "its time ended before the first checkpoint")
+    for folder in (folder for folder, error in own_errors.items() if not error):
         _change_status(folder, ("running", "interrupted"), status="killed", error=f"its task was lost ({reason})")
     return RunError(
         f"{len(folders)} runs made no progress in two attempts, such as {folders[0].name}: {reason}\nThe others have"
@@ -241,12 +242,20 @@ def advance(task: Task) -> str:
     with _ONE_AT_A_TIME, suppress(Stopped), stopped_on_sigterm("stopped"):
         _set_up(task)
         prepare()
-        for name, objects in pickle.loads(task.objects).items():
-            if len(_shared) > KEPT:
-                _shared.clear()
-            if RunFolder(Path(name)).read_run()["status"] != "failed":
+        if task.sweep not in _shared:
+            _shared.clear()
+        shared = _shared.setdefault(task.sweep, {})
+        with task.shipment.opened() as objects:
+            for name in task.folders:
+                if len(shared) > KEPT:
+                    shared.clear()
+                facts = RunFolder(Path(name)).read_run()
+                # Only the submitter tries a run again, since every task may have it.
+                if facts["status"] in ("failed", "interrupted") and facts.get("error"):
+                    continue
+                own = objects.get(name, {})
                 # The cache knows objects by their address, which a later task may use again.
-                simulate_folder(Path(name), shared={} if objects else _shared, until=task.until, objects=objects)
+                simulate_folder(Path(name), shared={} if own else shared, until=task.until, objects=own)
     return ""
 
 
@@ -278,5 +287,6 @@ def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
     # submitit sets these options itself, and passes on all others.
     own = {"job-name": "fedsim", "time": 60, "signal-delay-s": 90}
     own = {key.replace("-", "_"): options.pop(key, default) for key, default in own.items()}
-    executor.update_parameters(**own, additional_parameters=options)
+    # fedsim limits the number of jobs itself. By default, submitit would run at most 256 of them at once.
+    executor.update_parameters(**own, array_parallelism=MOST_AT_ONCE, additional_parameters=options)
     return executor

@@ -9,18 +9,19 @@ from __future__ import annotations
 import math
 import shutil
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim import __version__
 from fedsim.errors import InputError
-from fedsim.results.corrections import corrections_of
 from fedsim.results.folder import CHECKPOINT, RUN, SCENARIO, RunFolder, from_json, to_json
 from fedsim.results.models import rename, trust
 from fedsim.results.result import Result
+from fedsim.results.versions import version_of
 from fedsim.runtime.build import prepare
-from fedsim.runtime.parameters import parameters_of
+from fedsim.runtime.parameters import CLASS, parameters_of
 from fedsim.scenario.fingerprint import fingerprint
 from fedsim.scenario.load import load_study
 from fedsim.study.pending import read_pending_run
@@ -73,8 +74,6 @@ def _obstacle(run: Result, scenario: Scenario) -> str:
         return "a Flower app decides itself how many rounds it runs. Start it again with another configuration"
     if run.facts["stopped_by"] != "horizon":
         return f"this run has ended before its horizon ({run.facts['stopped_by']}). Start a new run without this limit"
-    if corrections_of(run.folder, run.facts):
-        return f"fedsim has corrected the results of such runs since version {run.facts['versions']['fedsim']}. {ANEW}"
     return ""
 
 
@@ -86,9 +85,10 @@ def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> No
     old = before.algorithm
     new = now.algorithm
     # In an asynchronous run, some nodes have computed more gradients than the horizon says.
+    # They keep the last planned step size.
     steps = range(math.ceil((short if before.kind.in_rounds else long).schedule["horizon"]))
     for name, value in old._changing.items():
-        if any(value(k) != new._changing[name](k) for k in steps):
+        if any(value(min(k, old._rounds_planned - 1)) != new._changing[name](k) for k in steps):
             raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {ANEW}")
     for name, value in vars(old).items():
         other = vars(new).get(name)
@@ -97,10 +97,19 @@ def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> No
         )
         if not is_equal:
             raise InputError(f"algorithm.{name.lstrip('_')}: {old.called} derives it from the horizon. {ANEW}")
-    recorded = run.facts.get("parameters", {})
-    for name, value in from_json(to_json(parameters_of(old))).items():
-        if name != "class" and to_json(recorded.get(name, value)) != to_json(value):
-            raise InputError(f"algorithm.{name}: it is now {value}, but the run had {recorded[name]}. {ANEW}")
+    for name, recorded, value in _differences(run.facts.get("parameters", {}), from_json(to_json(parameters_of(old)))):
+        raise InputError(f"algorithm.{name}: it is now {value}, but the run had {recorded}. {ANEW}")
+
+
+def _differences(recorded: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the dotted key and both values of public parameters that differ. A version may add keys or move classes."""
+    for name, value in now.items():
+        if name == CLASS or name.startswith("_") or name not in recorded:
+            continue
+        if isinstance(value, Mapping) and isinstance(recorded[name], Mapping):
+            yield from ((f"{name}.{key}", old, new) for key, old, new in _differences(recorded[name], value))
+        elif to_json(recorded[name]) != to_json(value):
+            yield name, recorded[name], value
 
 
 def extend(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
@@ -137,8 +146,8 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
     else:
         shutil.rmtree(copy / CHECKPOINT, ignore_errors=True)
         print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
-    objects = {name: run.facts[name] for name in ("topology", "problem")}
-    files.write_pending(scenario, **objects)
+    kept = {name: run.facts[name] for name in ("topology", "problem", "versions")}
+    files.write_pending(scenario, **kept, started_with=version_of(run.facts) if usable else __version__)
 
 
 def _swap(folder: Path, copy: Path) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import shlex
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.errors import Diverged, InputError, with_user_traceback
+from fedsim.errors import Diverged, InputError, shell_word, with_user_traceback
 from fedsim.files import UNWRITABLE, unwritable
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
@@ -73,7 +72,7 @@ def _way_on(root: Path) -> str:
         if any(run.status not in ENDED for run in found.runs):
             is_command = processes.is_command_line and not any(objects_of(found).values())
             if is_command:
-                call = f"`fedsim resume {shlex.quote(str(root))}`"
+                call = f"`fedsim resume {shell_word(root)}`"
             else:
                 call = resuming(repr(str(root)), objects_of(found))
             return f", or resume this run with {call}"

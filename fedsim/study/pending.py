@@ -6,12 +6,11 @@ ended and are not locked. If a process is killed, the system releases its lock, 
 
 from __future__ import annotations
 
-import os
+import shutil
 import time
-import traceback
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from enum import IntEnum
 from itertools import chain
@@ -21,13 +20,14 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import numpy as np
 
 from fedsim.columns import has_reached
+from fedsim.components import user_code
 from fedsim.components.parse import read_yaml
-from fedsim.errors import Diverged, FedsimError, InputError, Stopped
-from fedsim.files import locked, opened
+from fedsim.errors import Diverged, InputError, Unavailable
 from fedsim.parallel.collectives import connected
-from fedsim.results.folder import SCENARIO, RunFolder, from_json, to_json
-from fedsim.results.journal import InUse
+from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json
 from fedsim.results.result import Result
+from fedsim.study.outcomes import has_failed, is_of_machine, note_failure
+from fedsim.system.locks import LOCK, MARKER, alone, holding
 
 if TYPE_CHECKING:
     from fedsim.engine.rounds.stack import Siblings
@@ -100,8 +100,29 @@ def write_pending_run(scenario: Scenario, folder: Path) -> None:
 
 
 def read_run_of_study(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
-    """Return the scenario of `read_pending_run`, named after its folder in the study."""
-    return replace(read_pending_run(folder, objects), folder=folder.name)
+    """Return the scenario of `read_pending_run`, named after its folder in the study.
+
+    Raises:
+        Unavailable: it cannot be read here, although it was valid when the folder was written.
+    """
+    try:
+        return replace(read_pending_run(folder, objects), folder=folder.name)
+    except InputError as error:
+        raise Unavailable(str(error)) from error
+
+
+def start_again(scenario: Scenario, folder: Path) -> None:
+    """Remove the results of a run of a sweep, unless another command simulates it."""
+    with holding(folder) as is_held:
+        if not is_held:
+            return
+        # With its old facts, a run whose removal is interrupted is removed again by the next command.
+        for file in folder.iterdir():
+            if file.is_dir():
+                shutil.rmtree(file)
+            elif file.name not in (RUN, SCENARIO, LOCK, MARKER):
+                file.unlink()
+        write_pending_run(scenario, folder)
 
 
 def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
@@ -124,6 +145,8 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     # The default weights depend on all variants of the study. With a problem as object, the scenario lacks them.
     kept["weights"] = facts.get("weights", scenario.weights)
     scenario = replace(scenario, variant=facts["variant"], **kept)
+    if changed := user_code.changed(facts.get("loaded", {}), scenario.base):
+        raise _changed(folder, ", ".join(changed))
     if all(facts.get(name) == now for name, now in from_json(to_json(scenario.marks())).items()):
         return replace(scenario, started_as=facts["scenario_digest"])
     # A later version may have added defaults, which the folder does not have.
@@ -136,16 +159,20 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     for name, now in from_json(to_json(as_written.marks())).items():
         if facts.get(name, now) != now:
             old = facts[name]
-            if name == "files":
+            if name in ("files", "modules"):
                 parts = [part for part in {**old, **now} if old.get(part) != now.get(part)]
             else:
                 parts = []
             what = ", ".join(parts) or f"{SCENARIO} (its {'record section' if name == 'record' else 'content'})"
-            raise InputError(
-                f"{folder}: {what} changed since the run started, so the result would differ from an uninterrupted run."
-                " Restore the old version, or start a new run"
-            )
+            raise _changed(folder, what)
     return scenario
+
+
+def _changed(folder: Path, what: str) -> Unavailable:
+    return Unavailable(
+        f"{folder}: {what} changed since the run started, so the result would differ from an uninterrupted run."
+        " Restore the old version, or start a new run"
+    )
 
 
 def has_ended(folder: Path, until: Until | None = None) -> bool:
@@ -156,6 +183,11 @@ def has_ended(folder: Path, until: Until | None = None) -> bool:
     facts = RunFolder(folder).read_run()
     is_final = facts["status"] in ("finished", "pruned") or bool(facts.get("diverged") or facts.get("refused"))
     return is_final or _was_observed_at(folder, until)
+
+
+def is_settled(folder: Path, until: Until | None = None) -> bool:
+    """Return whether a run has ended, or has failed for a reason of its own. A later command tries such a run again."""
+    return has_ended(folder, until) or has_failed(folder)
 
 
 def _was_observed_at(folder: Path, until: Until | None) -> bool:
@@ -169,9 +201,10 @@ def _was_observed_at(folder: Path, until: Until | None) -> bool:
 
 def prune(folder: Path, until: Until) -> None:
     """Mark a paused run as stopped by halving, and remove its checkpoints."""
-    with _locked(folder) as state:
+    with alone(folder):
         files = RunFolder(folder)
-        if state is State.FREE and (facts := files.read_run())["status"] != "failed":
+        if not is_settled(folder):
+            facts = files.read_run()
             files.write_run({**facts, "status": "pruned", "pruned_at": dict([until])})
             files.remove_checkpoints()
 
@@ -194,21 +227,11 @@ def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
 
 @contextmanager
 def _locked(folder: Path, until: Until | None = None) -> Iterator[State]:
-    # Lock the scenario, because this file is never replaced. The run itself locks the folder (see `Journal`).
-    with (folder / SCENARIO).open("rb") as file:
-        if locked(file.fileno(), wait=False) and not _is_running(folder):
+    with holding(folder) as is_held:
+        if is_held:
             yield State.ENDED if has_ended(folder, until) else State.FREE
         else:
             yield State.HELD
-
-
-def _is_running(folder: Path) -> bool:
-    """Return whether a process simulates the folder's run without a claim, such as `fedsim resume` of one cell."""
-    file = opened(folder)
-    try:
-        return not locked(file, wait=False)
-    finally:
-        os.close(file)
 
 
 def simulate_folder(
@@ -223,8 +246,8 @@ def simulate_folder(
 ) -> State:
     """Simulate or continue the run of a folder, unless it has ended or another command has locked it.
 
-    A failure is a result: the error is written to `run.json`, and appended to `errors`. This function only raises
-    `Stopped` after a signal, and, in a job of several processes, errors that may have occurred on some of them only.
+    An error is written to `run.json` (see `outcomes`), and appended to `errors`. This function only raises `Stopped`
+    after a signal, and, in a job of several processes, errors that may have occurred on some of them only.
 
     Args:
         folder: folder of the run.
@@ -238,34 +261,36 @@ def simulate_folder(
     """
     from fedsim.study.single_run import run_one
 
-    if connected().size == 1:
-        results = Exception
-    else:
-        results = (Diverged, InputError)
+    def attempt() -> Exception | None:
+        caught = Exception if connected().size == 1 else (Diverged, InputError)
+        try:
+            run = scenario or read_run_of_study(folder, objects)
+            run_one(run, folder, shared, progress, again=True, until=until, siblings=siblings)
+        except caught as error:
+            return error
+        return None
+
     with claim(folder, until) as state:
         if state is not State.FREE:
             return state
-        try:
-            scenario = scenario or read_run_of_study(folder, objects)
-            run_one(scenario, folder, shared, progress, again=True, until=until, siblings=siblings)
-        except Stopped:
-            raise
-        except InUse:
-            return State.HELD
-        except results as error:
-            if connected().rank == 0:
-                _note_failure(folder, error)
-            if errors is not None and not isinstance(error, Diverged):
-                errors.append(error)
+        error = attempt()
+        # fedsim cannot know why other code has failed. If the cause is the scenario, it fails again.
+        if error and not isinstance(error, Diverged | InputError) and not is_of_machine(error):
+            error = attempt()
+        if isinstance(error, InputError) and scenario and not _has_its_files(scenario, folder):
+            error = Unavailable(str(error))
+        if error and connected().rank == 0:
+            # On a full disk, the run stays without a result.
+            with suppress(OSError):
+                note_failure(folder, error)
+        if error and errors is not None and not isinstance(error, Diverged):
+            errors.append(error)
     return state
 
 
-def _note_failure(folder: Path, error: Exception) -> None:
-    """Write why a run failed before it started, with a traceback if the error is not one of fedsim's."""
-    files = RunFolder(folder)
-    facts = files.read_run()
-    if facts["status"] != "failed":
-        facts |= {"status": "failed", "error": str(error), "refused": isinstance(error, InputError)}
-    if not isinstance(error, FedsimError):
-        facts |= {"error": f"{type(error).__name__}: {error}", "traceback": traceback.format_exception(error)}
-    files.write_run(facts)
+def _has_its_files(scenario: Scenario, folder: Path) -> bool:
+    """Return whether the files of a scenario are still those with which its folder was written."""
+    try:
+        return connected().rank > 0 or scenario.marks()["files"] == RunFolder(folder).read_run()["files"]
+    except OSError:
+        return False

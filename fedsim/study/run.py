@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import shlex
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -15,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Problem, ProblemSpec
-from fedsim.errors import InputError
+from fedsim.components import user_code
+from fedsim.errors import InputError, shell_word
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
 from fedsim.parallel.machine import prepare as prepare_machine
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 MOST_THREADS = 8  # further threads would mostly wait for the interpreter
 
 
+@user_code.pinning()
 def run(
     scenario: str | PathLike[str] | Mapping[str, Any] | Study | None = None,
     *,
@@ -169,7 +170,7 @@ def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Stud
     runs = []
     earlier = {}
     if not found.runs:
-        command = f"fedsim resume {shlex.quote(str(folder))}"
+        command = f"fedsim resume {shell_word(folder)}"
         raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `{command}`")
     for result in found.runs:
         facts = result.facts
@@ -190,6 +191,7 @@ def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Stud
     return Study(runs[0].name, tuple(runs), runs[0].claim, reported=reported, question=question), earlier
 
 
+@user_code.pinning()
 def resume(
     folder: str | Path,
     progress: Progress | None = None,

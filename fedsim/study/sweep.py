@@ -8,6 +8,7 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.components import user_code
 from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import connected
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
 
 
+@user_code.pinning()
 def sweep(
     scenario: str | PathLike[str] | Mapping[str, Any] | None = None,
     *,
@@ -60,6 +62,7 @@ def sweep(
 
     Raises:
         InputError: the input is invalid, and nothing was run.
+        RunError: some runs are missing because of their machines. Repeat the call to try these again.
     """
     prepare_machine()
     if jobs is not None and executor is None:

@@ -3,26 +3,30 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import astuple
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any
+from typing import IO, Any
 
 from fedsim.errors import RunError, Stopped
-from fedsim.parallel.machine import free_cores, prepare
+from fedsim.parallel.machine import free_cores, prepare, visible_gpus
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
+from fedsim.results.result import Result
 from fedsim.study.forks import Fork, may_fork
-from fedsim.study.pending import State, Until, Waiting, claim
+from fedsim.study.pending import State, Until, Waiting, claim, is_settled
+from fedsim.study.shipment import Shipment, shipped
 from fedsim.study.siblings import Family
-from fedsim.system.processes import GROUP, answers_alone
+from fedsim.system.processes import GROUP, pipes_to_parent
 
 LONG = 20.0
 """Seconds of remaining work from which new processes are worth their start, which takes a few seconds each."""
@@ -46,10 +50,15 @@ class Pool(ExitStack):
     def __init__(self) -> None:
         super().__init__()
         self.idle: list[Worker] = []
+        self._gpus: dict[Worker, str] = {}
 
-    def started(self) -> Worker:
-        """Return a new worker."""
-        return self.enter_context(_worker())
+    def started(self, gpus: Sequence[str]) -> Worker:
+        """Return a new worker. It only sees the one of these GPUs that has the fewest workers."""
+        used = [gpu for worker, gpu in self._gpus.items() if worker.returncode is None]
+        gpu = min(gpus, key=used.count, default="")
+        worker = self.enter_context(_worker(gpu))
+        self._gpus[worker] = gpu
+        return worker
 
 
 def play_all(
@@ -61,7 +70,7 @@ def play_all(
 ) -> None:
     """Simulate the pending runs in these folders, up to `until`. The `run.json` of each run contains its outcome.
 
-    If a worker is killed, for example because memory is short, its run is repeated alone after all others. After
+    If the machine ends a run, for example because memory is short, the run is repeated alone after all others. After
     SIGTERM or Ctrl-C, all workers save a checkpoint and exit before this function returns. If a worker has a
     stack for the rounds of one of the `families`, it gets the other runs of this family next.
 
@@ -69,12 +78,13 @@ def play_all(
         Stopped: this process has received SIGTERM.
         RunError: the workers of some runs were killed twice. The other runs have ended.
     """
-    lost = _play_in_parallel(folders, free_cores(), ended, until, families or {}, final=False, kept=pool)
+    lost = _play_in_parallel(folders, ended, until, families or {}, final=False, kept=pool)
     if lost and pool:
         # Idle workers hold memory, which the repetition may need.
         pool.close()
         pool.idle.clear()
-    lost = _play_in_parallel(lost, 1, ended, until, {}, final=True)
+    lost = _play_in_parallel(lost, ended, until, {}, final=True)
+    lost = [folder for folder in lost if RunFolder(folder).read_run()["status"] == "killed"]
     if lost:
         raise RunError(
             f"{len(lost)} of {len(folders)} runs were killed twice, the second time while no other run was active"
@@ -85,23 +95,31 @@ def play_all(
 
 def _play_in_parallel(
     folders: Sequence[Path],
-    cores: int,
     ended: Ended | None,
     until: Until | None,
     families: Families,
     final: bool,
     kept: Pool | None = None,
 ) -> list[Path]:
-    """Return the folders whose workers were killed. `ended` is only called for them in the `final` attempt."""
+    """Return the folders of the runs that are still missing. The `final` attempt has one worker, and ends them all."""
+    if not folders:
+        return []
+    gpus = _gpus_for(folders)
+    count = 1 if final else min(_most_workers(gpus), len(folders))
     waiting = Waiting(folders)
     busy = dict[Worker, Path]()
     lost = list[Path]()
     answers = SimpleQueue[Answer]()
     reserved = dict[Worker, Sequence[Path]]()
     message = "stopped by a signal, after a checkpoint of every active run"
-    with stopped_on_sigterm(message), nullcontext(kept) if kept else Pool() as pool, _terminate_workers_on_error(busy):
+    with (
+        stopped_on_sigterm(message),
+        shipped(folders[0].parent, {}) as code,
+        nullcontext(kept) if kept else Pool() as pool,
+        _terminate_workers_on_error(busy),
+    ):
         free = pool.idle
-        free += [pool.started() for _ in range(min(cores, len(folders)) - len(free))]
+        free += [pool.started(gpus) for _ in range(count - len(free))]
         while waiting or busy:
             while waiting and free:
                 worker = free.pop()
@@ -111,7 +129,7 @@ def _play_in_parallel(
                 if folder not in family:
                     family = [folder, *(other for other in families.get(folder, ()) if other in waiting)]
                 reserved[worker] = family = [folder] if folder in of_others else family
-                question = [str(folder), until, list(map(str, family))]
+                question = [str(folder), until, list(map(str, family)), astuple(code)]
                 threading.Thread(target=_ask, args=(worker, question, answers), daemon=True).start()
             try:
                 worker, state, has_stack = answers.get(timeout=1.0)  # Windows handles Ctrl-C between two waits only
@@ -122,13 +140,28 @@ def _play_in_parallel(
                 del reserved[worker]
             if worker.returncode is not None:
                 _note_death(folder, worker)
+                worker = pool.started(gpus)
+            if state is State.FREE and not is_settled(folder, until):
                 lost.append(folder)
-                worker = pool.started()
             free.append(worker)
             waiting.note(folder, state)
             if ended and state is not State.HELD and (final or folder not in lost):
                 ended(folder)
     return lost
+
+
+def _gpus_for(folders: Sequence[Path]) -> list[str]:
+    """Return the GPUs that the workers of these runs take in turn. There are none if all runs use the CPU."""
+    gpus = visible_gpus()
+    if gpus and any(Result(folder).settings["engine"]["device"] != "cpu" for folder in folders):
+        return gpus
+    return []
+
+
+def _most_workers(gpus: Sequence[str]) -> int:
+    if gpus and "FEDSIM_CORES" not in os.environ:
+        return min(len(gpus), free_cores())
+    return free_cores()
 
 
 @contextmanager
@@ -144,31 +177,33 @@ def _terminate_workers_on_error(busy: Mapping[Worker, Path]) -> Iterator[None]:
 
 def main() -> None:
     """Run a worker: read folders line by line from standard input, simulate their runs, and print each `State`."""
-    answers = answers_alone()
+    # On Windows, libraries cannot be loaded while a thread reads the standard input itself.
+    questions, answers = pipes_to_parent()
     shared = dict[str, Any]()
     family = Family([], shared)
     prepare()
-    for line in _lines_of_parent():
+    for line in _lines_of_parent(questions):
         if len(shared) > KEPT:
             shared.clear()
-        folder, until, folders = json.loads(line)
+        folder, until, folders, code = json.loads(line)
         if folders != family.folders:
             family.close()
             family = Family(folders, shared)
         try:
-            state = family.simulate(folder, until and tuple(until))
+            with Shipment(*code).opened():
+                state = family.simulate(folder, until and tuple(until))
         except Stopped:
             return
         answers.write(b"%d %d\n" % (state, family.has_stack))
         answers.flush()
 
 
-def _lines_of_parent() -> Iterator[str]:
-    """Yield the lines of standard input. If the parent process exits, it closes, and the run ends at a checkpoint."""
-    lines: SimpleQueue[str | None] = SimpleQueue()
+def _lines_of_parent(pipe: IO[bytes]) -> Iterator[bytes]:
+    """Yield the lines of a pipe. If the parent process exits, it closes, and the run ends at a checkpoint."""
+    lines: SimpleQueue[bytes | None] = SimpleQueue()
 
     def read() -> None:
-        for line in sys.stdin:
+        for line in pipe:
             lines.put(line)
         lines.put(None)
         signal.raise_signal(signal.SIGTERM)
@@ -197,10 +232,11 @@ def _note_death(folder: Path, worker: Worker) -> None:
 
 
 @contextmanager
-def _worker() -> Iterator[Worker]:
+def _worker(gpu: str) -> Iterator[Worker]:
     start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
     command = [sys.executable, "-m", "fedsim.study.worker_pool"]
-    with Fork(main) if may_fork() else start(command, creationflags=GROUP) as worker:
+    environment = os.environ | ({"CUDA_VISIBLE_DEVICES": gpu} if gpu else {})
+    with Fork(main) if may_fork() else start(command, env=environment, creationflags=GROUP) as worker:
         try:
             yield worker
         finally:

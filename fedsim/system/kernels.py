@@ -24,9 +24,11 @@ from typing import Any
 
 import numba
 import numpy as np
+from filelock import FileLock
 from numba.core import caching, config
 
-from fedsim.files import locked, user
+from fedsim.files import user
+from fedsim.system.locks import POLL_SECONDS, can_lock
 
 _held: set[tuple[int, str]] = set()  # the locks of this process, by thread and name
 
@@ -42,10 +44,12 @@ def one_at_a_time(what: str) -> Iterator[None]:
         if holder not in _held:
             _held.add(holder)
             stack.callback(_held.remove, holder)
+            folder = Path(tempfile.gettempdir())
             # The folder may not be writable.
             with suppress(OSError):
-                file = stack.enter_context(open(Path(tempfile.gettempdir()) / f"fedsim-{user()}-{what}.lock", "wb"))
-                locked(file.fileno(), wait=True)  # until the file is closed
+                if can_lock(folder):
+                    lock = FileLock(folder / f"fedsim-{user()}-{what}.lock")
+                    stack.enter_context(lock.acquire(poll_interval=POLL_SECONDS))
         yield
 
 

@@ -14,8 +14,6 @@ from fedsim.algorithms.adom import ADOMPlus
 from fedsim.api.step_sizes import Cosine
 from fedsim.cluster.clock import Record
 from fedsim.engine.rounds.run import Rounds
-from fedsim.results import corrections
-from fedsim.results.corrections import Correction
 from fedsim.results.folder import RunFolder, continuation, from_json, to_json
 from fedsim.results.journal import Journal
 from fedsim.runtime import checkpoints, parameters, shutdown
@@ -184,31 +182,22 @@ def test_step_sizes_of_a_schedule_are_kept_as_well(tmp_path, monkeypatch):
     assert fedsim.resume(tmp_path / "run").digest == whole.digest
 
 
-def test_results_of_earlier_versions_say_which_corrections_concern_them(tmp_path, monkeypatch):
-    """A resumed run has a note, and so has a comparison; runs that the correction does not concern have none."""
+def test_a_run_that_another_version_continues_says_so(tmp_path):
+    """A resumed run has a note, and so has a comparison. A run of this version has none."""
     folder = Path(shutil.copytree(OLD / "interrupted/rounds", tmp_path / "old"))
-    entries = [
-        Correction("0.2.0", lambda s, facts: s["algorithm"]["kind"] == "gradient_tracking", "one thing was wrong"),
-        Correction("0.2.0", lambda s, facts: s["problem"]["no such"]["key"], "another thing was wrong"),
-        Correction("0.1.0", lambda s, facts: True, "this was corrected before"),
-    ]
-    monkeypatch.setattr(corrections, "CORRECTIONS", tuple(entries))
     resumed = fedsim.resume(folder)
-    note = "fedsim 0.1.0, in which one thing was wrong; run the scenario again"
-    assert [text for text in resumed.facts["notes"] if "wrong" in text or "before" in text] == [
-        f"started with {note} for corrected numbers"
-    ]
+    (note,) = (text for text in resumed.facts["notes"] if "changelog" in text)
+    assert note.startswith(f"started with fedsim 0.1.0 and continued with {fedsim.__version__}")
     new = fedsim.run(ROUNDS, folder=tmp_path / "new")
-    assert [text for text in fedsim.compare([folder, new]).attrs["notes"] if "fedsim" in text] == [
-        f"rounds: computed with {note}"
-    ]
+    (note,) = (text for text in fedsim.compare([folder, new]).attrs["notes"] if "changelog" in text)
+    assert note.startswith("rounds: computed with fedsim 0.1.0")
+    assert not any("changelog" in text for text in new.facts["notes"])
 
 
 def test_a_run_of_the_first_version_keeps_its_defaults(tmp_path, monkeypatch):
-    """It did not record them, so the table of corrections does; what the scenario gives comes first."""
+    """It did not record them, so a table does; what the scenario gives comes first."""
     folder = Path(shutil.copytree(OLD / "interrupted/rounds", tmp_path / "old"))
-    old = Correction("0.2.0", lambda s, facts: True, "the order was another one", {"order": "diging", "eta": 9.0})
-    monkeypatch.setattr(corrections, "CORRECTIONS", (old,))
+    monkeypatch.setattr("fedsim.runtime.parameters.first_defaults", lambda *_: {"order": "diging", "eta": 9.0})
     prepared, started = as_started(prepare(read_pending_run(folder)), folder)
     assert (started.version, prepared.algorithm.order, prepared.algorithm.eta) == ("0.1.0", "diging", 0.02)
 

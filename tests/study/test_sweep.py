@@ -1,6 +1,5 @@
 """Sweeps: cells equal single runs, are reused, and continue after a kill. Variants are tuned on separate seeds."""
 
-import fcntl
 import json
 import os
 import signal
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from filelock import FileLock
 from typer.testing import CliRunner
 
 import fedsim
@@ -22,6 +22,7 @@ from fedsim.study.driver import simulate
 from fedsim.study.pending import simulate_folder, write_pending_run
 from fedsim.study.sweep import counts, numbered
 from fedsim.study.worker_pool import free_cores, play_all
+from fedsim.system.locks import LOCK
 
 BASE = {
     "name": "swept",
@@ -427,14 +428,14 @@ def test_runs_of_another_command_are_left_to_it_and_waited_for(tmp_path):
     cells = [(run, tmp_path / run.folder) for run in runs]
     for cell in cells:
         write_pending_run(*cell)
-    held = os.open(cells[0][1], os.O_RDONLY)
-    fcntl.flock(held, fcntl.LOCK_EX)
+    held = FileLock(cells[0][1] / LOCK)
+    held.acquire()
     order = []
 
     def ended(folder):
         order.append(folder)
         if len(order) == 1:
-            os.close(held)
+            held.release()
 
     assert simulate(cells, ended) == []
     assert order == [cells[1][1], cells[0][1]]

@@ -1,0 +1,294 @@
+"""Imports the user's code, and finds the files that it consists of.
+
+The user's code is every module outside of fedsim, of Python and of the installed packages. A scenario depends on the
+files that it names, and on all that their import statements reach, also inside of functions. Modules that only appear
+while the code runs, as with `importlib.import_module`, are recorded when they are loaded.
+
+A sweep pins these files at its start. It then hashes and runs that text, whatever happens to the files.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import importlib
+import importlib.util
+import site
+import sys
+import sysconfig
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache, lru_cache
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any
+
+from fedsim.errors import InputError
+from fedsim.files import sha256_of
+
+Sources = Mapping[Path, bytes]
+
+_pinned: dict[Path, bytes] = {}
+_pinners = 0  # number of active contexts of `pinning`
+_bases: list[str] = []  # the folders of scenarios that fedsim has added to `sys.path`
+_imported: dict[str, tuple[Path, str]] = {}  # file and hash of the modules that `_Loader` has run
+_of_script: dict[str, str] = {}  # hash of the modules that the script had imported, when fedsim first saw them
+_foreseen: set[Path] = set()  # files that scenarios name, or that import statements reach
+
+
+def source_of(file: Path) -> bytes:
+    """Return the text of a file of code, as it was pinned."""
+    file = file.resolve()
+    if file in _pinned:
+        return _pinned[file]
+    source = file.read_bytes()
+    if _pinners:
+        _pinned[file] = source
+    return source
+
+
+def hash_of(file: Path) -> str:
+    """Return the SHA-256 of a file. For Python code, it is that of the pinned text."""
+    if file.suffix != ".py":
+        return sha256_of(file)
+    return hashlib.sha256(source_of(file)).hexdigest()
+
+
+def exists(file: Path) -> bool:
+    """Return whether a file exists, or has been pinned."""
+    return file.is_file() or (file.suffix == ".py" and file.resolve() in _pinned)
+
+
+@contextmanager
+def pinning() -> Iterator[Sources]:
+    """Read each file of code only once in this context. Yield the texts that have been read."""
+    global _pinners
+    _pinners += 1
+    try:
+        yield _pinned
+    finally:
+        _pinners -= 1
+        if not _pinners:
+            _pinned.clear()
+
+
+@contextmanager
+def pinned_as(sources: Sources) -> Iterator[None]:
+    """Use the texts that another process has pinned in this context."""
+    with pinning():
+        before = dict(_pinned)
+        _pinned.clear()
+        _pinned.update(sources)
+        try:
+            yield
+        finally:
+            _pinned.update(before)
+
+
+class _Loader(SourceFileLoader):
+    """Runs the text that is hashed. Python's cached byte code misses edits within the same second."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        file = Path(self.path).resolve()
+        source = source_of(file)
+        _imported[fullname] = file, hashlib.sha256(source).hexdigest()
+        return compile(source, self.path, "exec", dont_inherit=True)
+
+
+class _Finder:
+    """Finds modules as Python does, and gives those of the user a `_Loader`."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None = None, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path, target)
+        if spec and spec.origin and type(spec.loader) is SourceFileLoader and _is_own(name, spec.origin):
+            spec.loader = _Loader(name, spec.origin)
+        return spec
+
+
+def load(module: str, base: Path) -> ModuleType:
+    """Import `file.py` or `package.module`, which can import other files from the scenario's folder `base`.
+
+    Modules are imported again if their text has changed, or if they came from the folder of another scenario.
+    """
+    _search_in(base)
+    _forget_outdated(module, base)
+    file = _named_file(module, base)
+    if file is None:
+        return importlib.import_module(module)
+    if not exists(file):
+        raise InputError(f"{file}: there is no such file. fedsim looks for custom classes in the scenario's folder")
+    name = f"_fedsim_user_{file.stem}_{hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]}"
+    loader = _Loader(name, str(file))
+    spec = importlib.util.spec_from_file_location(name, file, loader=loader)
+    assert spec is not None
+    loaded = sys.modules[name] = importlib.util.module_from_spec(spec)  # Dataclasses need the entry of their module.
+    loader.exec_module(loaded)
+    return loaded
+
+
+def _named_file(module: str, base: Path) -> Path | None:
+    if module.endswith(".py"):
+        return base / module
+    beside = base / f"{module}.py"
+    return beside if exists(beside) else None
+
+
+def _search_in(base: Path) -> None:
+    """Let Python find the modules of a folder, before those of other scenarios."""
+    if _Finder not in sys.meta_path:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder)  # pyright: ignore[reportArgumentType]
+    here = str(base.resolve())
+    if here not in sys.path and here not in _bases:
+        _bases.append(here)
+    if here in _bases:
+        sys.path[:] = _search_path(base)
+
+
+def _search_path(base: Path) -> list[str]:
+    here = str(base.resolve())
+    usual = [folder for folder in sys.path if folder not in _bases]
+    others = [folder for folder in sys.path if folder in _bases and folder != here]
+    return [*usual, *([] if here in usual else [here]), *others]
+
+
+def _forget_outdated(module: str, base: Path) -> None:
+    """Remove outdated modules from `sys.modules`, together with those that import them."""
+    files = files_of(module, base)
+    outdated = {name for name, (file, known) in _imported.items() if not _has_hash(file, known)}
+    for name, file in files.items():
+        if name in _imported:
+            outdated |= {name} if _imported[name][0] != file else set()
+        elif name in sys.modules and _of_script.setdefault(name, hash_of(file)) != hash_of(file):
+            outdated.add(name)
+    outdated -= {"__main__"}
+    if outdated:
+        outdated |= {name for name in files if not outdated.isdisjoint(_reached([name], base))}
+    for name in outdated:
+        for table in (sys.modules, _imported, _of_script):
+            table.pop(name, None)
+        # `from package import module` would still find the old attribute.
+        package, _, child = name.rpartition(".")
+        if package in sys.modules:
+            vars(sys.modules[package]).pop(child, None)
+
+
+def _has_hash(file: Path, known: str) -> bool:
+    return exists(file) and hash_of(file) == known
+
+
+def files_of(module: str, base: Path) -> dict[str, Path]:
+    """Return the user's modules that `file.py` or `package.module` may import, by name. No code runs."""
+    file = _named_file(module, base)
+    if file is None:
+        return _reached([module], base)
+    if not exists(file):
+        return {}
+    _foreseen.add(file.resolve())
+    own = {} if module.endswith(".py") else {module: file.resolve()}
+    return _reached(_imports(source_of(file), ""), base) | own
+
+
+def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
+    """Return the SHA-256 of all `files_of` some modules, by name."""
+    files = {name: file for module in modules for name, file in files_of(module, base).items()}
+    return {name: hash_of(files[name]) for name in sorted(files)}
+
+
+def unforeseen(base: Path) -> dict[str, str]:
+    """Return path and hash of the user's files that this process has loaded, although no import statement names them.
+
+    The paths of files in `base` are relative to it.
+    """
+    base = base.resolve()
+    return {
+        str(file.relative_to(base) if file.is_relative_to(base) else file): known
+        for file, known in sorted(_imported.values())
+        if file not in _foreseen
+    }
+
+
+def changed(hashes: Mapping[str, str], base: Path) -> list[str]:
+    """Return the files in an earlier result of `unforeseen` that have changed since."""
+    return [file for file, known in hashes.items() if not _has_hash(base / file, known)]
+
+
+def _reached(names: Iterable[str], base: Path) -> dict[str, Path]:
+    files: dict[str, Path] = {}
+    specs: dict[str, ModuleSpec | None] = {}
+    waiting = list(names)
+    while waiting:
+        name = waiting.pop()
+        spec = _spec(name, base, specs)
+        waiting += filter(None, [name.rpartition(".")[0]])
+        if name in files or spec is None or not spec.origin or not exists(Path(spec.origin)):
+            continue
+        file = files[name] = Path(spec.origin).resolve()
+        _foreseen.add(file)
+        if file.suffix == ".py":
+            waiting += _imports(source_of(file), name if file.stem == "__init__" else name.rpartition(".")[0])
+    return files
+
+
+def _spec(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
+    """Return where Python would find a module of the user, or None for all other names."""
+    if name in known:
+        return known[name]
+    package, _, child = name.rpartition(".")
+    spec = None
+    if name in sys.modules and name not in _imported:
+        attributes = getattr(sys.modules[name], "__dict__", {})
+        spec = ModuleSpec(name, None, origin=attributes.get("__file__"))
+        spec.submodule_search_locations = attributes.get("__path__")
+    elif package:
+        parent = _spec(package, base, known)
+        # With the full name, a package without `__init__.py` would need its parent in `sys.modules`.
+        spec = parent and _found_in(child, list(parent.submodule_search_locations or ()))
+    elif name.isidentifier():
+        spec = _found_in(name, _search_path(base))
+        with suppress(ImportError, ValueError):  # Editable installations have their own finders.
+            spec = spec or importlib.util.find_spec(name)
+    places = [spec.origin, *(spec.submodule_search_locations or ())] if spec else []
+    known[name] = spec if any(isinstance(place, str) and _is_own(name, place) for place in places) else None
+    return known[name]
+
+
+def _found_in(name: str, folders: list[str]) -> ModuleSpec | None:
+    spec = PathFinder.find_spec(name, folders)
+    if spec is not None and spec.submodule_search_locations is not None:
+        spec.submodule_search_locations = list(spec.submodule_search_locations)
+    return spec
+
+
+@lru_cache(maxsize=1024)
+def _imports(source: bytes, package: str) -> tuple[str, ...]:
+    """Return the modules that a text may import. A name after `from` may be a module, too."""
+    try:
+        nodes = list(ast.walk(ast.parse(source)))
+    except (SyntaxError, ValueError):  # The import reports this error, with its file.
+        return ()
+    names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+    for node in (node for node in nodes if isinstance(node, ast.ImportFrom)):
+        with suppress(ImportError):
+            module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+            names += [module, *(f"{module}.{alias.name}" for alias in node.names)]
+    return tuple(names)
+
+
+def own_file(module: str) -> Path | None:
+    """Return the file of an imported module, if it belongs to the user."""
+    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
+    if file and _is_own(module, file) and exists(Path(file)):
+        return Path(file)
+    return None
+
+
+def _is_own(module: str, place: str) -> bool:
+    return module.partition(".")[0] != "fedsim" and not place.startswith(_installed())
+
+
+@cache
+def _installed() -> tuple[str, ...]:
+    folders = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+    return (*folders, "built-in", "frozen")

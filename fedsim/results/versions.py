@@ -1,0 +1,46 @@
+"""Notes on runs that other versions of fedsim have computed, in whole or in part."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from fedsim import __version__
+from fedsim.errors import few
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result
+
+CHANGELOG = 'see "Changed results" in the changelog'
+
+
+def version_of(facts: Mapping[str, Any]) -> str:
+    """Return the version of fedsim that started a run; a resumed one keeps it."""
+    return str(facts.get("started_with") or facts.get("versions", {}).get("fedsim", "0.1.0"))
+
+
+def has_started(facts: Mapping[str, Any]) -> bool:
+    """Return whether a version of fedsim has computed a part of a run."""
+    return "versions" in facts
+
+
+def notes_on_continuation(facts: Mapping[str, Any]) -> list[str]:
+    """Return a note if this version continues a run that another one has started."""
+    if version_of(facts) == __version__:
+        return []
+    return [
+        f"started with fedsim {version_of(facts)} and continued with {__version__}, so the numbers may differ from"
+        f" those of either version: {CHANGELOG}"
+    ]
+
+
+def notes_on_versions(runs: Iterable[Result]) -> list[str]:
+    """Return a note for every other version that has started some of these runs, with the names of their variants."""
+    variants: dict[str, dict[str, None]] = {}
+    for run in runs:
+        if has_started(run.facts) and version_of(run.facts) != __version__:
+            variants.setdefault(version_of(run.facts), {})[run.variant] = None
+    return [
+        f"{few(names)}: computed with fedsim {version}. Version {__version__} may give other numbers: {CHANGELOG}"
+        for version, names in variants.items()
+    ]

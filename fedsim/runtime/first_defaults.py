@@ -1,0 +1,35 @@
+"""The defaults of version 0.1.0 that have changed. Its runs did not record their parameters, but continue with them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+Sections = Mapping[str, Any]
+
+
+def first_defaults(scenario: Sections, facts: Sections) -> dict[str, Any]:
+    """Return the old defaults of a run of version 0.1.0, from the content of its `scenario.yaml` and `run.json`."""
+    with suppress(KeyError, TypeError):  # The scenario lacks a key, or an object stood in for its section.
+        if _has_lead_steps(scenario, facts):
+            return {"gamma": 1.0, "alpha": 0.5, "compress": {"levels": 8, "block": None}}
+        if _has_coarse_compressor(scenario, facts):
+            return {"gamma": 0.5, "gamma_x": 0.5, "gamma_y": 0.5}
+    return {}
+
+
+def _has_lead_steps(scenario: Sections, facts: Sections) -> bool:
+    """Return whether LEAD now chooses other steps; those of small models with the default compressor are the same."""
+    algorithm = scenario["algorithm"]
+    defaults = {"gamma", "alpha", "compress"} - algorithm.keys()
+    return algorithm["kind"] == "lead" and bool(defaults) and ("compress" in algorithm or facts["problem"]["dim"] > 64)
+
+
+def _has_coarse_compressor(scenario: Sections, facts: Sections) -> bool:
+    """Return whether CHOCO-SGD, BEER or CDProxSGT now scale an unbiased compressor, since its variance is large."""
+    algorithm = scenario["algorithm"]
+    if algorithm["kind"] not in ("choco_sgd", "beer", "cdproxsgt"):
+        return False
+    largest = max((c["value"] for c in facts["constants"] if c["name"].startswith("omega")), default=0.0)
+    return largest > (0.65 if algorithm["compress"]["kind"] == "random_k" else 1.6)

@@ -1,0 +1,67 @@
+"""Decides whether the error of a run is a result, or belongs to the machine, so that the run is still missing.
+
+A run of a study that the machine has ended counts as interrupted. Every reader of results knows that status as
+incomplete, and every command continues such a run.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from fedsim.errors import Diverged, FedsimError, InputError, Unavailable
+from fedsim.results.folder import RunFolder
+from fedsim.scenario.validate import TOO_LARGE
+
+OF_MACHINE = (OSError, MemoryError, ImportError, Unavailable)
+# torch reports these failures as plain runtime errors.
+OF_DEVICE = ("CUDA error", "CUDA driver", "CUBLAS_STATUS", "CUDNN_STATUS", "NCCL", "DataLoader worker")
+
+
+def is_of_machine(error: BaseException) -> bool:
+    """Return whether an error may not occur on another machine, or at another time."""
+    for cause in () if isinstance(error, Diverged) else _causes(error):
+        if isinstance(cause, OF_MACHINE) or type(cause).__name__ == "OutOfMemoryError":
+            return True
+        is_of_library = isinstance(cause, RuntimeError | ValueError) and not isinstance(cause, FedsimError)
+        if is_of_library and any(words in str(cause) for words in (*TOO_LARGE, *OF_DEVICE)):
+            return True
+    return False
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def note_failure(folder: Path, error: Exception) -> None:
+    """Write why a run has failed, with a traceback if the error is not one of fedsim's."""
+    files = RunFolder(folder)
+    facts = files.read_run()
+    if is_of_machine(error):
+        facts |= {"status": "interrupted", "error": str(error)}
+    else:
+        # A run that has started has already written its own status.
+        is_refused = isinstance(error, InputError) and facts["status"] != "failed"
+        facts |= {"status": "failed", "error": str(error), "is_result": True, "refused": is_refused}
+    if not isinstance(error, FedsimError):
+        facts |= {"error": f"{type(error).__name__}: {error}", "traceback": traceback.format_exception(error)}
+    files.write_run(facts)
+
+
+def has_failed(folder: Path) -> bool:
+    """Return whether a run has ended with an error that does not belong to the machine."""
+    facts = RunFolder(folder).read_run()
+    return facts["status"] == "failed" and bool(facts.get("is_result"))
+
+
+def incomplete(missing: Sequence[Path], runs: int) -> str:
+    """Return the message of a command after which some of its runs are still missing."""
+    facts = RunFolder(missing[0]).read_run()
+    reason = facts.get("error") or f"it is {facts['status']}"
+    return (
+        f"{len(missing)} of {runs} runs are missing, so the study is incomplete. The first is {missing[0].name}:"
+        f" {reason}\nThe others have ended. Repeat the command to try these again"
+    )

@@ -1,0 +1,54 @@
+"""Tells the user which runs of a sweep are repeated because their code or data has changed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedsim.components import user_code
+from fedsim.errors import few
+from fedsim.results.folder import RUN, RunFolder
+from fedsim.results.result import STUDY, StudyResult
+from fedsim.study.pending import start_again
+from fedsim.study.plan import say
+
+if TYPE_CHECKING:
+    from fedsim.scenario.scenario import Scenario
+
+
+def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
+    """Say which files have changed since an earlier sweep in this folder. Call this before the folders are written.
+
+    Most files are part of a folder's name, so that a changed run gets a new folder. A run starts again in its old one
+    if it has loaded a file without an import statement, and this has changed.
+    """
+    runs = [run for run in runs if run.named_files or run.modules or run.needs_script]
+    if not runs or not (root / STUDY).exists():
+        return
+    current = {run.folder for run in runs}
+    earlier = [run.facts for run in StudyResult(root).runs if run.folder.name not in current]
+    by_name = {(facts["variant"], facts["seed"]): facts for facts in earlier}
+    changes = []
+    for run in runs:
+        folder = root / run.folder
+        if not (folder / RUN).exists():
+            changes.append(_changed_since(by_name.get((run.variant, run.seed), {}), run))
+        elif files := user_code.changed(RunFolder(folder).read_run().get("loaded", {}), run.base):
+            start_again(run, folder)
+            changes.append(files)
+    if count := sum(map(bool, changes)):
+        names = few(dict.fromkeys(name for files in changes for name in files))
+        say("repeat", f"{names} changed since the last sweep in this folder, so {count} runs are repeated")
+
+
+def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:
+    if not facts:
+        return []
+    now = run.marks()
+    return [
+        name
+        for kind in ("files", "modules")
+        for name, known in facts.get(kind, {}).items()
+        if now.get(kind, {}).get(name, known) != known
+    ]

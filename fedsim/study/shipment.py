@@ -1,0 +1,77 @@
+"""Hands the user's code and the objects of a script to other processes, through a file in the folder of the study."""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+import uuid
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from fedsim.components import user_code
+from fedsim.errors import InputError, RunError
+from fedsim.files import whole
+
+Objects = Mapping[str, Mapping[str, Any]]  # the objects that replace sections, by the folder of their run
+
+
+@dataclass(frozen=True)
+class Shipment:
+    """The path and the SHA-256 of a file of `shipped`. An empty path means that there is nothing to hand over."""
+
+    file: str = ""
+    sha256: str = ""
+
+    @contextmanager
+    def opened(self) -> Iterator[Objects]:
+        """Run the user's code of the sender in this context, and yield the objects.
+
+        Raises:
+            OSError: the file cannot be read.
+            RunError: it has changed.
+        """
+        content = Path(self.file).read_bytes() if self.file else b""
+        if self.file and hashlib.sha256(content).hexdigest() != self.sha256:
+            raise RunError(f"{self.file}: this file has changed since the command wrote it. Repeat the command")
+        sources, objects = pickle.loads(content) if content else ({}, b"")
+        del content
+        with user_code.pinned_as(sources):
+            yield pickle.loads(objects) if objects else {}
+
+
+@contextmanager
+def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
+    """Write the pinned code and the objects once for all processes. The file exists in this context.
+
+    Raises:
+        InputError: the objects cannot be written.
+    """
+    with user_code.pinning() as sources:
+        parts = dict(sources), _pickled(objects) if any(objects.values()) else b""
+    if not any(parts):
+        yield Shipment()
+        return
+    content = pickle.dumps(parts)
+    file = folder.resolve() / f".shipment-{uuid.uuid4().hex}"
+    with whole(file) as written:
+        written.write(content)
+    shipment = Shipment(str(file), hashlib.sha256(content).hexdigest())
+    del parts, content
+    try:
+        yield shipment
+    finally:
+        file.unlink(missing_ok=True)
+
+
+def _pickled(objects: Objects) -> bytes:
+    """Return the objects of a script with the code of its classes, which workers cannot import."""
+    try:
+        import cloudpickle
+
+        return cloudpickle.dumps(objects)
+    except (ImportError, pickle.PicklingError, TypeError) as error:
+        way = "Install cloudpickle" if isinstance(error, ImportError) else "Remove this part"
+        raise InputError(f"executor: the Python objects cannot be sent ({error}). {way}, or use no executor") from error

@@ -1,0 +1,135 @@
+"""Locks with which commands share folders, also between the hosts of a network file system.
+
+A lock belongs to a regular file, because NFS neither locks directories nor files that are only open for reading. The
+system releases it when its process ends. If a file system cannot lock, a marker file stands in for the lock. A killed
+process leaves its marker behind, so nobody waits for one: commands then share no runs.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import threading
+import uuid
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from filelock import BaseFileLock, FileLock, SoftFileLock, Timeout
+
+from fedsim.errors import RunError
+
+LOCK = ".lock"
+MARKER = ".in-use"
+MARKER_SECONDS = 30.0  # A command that writes the files of a study removes its marker within this time.
+POLL_SECONDS = 0.01
+NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
+# With these options of NFS and Lustre, locks succeed, but other hosts do not see them.
+ONLY_LOCAL = frozenset({"nolock", "local_lock=all", "local_lock=flock", "localflock"})
+
+_can_lock: dict[int, bool] = {}  # by device
+_holders: dict[Path, tuple[int, int]] = {}  # the process and thread that hold each folder
+
+
+def can_lock(folder: Path) -> bool:
+    """Return whether locks work in a writable folder. If they do not, say so once."""
+    device = folder.stat().st_dev
+    if device not in _can_lock:
+        _can_lock[device] = not ONLY_LOCAL & _mount_options(device) and _locks_new_file(folder)
+        if not _can_lock[device]:
+            print(f"fedsim: {folder}: this file system cannot lock files, so commands share no runs", file=sys.stderr)
+    return _can_lock[device]
+
+
+def _locks_new_file(folder: Path) -> bool:
+    file = folder / f"{LOCK}-{uuid.uuid4().hex}"
+    lock = FileLock(file, timeout=0)
+    try:
+        # Depending on its version, filelock raises one of these errors, or warns and changes to a marker.
+        with warnings.catch_warnings(action="ignore"), lock:
+            return not isinstance(lock, SoftFileLock)
+    except (Timeout, NotImplementedError):
+        return False
+    except OSError as error:
+        if error.errno not in NO_LOCKS:
+            raise
+        return False
+    finally:
+        file.unlink(missing_ok=True)
+
+
+def _mount_options(device: int) -> set[str]:
+    with suppress(OSError):  # Only Linux has this file.
+        for line in Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines():
+            fields = line.split()
+            if fields[2] == f"{os.major(device)}:{os.minor(device)}":
+                return set(fields[-1].split(","))
+    return set()
+
+
+@contextmanager
+def holding(folder: Path, seconds: float = 0.0) -> Iterator[bool]:
+    """Lock a folder in this context, and yield whether that has succeeded. A thread may lock a folder again.
+
+    Args:
+        seconds: how long to wait for another process. A negative number means without a limit.
+
+    Raises:
+        RunError: the file system cannot lock, and another process has left its marker.
+    """
+    place = folder.resolve()
+    holder = os.getpid(), threading.get_ident()
+    if _holders.get(place) == holder:
+        yield True
+        return
+    lock = _acquired(place, seconds)
+    if lock is None:
+        yield False
+        return
+    _holders[place] = holder
+    try:
+        yield True
+    finally:
+        del _holders[place]
+        lock.release()
+
+
+def _acquired(folder: Path, seconds: float) -> BaseFileLock | None:
+    if can_lock(folder):
+        lock = FileLock(folder / LOCK, thread_local=False)
+        with suppress(Timeout):
+            lock.acquire(seconds, POLL_SECONDS)
+            return lock
+        return None
+    marker = SoftFileLock(folder / MARKER, thread_local=False)
+    try:
+        marker.acquire(MARKER_SECONDS if seconds < 0 else seconds, POLL_SECONDS)
+    except Timeout:
+        raise RunError(
+            f"{folder}: another command works here, or was killed. This file system cannot lock files, so commands"
+            f" cannot share runs. Wait until the other one has ended. If it has, remove {folder / MARKER}"
+        ) from None
+    return marker
+
+
+@contextmanager
+def alone(folder: Path) -> Iterator[None]:
+    """Prevent other commands from writing to a folder at the same time. Wait for commands that already do."""
+    with holding(folder, seconds=-1):
+        yield
+
+
+def is_abandoned(folder: Path) -> bool:
+    """Return whether no process holds a folder, or False if this is unknown. The folder does not change."""
+    if (folder / MARKER).exists():
+        return False
+    if not (folder / LOCK).exists():
+        return True
+    try:
+        # Another process may ask the same question at this moment.
+        with FileLock(folder / LOCK, timeout=2 * POLL_SECONDS):
+            return True
+    except (OSError, NotImplementedError):
+        return False

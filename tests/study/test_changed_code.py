@@ -1,0 +1,146 @@
+"""A sweep repeats the runs whose code has changed, and is not affected by edits while it runs."""
+
+import importlib
+import sys
+from concurrent.futures import Future
+
+import pytest
+
+import fedsim
+from fedsim.errors import InputError
+
+METHOD = """
+import importlib
+from dataclasses import dataclass
+from fedsim.algorithms.sgd import DecentralizedSGD
+{top}
+
+@dataclass(frozen=True)
+class Mine(DecentralizedSGD):
+    def resolve(self, setting):
+        {inside}
+        return DecentralizedSGD.resolve(self.derived(eta=self.eta * FACTOR), setting)
+"""
+# How the method gets its factor, and the files on the way to it. The last file defines it.
+WAYS = {
+    "import": ("mine.py:Mine", "from rules import FACTOR", "", {"rules.py": ""}),
+    "module": ("mine:Mine", "", "", {"mine.py": ""}),
+    "in a function": ("mine.py:Mine", "", "from rules import FACTOR", {"rules.py": ""}),
+    "package": (
+        "mine.py:Mine",
+        "from lab import FACTOR",
+        "",
+        {"lab/__init__.py": "from .deep import rules\nFACTOR = rules.FACTOR\n", "lab/deep/rules.py": ""},
+    ),
+    "by name": ("mine.py:Mine", "", "FACTOR = importlib.import_module('ru' + 'les').FACTOR", {"rules.py": ""}),
+}
+BASE = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic", "dim": 3},
+    "schedule": {"horizon": 4},
+}
+
+
+class Inline:
+    def __init__(self, before=lambda: None):
+        self.before = before
+
+    def submit(self, function, *arguments):
+        self.before()
+        future = Future()
+        future.set_result(function(*arguments))
+        return future
+
+
+def write(folder, way, factor):
+    """Write the files of a method, and return its scenario."""
+    kind, top, inside, files = WAYS[way]
+    texts = dict.fromkeys(["mine.py"], "") | files
+    texts["mine.py"] = METHOD.format(top=top, inside=inside)
+    texts[[*files][-1]] += f"FACTOR = {factor}\n"
+    for name, text in texts.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    variants = {"mine": {"algorithm.kind": kind}, "built in": {}}
+    return BASE | {"algorithm": {"kind": "decentralized_sgd", "eta": 0.01}, "variants": variants}
+
+
+def distance(eta, folder):
+    run = fedsim.run(BASE, algorithm={"kind": "decentralized_sgd", "eta": eta}, folder=folder)
+    return run.last("distance")
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_sweep_repeats_the_runs_whose_code_has_changed(way, tmp_path, capsys):
+    """It says so, and keeps the other variant. The edit keeps the size of the file, and happens within a second."""
+    first = fedsim.sweep(write(tmp_path, way, 2), folder="study", executor=Inline())
+    kept = (first.runs[1].folder / "run.json").stat().st_mtime_ns
+    assert first.runs[0].last("distance") == distance(0.02, "two")
+    second = fedsim.sweep(write(tmp_path, way, 4), folder="study", executor=Inline())
+    assert second.runs[0].last("distance") == distance(0.04, "four")
+    assert (second.runs[1].folder / "run.json").stat().st_mtime_ns == kept
+    assert "changed since the last sweep in this folder, so 1 runs are repeated" in capsys.readouterr().err
+    fedsim.sweep(write(tmp_path, way, 4), folder="study", executor=Inline(lambda: pytest.fail("nothing has changed")))
+
+
+def test_two_folders_have_their_own_modules(tmp_path, monkeypatch):
+    """A module of the same name from an earlier scenario is not used."""
+    for factor in (2, 4):
+        folder = tmp_path / str(factor)
+        scenario = write(folder, "import", factor)
+        monkeypatch.chdir(folder)
+        study = fedsim.run(scenario, folder="study")
+        assert study.runs[0].last("distance") == distance(0.01 * factor, "plain")
+
+
+def test_a_module_that_the_script_has_imported_is_noticed(tmp_path):
+    """After an edit, the run has the new code, although Python has cached the old one."""
+    scenario = write(tmp_path, "import", 2)
+    for name in ("rules", "mine"):
+        sys.modules.pop(name, None)
+    sys.path.insert(0, str(tmp_path))
+    importlib.import_module("rules")
+    fedsim.run(scenario, folder="first")
+    second = fedsim.run(write(tmp_path, "import", 4), folder="second")
+    assert second.runs[0].last("distance") == distance(0.04, "plain")
+
+
+@pytest.mark.parametrize("way", ["import", "module", "by name"])
+def test_an_interrupted_run_is_not_resumed_with_other_code(way, tmp_path):
+    """The error names the module."""
+
+    def interrupt(run, now, horizon, row):
+        if now == 2:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.run(write(tmp_path, way, 2), folder="study", progress=interrupt)
+    write(tmp_path, way, 4)
+    with pytest.raises(InputError, match=r"(rules|mine)(\.py)? changed since the run started"):
+        fedsim.resume("study")
+    write(tmp_path, way, 2)
+    assert fedsim.resume("study").runs[0].last("distance") == distance(0.02, "plain")
+
+
+@pytest.mark.slow
+def test_workers_run_the_code_of_the_start_of_a_sweep(tmp_path):
+    """The files are broken after the first cell, and new processes still give the results of the old text."""
+    scenario = write(tmp_path, "in a function", 2) | {"sweep": {"algorithm.eta": [0.01, 0.02]}}
+
+    class Editor:
+        def start(self, run, configuration):
+            (tmp_path / "mine.py").write_text("half a line (")
+            (tmp_path / "rules.py").write_text("FACTOR = 0")
+
+        def __call__(self, *_):
+            pass
+
+    study = fedsim.sweep(scenario, folder="study", progress=Editor())
+    assert [run.last("distance") for run in study.runs[:2]] == [distance(eta, str(eta)) for eta in (0.02, 0.04)]
+    assert not list(study.folder.glob(".shipment*"))
