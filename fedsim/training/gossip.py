@@ -30,13 +30,14 @@ from fedsim.live.node_events import ACCEPT, OFFER
 from fedsim.live.runner import LiveEvents
 from fedsim.training.driver import count_arrays, own_counts, repeatedly, saved_counts
 from fedsim.training.job import refuse_different_places
+from fedsim.training.model import Gradient
 from fedsim.training.objective import IDLE_NODES, Question, cannot_give
 
 if TYPE_CHECKING:
     from fedsim.training.groups import Groups
     from fedsim.training.job import Job
     from fedsim.training.methods import Method
-    from fedsim.training.model import Gradient, LoopModel
+    from fedsim.training.model import LoopModel
 
 WINDOW_SECONDS = 0.2
 WINDOW_UNITS = 2.0  # A window has at least this length, so that exchanges of large models fit into it.

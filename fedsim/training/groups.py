@@ -69,7 +69,10 @@ class Groups:
         if len(steps) > 1:
             raise InputError(f"lr: got {steps}, but a method has one step size. Give all groups the same lr")
         if self.step_key is None and steps[0] != self.lr:
-            raise InputError(f"lr: got {steps[0]:g}, but {name} has a schedule or no step size. Remove the scheduler")
+            raise InputError(
+                f"lr: got {steps[0]:g}, but {name} has its own schedule, or no single field of the type StepSize."
+                " Remove the scheduler"
+            )
         if steps[0] == 0 and self._algorithm.divides_by_step:
             raise InputError(f"lr: got 0, but {name} divides by its step size. Start the warm-up above 0")
         self.lr = steps[0]

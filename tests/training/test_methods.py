@@ -10,7 +10,7 @@ from training.jobs import returned
 from training.loops import RECORDS, flat, network, simulated, step, through_file
 
 import fedsim
-from fedsim import Mix, Rows, SyncAlgorithm
+from fedsim import Mix, Rows, StepSize, SyncAlgorithm
 from fedsim.components.registry import find, kinds
 from fedsim.training.methods import REJECTED
 
@@ -57,7 +57,7 @@ class Remembered:
 
 @dataclass(frozen=True)
 class HeavyBall(SyncAlgorithm):
-    step: float = 0.1
+    step: StepSize = 0.1
 
     async def start(self, x0, f, rng):
         return Remembered(x0, torch.zeros_like(x0))
@@ -132,9 +132,8 @@ def compare(name, loops, tmp_path):
         for resumed in loop["resumed"]:
             assert torch.equal(resumed["model"], loop["model"])
             assert resumed["counts"] | {"wire_bytes": 0} == loop["counts"] | {"wire_bytes": 0}
-    if name != "custom":
-        scheduled = simulation(name, tmp_path / "scheduled", STEP_SIZES)
-        assert_same_models(name, [loop["scheduled"] for loop in loops], scheduled)
+    scheduled = simulation(name, tmp_path / "scheduled", STEP_SIZES)
+    assert_same_models(name, [loop["scheduled"] for loop in loops], scheduled)
 
 
 @pytest.mark.slow

@@ -93,8 +93,7 @@ def test_frozen_and_unused_parameters_stay_as_in_torch(name):
     """Neither weight decay nor momentum moves a parameter without a gradient."""
     pairs = both(name, Branches().double())
     for model, optimizer in pairs:
-        # Adam's correction of the bias counts all steps, and not only those in which a parameter has a gradient.
-        for batch in BATCHES if name == "sgd" else BATCHES[:2]:
+        for batch in BATCHES:
             step(model, optimizer, batch)
     assert_same(pairs)
 

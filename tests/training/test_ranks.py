@@ -69,9 +69,10 @@ def bytes_of_a_sum(rank):
     model = torch.nn.Linear(300, 100)
     model.bias.requires_grad_(False)
     optimizer = fedsim.Optimizer(model, {"kind": "allreduce_sgd", "lr": 0.1})
+    at_start = optimizer.counts["wire_bytes"]
     model(torch.ones(300)).sum().backward()
     optimizer.step()
-    return optimizer.counts["wire_bytes"]
+    return optimizer.counts["wire_bytes"] - at_start
 
 
 def state_of_first_rank(rank):

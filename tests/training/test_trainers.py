@@ -9,7 +9,7 @@ from training.loops import RECORDS, flat, loss_of, network, step
 
 import fedsim
 
-METHOD = {"kind": "decentralized_sgd", "lr": 0.1, "optimiser": {"kind": "sgd", "momentum": 0.5}}
+METHOD = {"kind": "choco_sgd", "lr": 0.1, "gamma": 0.3, "compress": {"kind": "top_k", "ratio": 0.3}}
 STEPS = 4
 pytestmark = pytest.mark.slow
 
