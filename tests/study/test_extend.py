@@ -89,6 +89,7 @@ PRIVATE = {"topology": {"kind": "server", "n": 4}, "algorithm": {"kind": "dp_gd"
     ("changes", "overrides", "message"),
     [
         (sgd({"kind": "cosine", "from": 0.1}), LONGER, "algorithm.eta: this schedule depends on the horizon"),
+        ({"algorithm": {"kind": "gossip_sgd", "step": [0.05] * 10 + [0.005]}}, LONGER, "depends on the horizon"),
         ({"stop": {"round": 8}}, LONGER, "has ended before its horizon"),
         (PRIVATE | {"privacy": {"epsilon": 1, "delta": 1e-5}}, LONGER, "noise of a private run"),
         ({}, ["schedule.horizon=5"], "Give a larger one"),
