@@ -28,6 +28,7 @@ from fedsim.errors import InputError
 from fedsim.files import sha256_of
 
 Sources = Mapping[Path, bytes]
+OF_FILE = "_fedsim_user_"  # the beginning of the names of modules that scenarios name as files
 
 _pinned: dict[Path, bytes] = {}
 _pinners = 0  # number of active contexts of `pinning`
@@ -119,7 +120,7 @@ def load(module: str, base: Path) -> ModuleType:
         return importlib.import_module(module)
     if not exists(file):
         raise InputError(f"{file}: there is no such file. fedsim looks for custom classes in the scenario's folder")
-    name = f"_fedsim_user_{file.stem}_{hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]}"
+    name = f"{OF_FILE}{file.stem}_{hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]}"
     loader = _Loader(name, str(file))
     spec = importlib.util.spec_from_file_location(name, file, loader=loader)
     assert spec is not None
@@ -156,11 +157,15 @@ def _search_path(base: Path) -> list[str]:
 def _forget_outdated(module: str, base: Path) -> None:
     """Remove outdated modules from `sys.modules`, together with those that import them."""
     files = files_of(module, base)
-    outdated = {name for name, (file, known) in _imported.items() if not _has_hash(file, known)}
-    for name, file in files.items():
-        if name in _imported:
-            outdated |= {name} if _imported[name][0] != file else set()
-        elif name in sys.modules and _of_script.setdefault(name, hash_of(file)) != hash_of(file):
+    specs: dict[str, ModuleSpec | None] = {}
+    outdated = set()
+    for name, (file, known) in list(_imported.items()):
+        spec = None if name.startswith(OF_FILE) else _spec(name, base, specs)
+        is_elsewhere = spec is not None and spec.origin is not None and Path(spec.origin).resolve() != file
+        if is_elsewhere or not _has_hash(file, known):
+            outdated.add(name)
+    for name in (files.keys() & sys.modules.keys()) - _imported.keys():
+        if _of_script.setdefault(name, hash_of(files[name])) != hash_of(files[name]):
             outdated.add(name)
     outdated -= {"__main__"}
     if outdated:

@@ -61,7 +61,7 @@ def write(folder, way, factor):
     for name, text in texts.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
-    variants = {"mine": {"algorithm.kind": kind}, "built in": {}}
+    variants = {"mine": {"algorithm": {"kind": kind, "eta": 0.01}}, "built in": {}}
     return BASE | {"algorithm": {"kind": "decentralized_sgd", "eta": 0.01}, "variants": variants}
 
 

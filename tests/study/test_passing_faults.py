@@ -26,7 +26,7 @@ BASE = {
 }
 GRID = BASE | {"sweep": {"algorithm.eta": [0.001, 0.01, 0.05]}, "select": {"metric": "distance", "seeds": 1}}
 SEARCH = BASE | {
-    "topology": {"kind": "edgelist", "file": "graph.txt"},
+    "topology": {"file": "graph.txt"},
     "sweep": {"algorithm.eta": {"log_uniform": [0.001, 10]}},
     "select": {"metric": "distance", "seeds": 1, "trials": 6, "generation": 3, "halving": {"round": [2]}},
 }
