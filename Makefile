@@ -54,6 +54,7 @@ docs: $(VENV)/.docs
 bench: $(VENV)/.test
 	$(BIN)/python -m benchmarks.whole_studies
 	$(BIN)/python -m benchmarks.large_models
+	$(BIN)/python -m benchmarks.paper_sizes
 	$(BIN)/python -m benchmarks
 
 clean:

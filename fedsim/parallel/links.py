@@ -32,6 +32,9 @@ class ThroughHost:
     def all_gather(self, mine: torch.Tensor, counts: Sequence[int]) -> list[torch.Tensor]:
         return [_like(mine, part).to(mine.device) for part in self._transport.all_gather(as_bytes(_host(mine)))]
 
+    def all_reduce(self, mine: torch.Tensor) -> None:
+        return None
+
     def all_to_all(self, rows: torch.Tensor, lengths: list[int], expected: list[int]) -> torch.Tensor:
         width = rows.shape[1:].numel() * rows.element_size()
         raw = self._transport.all_to_all(

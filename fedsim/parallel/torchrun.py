@@ -197,6 +197,14 @@ class GroupLinks:
         self._transport.moved += padded.nbytes * (len(counts) - 1)
         return [part[:count] for part, count in zip(parts, counts, strict=True)]
 
+    def all_reduce(self, mine: torch.Tensor) -> torch.Tensor:
+        """Overwrite a contiguous tensor with the sum; see `Links`."""
+        size = self._transport.size
+        self._transport.meet()
+        self._dist.all_reduce(mine, group=self._group)
+        self._transport.moved += 2 * (size - 1) * mine.nbytes // size
+        return mine
+
     def all_to_all(self, rows: torch.Tensor, lengths: list[int], expected: list[int]) -> torch.Tensor:
         """Send and receive all parts in one collective (`all_to_all_single`); see `Links`."""
         arrived = rows.new_empty(sum(expected), *rows.shape[1:])

@@ -29,6 +29,10 @@ class Links(Protocol):
         """Return every process's rows, in rank order; rank r has `counts[r]` of them."""
         ...
 
+    def all_reduce(self, mine: torch.Tensor) -> torch.Tensor | None:
+        """Return the sum of all processes' tensors in any order, or None if these links have no faster way to it."""
+        ...
+
     def all_to_all(self, rows: torch.Tensor, lengths: list[int], expected: list[int]) -> torch.Tensor:
         """Send rank r its `lengths[r]` rows; return the `expected[r]` rows that came from rank r, by rank."""
         ...

@@ -155,6 +155,21 @@ class Ledger:
             return self._epsilon(self._costs_so_far, self._square_so_far)
         return self.epsilon()
 
+    def rough_epsilon(self, growth: float = math.inf, so_far: bool = True) -> float:
+        """Return an upper bound of epsilon that takes few calls of the accountant in a long run.
+
+        It counts up to a tenth more releases than have happened.
+
+        Args:
+            growth: the largest factor of the counts, such as that at the horizon of the run.
+            so_far: whether to bound `epsilon_so_far`, instead of `epsilon`.
+        """
+        costs = self._costs_so_far if so_far and self._ahead else self._costs
+        if all(rate == 1 for _, rate, _ in costs):
+            return self.epsilon_so_far() if so_far else self.epsilon()
+        counts = {cost: min(_rounded_up(count), count * growth + 1e-6) for cost, count in costs.items() if count}
+        return self._worst(Counter({cost: int(count) for cost, count in counts.items()}))
+
     def _epsilon(self, costs: Counter[tuple[float, float, int | None]], square: NDArray[np.float64]) -> float:
         if any(rate < 1 for _, rate, _ in costs):
             return self._worst(costs)
@@ -424,6 +439,15 @@ def _entry(line: str, number: int) -> Entry:
     except (ValueError, TypeError):
         pass
     raise RunError(f"{FILE}, line {number}: {line[:80]!r} is not a release. The file was damaged or edited")
+
+
+@lru_cache(maxsize=64)
+def _rounded_up(count: int) -> int:
+    """Return the first number from `count` on in a sequence that grows by a tenth."""
+    step = 1
+    while step < count:
+        step += max(1, step // 10)
+    return step
 
 
 def _locked(file: Path) -> BaseFileLock | None:

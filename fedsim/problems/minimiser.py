@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,11 +15,15 @@ TOLERANCE = 1e-15
 MOST = 200_000
 
 
-def minimiser(problem: Problem, nodes: Nodes) -> torch.Tensor | None:
+def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | None = None) -> torch.Tensor | None:
     """Return the minimiser `[dim]` of the mean of these nodes' `f_i` plus r, or None without L and mu > 0.
 
     The iteration stops when x no longer changes in double precision. The result is None if this needs too many steps,
     or if it never happens because the user has specified a too small L.
+
+    Args:
+        pooled: a faster function for the mean gradient of these nodes, on NumPy arrays `[dim]`. With it, the momentum
+            also restarts whenever it points uphill.
     """
     if problem.L is None or problem.mu is None or not problem.has_gradient:
         return None
@@ -33,7 +39,10 @@ def minimiser(problem: Problem, nodes: Nodes) -> torch.Tensor | None:
     nodes = np.asarray(nodes)
     for _ in range(MOST):
         y = x + momentum * (x - before)
-        g = problem.gradient(y.expand(len(nodes), -1).contiguous(), nodes).mean(dim=0, keepdim=True)
+        if pooled is None:
+            g = problem.gradient(y.expand(len(nodes), -1).contiguous(), nodes).mean(dim=0, keepdim=True)
+        else:
+            g = torch.from_numpy(pooled(y[0].numpy()))[None]
         before = x
         x = problem.prox(y - g / L, 1.0 / L)
         moved = float((x - y).abs().max())
@@ -41,4 +50,6 @@ def minimiser(problem: Problem, nodes: Nodes) -> torch.Tensor | None:
             return None
         if moved <= TOLERANCE * max(1.0, float(x.abs().max())):
             return x[0]
+        if pooled is not None and float(((y - x) * (x - before)).sum()) > 0:
+            before = x
     return None

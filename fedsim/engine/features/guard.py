@@ -53,6 +53,7 @@ class Guard(Feature):
         ledger: record of all releases; None without privacy.
         refusal: description of the release that exceeded the budget, or None.
         noise: source of all secret random numbers.
+        rough_until: the horizon of a run whose columns only need an upper bound of epsilon, or None.
         taps: functions that receive every release, and the values that an observer sees. Audits use them.
     """
 
@@ -81,6 +82,7 @@ class Guard(Feature):
         self.taps: list[Tap] = []
         self.ledger: Ledger | None = None
         self.seconds = 0.0
+        self.rough_until: float | None = None
         # The last round in which noise was added to rows, and the requests that have sent data without any noise.
         self._perturbed = -1
         self._is_releasing = False
@@ -268,12 +270,22 @@ class Guard(Feature):
             )
         return request.round + (request.charge.step << 24)
 
+    @property
+    def _rounds(self) -> int:
+        """The number of rounds up to the last release that the run has reached, and at least 1."""
+        assert self.ledger is not None
+        reached = self.ledger.reached
+        return self.ledger.entries[reached - 1].round + 1 if reached else 1
+
     def columns(self) -> dict[str, float]:
         """Return epsilon of the most exposed worker, against an observer of the broadcasts and against the server."""
         if self.ledger is None or self.privacy is None:
             return {}
         clock = time.perf_counter()
-        spent = self.ledger.epsilon_so_far()
+        if self.rough_until is None:
+            spent = self.ledger.epsilon_so_far()
+        else:
+            spent = self.ledger.rough_epsilon(max(1.0, self.rough_until / self._rounds))
         self.seconds += time.perf_counter() - clock
         return {"epsilon": spent, "epsilon_server": math.inf if self.privacy.trust == "central" else spent}
 
@@ -312,7 +324,8 @@ class Guard(Feature):
         if not text and self._layout.rank == 0:
             self.ledger.begin(header)
         recorded = observed("epsilon")
-        if self.ledger.epsilon() < recorded * (1 - 1e-9):
+        most = self.ledger.epsilon() if self.rough_until is None else self.ledger.rough_epsilon(so_far=False)
+        if most < recorded * (1 - 1e-9):
             raise RunError(
                 f"{folder / FILE}: the ledger contains epsilon = {self.ledger.epsilon():.6g}, but the run had used"
                 f" {recorded:.6g}, so some releases are missing. Restore the ledger, or start a new run and count both"

@@ -1,6 +1,6 @@
 """The network of rows on an accelerator: the same requests, counts and order of sums, in torch.
 
-With `engine.device: cuda`, the rows of a synchronous algorithm are on the device of their process. Compression, random
+With `engine.device: cuda`, the rows of a synchronous algorithm are on the device of their process. Quantisation, random
 draws, private algorithms and events stay on the CPU. Rows are sent between devices by NCCL if every process has its own
 device, and otherwise through the hosts' memory. Mixing is one Triton kernel (or several torch operations without
 Triton), which adds float32 values in float64, as the CPU does.
@@ -137,12 +137,22 @@ class DeviceNetwork(LocalNetwork):
             for into, other in levels:
                 terms[into] += terms[other]
             sums = terms[roots]
+            if (reduced := self._reduced(sums)) is not None:
+                return reduced
             return cohort.whole(sums if layout.size == 1 else torch.cat(self._links.all_gather(sums, cohort.counts())))
         tiles = [intervals(int(a), int(b), layout.n) for a, b in pairwise(layout.ranges)]
         sums = torch.stack([_tree(terms[_rows(tile, layout)]) for tile in tiles[layout.rank]])
+        if (reduced := self._reduced(sums)) is not None:
+            return reduced
         if layout.size > 1:
             sums = torch.cat(self._links.all_gather(sums, [len(part) for part in tiles]))
         return finish([tile for part in tiles for tile in part], sums, layout.n).clone()
+
+    def _reduced(self, sums: torch.Tensor) -> torch.Tensor | None:
+        """Return the sum of all processes' rows by an all-reduce between the devices, or None without one."""
+        if self._layout.size == 1 or self._device.type == "cpu":
+            return None
+        return self._links.all_reduce(sums.sum(dim=0))
 
 
 def _rows(tile: tuple[int, int], layout: Layout) -> slice:

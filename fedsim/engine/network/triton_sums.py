@@ -10,10 +10,10 @@ NARROWEST, WIDEST = 64, 1024  # columns of one program
 
 
 @triton.jit
-def _sums(rows, offsets, columns, weights, values, out, dim, BLOCK: tl.constexpr):  # pragma: no cover - compiled
+def _sums(rows, offsets, columns, weights, values, out, count, dim, BLOCK: tl.constexpr):  # pragma: no cover
     """Write one row's sum over its neighbours, left to right and in float64, for BLOCK columns."""
-    place = tl.program_id(0)
-    c = tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
+    place = tl.program_id(0) % count
+    c = (tl.program_id(0) // count).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)
     total = tl.zeros((BLOCK,), tl.float64)
     for edge in range(tl.load(offsets + place), tl.load(offsets + place + 1)):
         value = tl.load(values + tl.load(columns + edge) * dim + c, mask=c < dim, other=0.0)
@@ -36,5 +36,6 @@ def write_sums(
     """
     dim = values.shape[1]
     block = min(WIDEST, max(NARROWEST, triton.next_power_of_2(dim)))
-    grid = len(rows), triton.cdiv(dim, block)
-    _sums[grid](rows, offsets, columns, weights, values, out, dim, BLOCK=block)  # pyright: ignore[reportIndexIssue]
+    # CUDA allows only 65,535 programs on the other axes of a grid.
+    kernel = _sums[(len(rows) * triton.cdiv(dim, block),)]  # pyright: ignore[reportIndexIssue]
+    kernel(rows, offsets, columns, weights, values, out, len(rows), dim, BLOCK=block)

@@ -40,6 +40,7 @@ from fedsim.problems.minimiser import minimiser
 from fedsim.runtime.observing.metric_times import MetricTimes
 from fedsim.runtime.observing.scores import PREDICTION, Cache, Scores
 from fedsim.system.generators import seeded
+from fedsim.system.long_waits import explained
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
@@ -124,7 +125,10 @@ class Observer:
         # The optimum of a large problem can take longer than the run. Frames also work without it.
         needs_optimum = names is None or any(name.rpartition(".")[2] in OF_OPTIMUM for name in (*names, tuned_on))
         is_small = problem.dim * int(problem.records.sum()) <= SMALL
-        self.optimum = problem.optimum() if needs_optimum or is_small else None
+        self.optimum = problem.optimum() if is_small else None
+        if needs_optimum and not is_small:
+            with explained("the optimum, for the metric distance", "set record.metrics: [loss, consensus]"):
+                self.optimum = problem.optimum()
         self._count = layout.n
         self._bad = None
         self._goal = goal_of(problem)

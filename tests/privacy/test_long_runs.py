@@ -1,0 +1,34 @@
+"""In a run with many observations, the accountant is called for few of them."""
+
+import numpy as np
+import pytest
+from private_cases import scenario
+
+import fedsim
+from fedsim.privacy.sampled import epsilon_of_events
+
+
+@pytest.mark.slow
+def test_rows_bound_epsilon_and_the_last_one_is_exact(tmp_path, monkeypatch):
+    """The column never falls, and a resumed run has the same one."""
+    algorithm = {"kind": "dp_sgd", "eta": 0.1, "clip_grad": 1.0, "batch_rate": 0.05}
+    sections = scenario(algorithm, privacy={"epsilon": 1, "relation": "zero_out"}, rounds=60)
+    sections |= {"record": {"every": 1}, "checkpoint": {"every": 10}}
+
+    def interrupt(run, now, horizon, row):
+        if now == 45:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("fedsim.runtime.play.EXACT_ROWS", 10)
+    rough = fedsim.run(sections, folder=tmp_path / "rough").column("epsilon")
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.run(sections, folder=tmp_path / "resumed", progress=interrupt)
+    np.testing.assert_array_equal(fedsim.resume(tmp_path / "resumed").column("epsilon"), rough)
+    monkeypatch.undo()
+    calls = epsilon_of_events.cache_info().misses
+    exact = fedsim.run(sections, folder=tmp_path / "exact").column("epsilon")
+    assert epsilon_of_events.cache_info().misses >= calls + 20
+    assert rough[-1] == exact[-1]
+    assert (np.diff(rough) >= 0).all()
+    assert (exact <= rough).all()
+    assert (rough <= 1.1 * exact).all()
