@@ -227,7 +227,8 @@ def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
 
 @contextmanager
 def _locked(folder: Path, until: Until | None = None) -> Iterator[State]:
-    with holding(folder) as is_held:
+    # The run borrows this lock (see `Journal`).
+    with holding(folder, lends=True) as is_held:
         if is_held:
             yield State.ENDED if has_ended(folder, until) else State.FREE
         else:

@@ -30,7 +30,7 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
 ONLY_LOCAL = frozenset({"nolock", "local_lock=all", "local_lock=flock", "localflock"})
 
 _can_lock: dict[int, bool] = {}  # by device
-_holders: dict[Path, tuple[int, int]] = {}  # the process and thread that hold each folder
+_offered: set[tuple[Path, int, int]] = set()  # folder, process and thread of the locks that may be borrowed
 
 
 def can_lock(folder: Path) -> bool:
@@ -70,29 +70,34 @@ def _mount_options(device: int) -> set[str]:
 
 
 @contextmanager
-def holding(folder: Path, seconds: float = 0.0) -> Iterator[bool]:
-    """Lock a folder in this context, and yield whether that has succeeded. A thread may lock a folder again.
+def holding(folder: Path, seconds: float = 0.0, lends: bool = False) -> Iterator[bool]:
+    """Lock a folder in this context, and yield whether that has succeeded.
 
     Args:
         seconds: how long to wait for another process. A negative number means without a limit.
+        lends: whether one context at a time inside of this one gets the same lock.
 
     Raises:
         RunError: the file system cannot lock, and another process has left its marker.
     """
-    place = folder.resolve()
-    holder = os.getpid(), threading.get_ident()
-    if _holders.get(place) == holder:
-        yield True
+    key = folder.resolve(), os.getpid(), threading.get_ident()
+    if key in _offered:
+        _offered.remove(key)
+        try:
+            yield True
+        finally:
+            _offered.add(key)
         return
-    lock = _acquired(place, seconds)
+    lock = _acquired(key[0], seconds)
     if lock is None:
         yield False
         return
-    _holders[place] = holder
+    if lends:
+        _offered.add(key)
     try:
         yield True
     finally:
-        del _holders[place]
+        _offered.discard(key)
         lock.release()
 
 

@@ -243,7 +243,9 @@ def test_a_checkpoint_that_nobody_asked_for_does_not_fail_a_run(tmp_path, monkey
 
 def activity_of(folder):
     with np.load(folder / "activity.npz") as saved:
-        return [(step.kind, *(part.tolist() for part in step[1:])) for step in Record.of(dict(saved)).steps()]
+        return [
+            (step.kind, *(np.asarray(part).tolist() for part in step[1:])) for step in Record.of(dict(saved)).steps()
+        ]
 
 
 def test_a_run_without_a_checkpoint_section_saves_by_the_clock(tmp_path, monkeypatch):

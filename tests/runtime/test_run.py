@@ -107,6 +107,7 @@ def test_a_folder_holds_what_a_reader_needs(tmp_path):
     assert facts["versions"]["torch"]
     assert {c["name"] for c in facts["constants"]} >= {"chi1", "chi2", "gamma"}
     assert sorted(p.name for p in (tmp_path / "run").iterdir()) == [
+        ".lock",
         "checkpoint", "frames.npz", "metrics.parquet", "model.npz", "nodes.npy", "run.json", "scenario.yaml",
     ]  # fmt: skip
 

@@ -37,10 +37,10 @@ from fedsim.errors import InputError, did_you_mean, few
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.held_out import TestScore
 from fedsim.problems.minimiser import minimiser
+from fedsim.runtime.long_waits import explained
 from fedsim.runtime.observing.metric_times import MetricTimes
 from fedsim.runtime.observing.scores import PREDICTION, Cache, Scores
 from fedsim.system.generators import seeded
-from fedsim.system.long_waits import explained
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
