@@ -7,7 +7,7 @@ PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
 ASIDE  := -n 2 --dist worksteal --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
-.PHONY: quickstart test test-slow search search-methods lint docs bench clean
+.PHONY: quickstart check test test-slow search search-methods lint docs bench clean
 
 # A stamp, so that the environment is made once and refreshed when the pins change.
 $(VENV)/.installed: pyproject.toml constraints.txt
@@ -42,6 +42,11 @@ search: $(VENV)/.test
 
 search-methods: $(VENV)/.test
 	PYTHONPATH=tests $(BIN)/python -m search.methods $(SEARCH)
+
+# The short loop of a contributor: the linter, and the stored numbers of every method.
+check: $(VENV)/.test
+	$(BIN)/ruff check . && $(BIN)/ruff format --check .
+	$(PYTEST) tests/test_golden.py -k test_numbers_are_those
 
 lint: $(VENV)/.test
 	$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/pyright --threads 2

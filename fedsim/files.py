@@ -17,6 +17,7 @@ from typing import IO
 from fedsim.errors import InputError, RunError
 
 UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
+REPLIES = "replies.log"  # the file in the folder of a run that has the replies of an app's clients
 
 
 def temporary(path: Path) -> Path:

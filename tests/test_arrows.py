@@ -3,11 +3,13 @@
 import ast
 import importlib
 import re
+import subprocess
 import sys
 from pathlib import Path
 
 import networkx as nx
 import pytest
+from forked import interpreter
 
 import fedsim
 from fedsim.components.moved import MOVED
@@ -53,6 +55,23 @@ def circles(graph):
 def test_packages_import_in_one_direction():
     """No package needs another that needs it in turn, whether at import, in a function or for its types."""
     assert circles(packages()) == []
+
+
+def test_the_layers_of_the_design_are_the_real_ones():
+    """Its table has every package, and none imports one of a higher row."""
+    design = (ROOT.parent / "docs" / "design.md").read_text()
+    rows = re.findall(r"^\|.*\|(.*`.*)\|$", design[design.index("## Layers") : design.index("## Kinds of run")], re.M)
+    depth = {name: number for number, row in enumerate(rows) for name in re.findall(r"`(\w+)`", row)}
+    assert {path.parts[0] for path in MODULES if len(path.parts) > 1} <= depth.keys()
+    assert [(a, b) for a, b in packages().edges if b in depth and depth[b] < depth[a]] == []
+
+
+def test_a_plain_run_imports_nothing_of_flower(tmp_path):
+    """This holds in a new process."""
+    sections = {"problem": {"kind": "quadratic", "dim": 2}, "schedule": {"horizon": 1}}
+    sections |= {"topology": {"kind": "ring", "n": 4}, "algorithm": {"kind": "extra"}}
+    program = f"import sys, fedsim; fedsim.run({sections}); sys.exit('fedsim.flower' in sys.modules)"
+    subprocess.run([*interpreter(), "-c", program], cwd=tmp_path, check=True)
 
 
 def test_modules_import_in_one_direction():

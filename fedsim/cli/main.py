@@ -27,34 +27,20 @@ data_app = typer.Typer(
 )
 data_app.callback()(listing.data)
 data_app.command("get")(listing.data_get)
-app.add_typer(data_app, name="data")
+app.add_typer(data_app, name="data", rich_help_panel="Look things up")
 
-# `--help` lists the commands in this order. Each has the name of its function.
-COMMANDS = (
-    listing.init,
-    running.run,
-    running.flower,
-    running.sweep,
-    presenting.export,
-    running.resume,
-    running.replay,
-    examining.check,
-    examining.certify,
-    examining.verify,
-    examining.audit,
-    examining.rates,
-    presenting.plot,
-    examining.calibrate,
-    presenting.timeline,
-    presenting.compare,
-    presenting.report,
-    presenting.watch,
-    listing.list_,
-    listing.schema,
-    examining.doctor,
-)
-for command in COMMANDS:
-    app.command(command.__name__.removesuffix("_"))(command)
+# `--help` lists the commands in these groups and in this order. Each has the name of its function.
+GROUPS = {
+    "Start here": (listing.init, examining.check, running.run, presenting.report, presenting.compare, presenting.plot),
+    "More ways to run": (running.sweep, running.resume, running.flower, running.replay),
+    "More views of results": (presenting.watch, presenting.timeline, presenting.export),
+    "Examine a method or a graph": (examining.certify, examining.audit, examining.rates),
+    "Test your machines": (examining.doctor, examining.verify, examining.calibrate),
+    "Look things up": (listing.list_, listing.schema),
+}
+for title, commands in GROUPS.items():
+    for command in commands:
+        app.command(command.__name__.removesuffix("_"), rich_help_panel=title)(command)
 
 
 def _print_version(wanted: bool) -> None:

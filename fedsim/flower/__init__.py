@@ -16,5 +16,3 @@ network: `grid.py` gives the app's server the interface that it expects, `client
 | How does an interrupted run continue? | `reply_log.py` |
 | How does a scenario refer to an app? | `scenario.py` |
 """
-
-REPLIES = "replies.log"  # the file in the folder of a run that has the replies of the clients

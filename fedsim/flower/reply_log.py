@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedsim.errors import InputError
-from fedsim.files import unwritable
-from fedsim.flower import REPLIES
+from fedsim.files import REPLIES, unwritable
 from fedsim.flower.client_calls import Reply
 
 LENGTH = 8  # bytes of the length before each entry's head

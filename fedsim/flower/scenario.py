@@ -85,6 +85,7 @@ class FlowerMethod(Algorithm):
     """The method of a Flower app. It has no rounds that fedsim could call, because the app runs them itself."""
 
     kind: ClassVar[str] = "flower"
+    _is_app: ClassVar[bool] = True
 
     @property
     def tolerates_faults(self) -> bool:

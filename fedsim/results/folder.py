@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError, shell_word
-from fedsim.files import patiently, sha256_of, temporary, whole
-from fedsim.flower import REPLIES
+from fedsim.files import REPLIES, patiently, sha256_of, temporary, whole
 from fedsim.results import growing_arrays
 from fedsim.results.recorder import read_metrics, seal_of
 

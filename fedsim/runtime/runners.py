@@ -19,7 +19,6 @@ from fedsim.api.algorithm import (
 )
 from fedsim.api.rows import separate
 from fedsim.engine import sampling
-from fedsim.flower.scenario import FlowerMethod, FlowerProblem
 from fedsim.parallel.layout import Layout
 from fedsim.runtime.prepared import RunKind
 from fedsim.runtime.run_features import clock_of, features_of, pace_of
@@ -37,6 +36,7 @@ if TYPE_CHECKING:
 def _app(p: Prepared, x0: torch.Tensor) -> Runner:
     from fedsim.flower.clock import AppClock
     from fedsim.flower.runner import AppRunner
+    from fedsim.flower.scenario import FlowerProblem
 
     problem = p.problem
     seed = p.scenario.seed
@@ -157,7 +157,7 @@ def node_rates_of(p: Prepared) -> NDArray[np.float64] | None:
 
 
 KINDS = (
-    RunKind("Flower app", lambda a, _: isinstance(a, FlowerMethod), _app, "round", has_models=False),
+    RunKind("Flower app", lambda a, _: a._is_app, _app, "round", has_models=False),
     RunKind("pooled records", lambda a, _: a.pools_records, _pooled, "round"),
     RunKind("rounds", lambda a, _: isinstance(a, SyncAlgorithm), _rounds, "round"),
     RunKind("asynchronous server", lambda a, _: isinstance(a, ServerAlgorithm), _server_events, "time"),

@@ -16,7 +16,6 @@ from fedsim.cluster.sections import no_all_reduce
 from fedsim.components import registry
 from fedsim.engine.features import order
 from fedsim.errors import InputError
-from fedsim.flower.scenario import FlowerMethod, FlowerProblem
 
 if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
@@ -37,7 +36,7 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
     cls = _algorithm_class(sections, base, provided)
     if schedule is None or cls is None:
         return
-    sync = issubclass(cls, SyncAlgorithm | FlowerMethod)
+    sync = issubclass(cls, SyncAlgorithm) or cls._is_app
     meets_server = issubclass(cls, ServerAlgorithm)
     name = getattr(cls, "kind", cls.__name__)
     if meets_server and not sections.get("cluster"):
@@ -130,7 +129,7 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
     """Raise an `InputError` if the parts of a run do not fit each other. The message names a way out."""
     at = scenario.origin.with_source_location
     sections = scenario.components
-    if isinstance(algorithm, FlowerMethod):
+    if algorithm._is_app:
         with at("algorithm"):
             _refuse_parts_of_methods(scenario, topology, problem)
     if isinstance(algorithm, ServerAlgorithm) and not topology.is_server:
@@ -170,6 +169,8 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
 
 
 def _refuse_parts_of_methods(scenario: Scenario, topology: Topology, problem: Problem) -> None:
+    from fedsim.flower.scenario import FlowerProblem
+
     if not isinstance(problem, FlowerProblem):
         raise InputError("algorithm.kind: flower only runs Flower apps. Use `fedsim flower`")
     if not topology.is_server:
@@ -190,7 +191,7 @@ def _refuse_network(cluster: Cluster, algorithm: Algorithm) -> None:
     network = cluster.network
     if network is None:
         return
-    is_app = isinstance(algorithm, FlowerMethod)
+    is_app = algorithm._is_app
     if network.sum != "server" and (is_app or algorithm.aggregates_robustly):
         raise no_all_reduce(network.sum, f"the server of {algorithm.called} needs the message of every node")
     if is_app and network.server is None:
@@ -208,7 +209,7 @@ def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, h
     """
     if not cluster.may_fail:
         return
-    sync = isinstance(algorithm, SyncAlgorithm | FlowerMethod)
+    sync = isinstance(algorithm, SyncAlgorithm) or algorithm._is_app
     kind = algorithm.called
     if topology.is_server and cluster.loss:
         raise InputError(
