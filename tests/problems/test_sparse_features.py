@@ -34,7 +34,7 @@ def scenario(problem, features, labels, algorithm=None, n=4, topology="ring"):
     task = "regression" if problem["kind"] in ("ridge", "least_squares") else "classification"
     return {
         "topology": {"kind": topology, "n": n},
-        "problem": {**problem, "data": (features, labels, {"task": task, "constant": "keep"})},
+        "problem": {**problem, "data": (features, labels, {"task": task})},
         "algorithm": algorithm or {"kind": "gradient_tracking", "eta": 0.02},
         "schedule": {"horizon": 6},
     }

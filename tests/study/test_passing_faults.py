@@ -118,7 +118,7 @@ def test_a_search_with_random_faults_ends_like_an_undisturbed_one(tmp_path, monk
         chance = random.Random(seed)
         happened = []
 
-        def is_due(_=None, rate=0.5 if kind == "lost job" else 0.08, chance=chance, happened=happened):
+        def is_due(_=None, rate=0.5 if kind == "lost job" else 0.2, chance=chance, happened=happened):
             is_now = len(happened) < 5 and chance.random() < rate
             happened += [True] * is_now
             return is_now
