@@ -15,6 +15,7 @@ from fedsim import __version__
 from fedsim.columns import score_in
 from fedsim.components import registry, user_code
 from fedsim.engine.features.order import FEATURES
+from fedsim.errors import Unavailable
 from fedsim.scenario.apps import code_of_app
 from fedsim.scenario.provided_objects import ProvidedObjects, content_of
 from fedsim.scenario.validate import Origin
@@ -196,7 +197,10 @@ class Scenario:
         return {name: self.base / name for name in self.named_files}
 
     def _hashes(self) -> dict[str, str]:
-        return {name: user_code.hash_of(place) for name, place in self.files().items()}
+        try:
+            return {name: user_code.hash_of(place) for name, place in self.files().items()}
+        except OSError as error:
+            raise Unavailable(f"{error.filename}: this file cannot be read ({error.strerror}). Restore it") from error
 
     def to_yaml(self) -> str:
         """Return the text of a scenario file that repeats this run, unless Python objects replaced sections."""

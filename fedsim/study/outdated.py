@@ -1,13 +1,13 @@
-"""Tells the user which runs of a sweep are repeated because their code or data has changed."""
+"""Notices files that have changed since an earlier sweep in the same folder, or during a search."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.components import user_code
-from fedsim.errors import few
+from fedsim.errors import Unavailable, few
 from fedsim.results.folder import RUN, RunFolder
 from fedsim.results.result import STUDY, StudyResult
 from fedsim.study.pending import start_again
@@ -52,3 +52,18 @@ def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:
         for name, known in facts.get(kind, {}).items()
         if now.get(kind, {}).get(name, known) != known
     ]
+
+
+def file_guard(runs: Sequence[Scenario]) -> Callable[[], None]:
+    """Return a function that raises `Unavailable` if a file of these runs has changed since this call.
+
+    A search reads its scenario for every generation, and would otherwise compare cells on different data.
+    """
+    places = {place for run in runs for place in run.files().values()}
+    hashes = {str(place.absolute()): user_code.hash_of(place) for place in places}
+
+    def check() -> None:
+        if files := user_code.changed(hashes, Path()):
+            raise Unavailable(f"{few(files)}: changed or missing since the search started. Repeat the command")
+
+    return check

@@ -293,5 +293,5 @@ def _has_its_files(scenario: Scenario, folder: Path) -> bool:
     """Return whether the files of a scenario are still those with which its folder was written."""
     try:
         return connected().rank > 0 or scenario.marks()["files"] == RunFolder(folder).read_run()["files"]
-    except OSError:
+    except Unavailable:
         return False
