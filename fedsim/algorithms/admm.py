@@ -10,10 +10,10 @@ import torch
 from pydantic import Field
 
 from fedsim.algorithms.gradient_method import BoundedStep, GradientMethod
-from fedsim.algorithms.spaces import balanced_penalty
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.ranges import Count, Positive
 from fedsim.api.requests import Mix, Rows
+from fedsim.api.search import Scales
 from fedsim.api.traits import Traits
 
 BALANCED = "sqrt(L mu / (l2 ln)), with the extreme positive eigenvalues of the Laplacian"
@@ -31,7 +31,7 @@ def penalty_of(method: ADMM | DLM, setting: Setting) -> float:
     setting.require(f"{method.called} with penalty: auto", "edges", "laplacian", "L", "mu")
     assert setting.L
     assert setting.mu
-    return balanced_penalty(setting.L, setting.mu, setting.laplacian_eigenvalues)
+    return Scales(setting.L, setting.mu, setting.laplacian_eigenvalues).penalty
 
 
 @dataclass

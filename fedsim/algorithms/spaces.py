@@ -38,11 +38,6 @@ PERSONALISED = ("fedavg_ft", "ditto", "pfedme", "fedper", "fedbn", "fedrep", "fe
 ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
 
 
-def balanced_penalty(L: float, mu: float, laplacian: tuple[float, float]) -> float:
-    """Return the penalty of ADMM at which the functions and the edges have the same geometric mean of curvatures."""
-    return math.sqrt(L * mu / math.prod(laplacian))
-
-
 def _further_keys(s: Scales) -> dict[str, Space]:
     """Return the keys of fedsim's methods apart from the step size, and step sizes that do not begin at 1/L."""
     one = Around(1.0)
@@ -50,7 +45,7 @@ def _further_keys(s: Scales) -> dict[str, Space]:
     momentum = Around(0.0, high=0.99, momentum=True)
     count = Around(1, 1, 16)
     orders = ["atc", "semi_atc", "diging"]
-    penalty = Around(balanced_penalty(s.L, s.mu, s.laplacian))
+    penalty = Around(s.penalty)
     curvature = Around(math.sqrt(s.L * s.mu))
     proximal = Around(s.L / 100, neutral=0.0)
     smoothness = Around(s.L, low=min(s.mu, s.L))

@@ -63,6 +63,11 @@ class Scales:
     mu: float = 1e-3
     laplacian: tuple[float, float] = (1.0, 1.0)
 
+    @property
+    def penalty(self) -> float:
+        """The penalty of ADMM at which the functions and the edges have the same geometric mean of curvatures."""
+        return math.sqrt(self.L * self.mu / math.prod(self.laplacian))
+
 
 Space = Mapping[str, Around | Sequence[Any]]
 """Numbers and lists of choices by their dotted keys in the section `algorithm`. The first number is searched first."""

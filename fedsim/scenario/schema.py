@@ -105,7 +105,7 @@ def _for_all_methods() -> list[dict[str, Any]]:
     """Return the forms of the section `algorithm` that are the same for every method."""
     step = {"type": ["number", "array", "object"], "description": "step size, under whichever name the method has it"}
     return [
-        {"type": "object", "properties": {"lr": step}, "required": ["kind", "lr"]},
+        {"type": "object", "patternProperties": {"^lr$": step}, "required": ["kind", "lr"]},
         {"type": "object", "description": "keys for all baselines", "propertyNames": {"enum": list(COMMON)}},
     ]
 
