@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import reduce
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
@@ -142,7 +143,8 @@ class _Averaged(Feature):
         means = []
         for oracle, received in zip(self._oracles, self._send(requests, items), strict=True):
             pairs = zip(oracle.buffers[:, : self._sent], received.by_row(), strict=True)
-            means.append(torch.stack([sum(rows[1:], rows[0]) / len(rows) if len(rows) else own for own, rows in pairs]))
+            own = [reduce(torch.add, rows) / len(rows) if len(rows) else old for old, rows in pairs]
+            means.append(torch.stack(own))
         self._receive(means)
 
     def _receive(self, means: Sequence[torch.Tensor]) -> None:

@@ -70,7 +70,7 @@ class Evaluation(NamedTuple):
     models: Sequence[str] = ()
     scores: Scores | None = None
     tuned_on: str = ""
-    prediction: Callable[..., torch.Tensor] | None = None
+    prediction: Callable[..., Any] | None = None
 
 
 class _Models(NamedTuple):
