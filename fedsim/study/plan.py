@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.algorithms.spaces import PERSONALISED, ROBUST, WORK, step_key
 from fedsim.api.search import Around, Scales
+from fedsim.api.traits import Traits
 from fedsim.columns import CLOCKS, count_of, recorded_as, score_in
 from fedsim.errors import InputError, Unsupported, few, printable
 from fedsim.parallel.collectives import connected
@@ -89,7 +90,7 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
     algorithm = run.provided.algorithm or run.make_algorithm()
     if needs_server(type(algorithm)) and not topology.is_server:
         return "it needs a server"
-    if topology.is_server and algorithm.traits and algorithm.traits.graph != "both ways or server":
+    if topology.is_server and isinstance(algorithm.traits, Traits) and algorithm.traits.graph != "both ways or server":
         return "it needs a graph"
     if study.baselines["asked"] == "all":
         score = score_in(question.metric)

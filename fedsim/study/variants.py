@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedsim.algorithms.diff2 import DIFF2GD
 from fedsim.algorithms.own_client import OwnClient
+from fedsim.api.traits import Traits
 from fedsim.columns import column_of, score_in
 from fedsim.components import registry
 from fedsim.errors import InputError, few
@@ -137,7 +138,8 @@ def notes(p: Prepared) -> list[str]:
 def _fixed_graphs_only(p: Prepared) -> list[str]:
     """Return a warning if a method that is made for a fixed graph has a time-varying mixing matrix."""
     traits = p.algorithm.traits
-    if traits is None or traits.changing or not p.setting.mixing_changes:
+    # A custom method may have a parameter of this name.
+    if not isinstance(traits, Traits) or traits.changing or not p.setting.mixing_changes:
         return []
     return [f"{p.algorithm.called} is made for a fixed mixing matrix, and may not converge with this time-varying one"]
 
