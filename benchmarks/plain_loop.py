@@ -81,8 +81,8 @@ def main() -> None:
     optimiser = {"kind": "sgd", "step": RATE}
     algorithm = {"kind": "fedavg", "local_steps": STEPS, "batch": {"size": BATCH}, "optimiser": optimiser}
     for name, (model, x) in models.items():
-        for form, options in (("step", {"step": step}), ("shortcuts", {})):
-            problem = fedsim.Network(model, (x, y), **options)
+        for form, function in (("step", step), ("shortcuts", None)):
+            problem = fedsim.Network(model, (x, y), step=function)
             sections = {"topology": {"kind": "server", "n": CLIENTS}, "problem": problem, "algorithm": algorithm}
             times = fastest([script(deepcopy(model), x, y)], 3, **sections)
             own, other = (time / (CLIENTS * STEPS) for time in times)
