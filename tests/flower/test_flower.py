@@ -85,6 +85,16 @@ def test_a_run_can_end_before_its_app_and_has_simulated_seconds(app, tmp_path):
 
 
 @needs_flwr
+def test_an_app_is_timed_over_a_network_of_sites(tmp_path):
+    """The clients are a quarter of a second from the server, in each direction."""
+    (tmp_path / "links.csv").write_text("from,to,mbit,latency_ms\na,b,1e9,250\na,c,1e9,250\na,d,1e9,250\na,e,1e9,250\n")
+    network = {"file": str(tmp_path / "links.csv"), "server": "a", "sites": ["b", "c", "d", "e"]}
+    changes = {"schedule.horizon": 1, "cluster": {"network": network, "compute": {"sample_seconds": 0.1}}}
+    run = fedsim.run(scenario_of(APPS / "newer", ["rounds=50"], 4, 0), overrides=changes, folder=tmp_path / "run")
+    assert run.last("cluster_seconds") > 0.4 + 2 * 0.25 - 1e-5
+
+
+@needs_flwr
 @pytest.mark.parametrize("app", ["newer", "older"])
 def test_equal_seeds_give_equal_digests(app, tmp_path):
     """Clients may use the global random generators."""
