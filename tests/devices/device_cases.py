@@ -6,7 +6,6 @@ An option or a feature needs one line in `CASES`.
 
 import torch
 from golden.cases import CASES as GOLDEN
-from search.generated import OnGraph, Sampled
 from torch import nn
 
 import fedsim
@@ -133,8 +132,12 @@ HELD = mlp(partition={"kind": "iid", "held_out": 0.3}, data={"kind": "digits"}, 
 CASES = {
     **dict(of_golden_cases()),
     **{
-        f"custom-{method.__name__}": case(method(0.1, 0.5, TRAITS), topology, network(normed, local=local))
-        for method, topology, local in ((OnGraph, RING, ["3"]), (Sampled, SERVER, []))
+        f"custom-{method}": case(
+            {"kind": f"search.generated:{method}", "eta": 0.1, "decay": 0.5, "traits": TRAITS},
+            topology,
+            network(normed, local=local),
+        )
+        for method, topology, local in (("OnGraph", RING, ["3"]), ("Sampled", SERVER, []))
     },
     "fedavg": case({**FEDAVG, "participants": 3}),
     "own_client": case({"kind": "own_client", "client": train}),

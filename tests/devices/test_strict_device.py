@@ -31,7 +31,7 @@ def differences(folder, *launcher, names=()):
 
 def test_every_method_has_a_case():
     """A new method runs on the device, unless it cannot train networks."""
-    tested = {case["algorithm"]["kind"] for case in CASES.values() if isinstance(case["algorithm"], dict)}
+    tested = {case["algorithm"]["kind"] for case in CASES.values()}
     assert set(kinds("algorithm")) - tested - WITHOUT_NETWORKS == set()
 
 
