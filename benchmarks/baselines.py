@@ -98,7 +98,7 @@ class Judge:
         metric, target = self.study.select.goal or ("", 0.0)
         try:
             run = prepare(load_study(**self.study.source, cells={method: [cell]}).tuning[0], self._shared)
-            observer = observer_of(run)
+            observer: Any = observer_of(run)
             runner = run.runner()
             observer.named = runner.named_outputs
             runner.start()

@@ -245,7 +245,7 @@ def test_workers_and_executors_give_the_same_search(tuned, tmp_path, monkeypatch
     monkeypatch.setenv("FEDSIM_CORES", "2")
     starts = []
     started = Pool.started
-    monkeypatch.setattr(Pool, "started", lambda pool: starts.append(pool) or started(pool))
+    monkeypatch.setattr(Pool, "started", lambda *arguments: starts.append(1) or started(*arguments))
     assert outcome(fedsim.run(GRAPH, folder=tmp_path / "workers")) == outcome(tuned)
     assert len(starts) == 2
 
