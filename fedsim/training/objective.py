@@ -65,6 +65,7 @@ class LoopProblem(Problem):
     common_start = True
     own_start = True
     rows_alone = True
+    skips_vary = True  # Any step of the loop may leave out a tensor.
 
     ask: Callable[[Question], Gradient]
 

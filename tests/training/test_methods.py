@@ -119,7 +119,7 @@ def simulation(name, folder, lr=0.1):
 
 def assert_same_models(name, loops, result):
     for rank, loop in enumerate(loops):
-        expected = result.model(node=rank) if name in LOCAL else result.model()
+        expected = result.model(rank) if name in LOCAL else result.model()
         torch.testing.assert_close(loop["model"], flat(expected), rtol=0, atol=1e-14)
 
 
