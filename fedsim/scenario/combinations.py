@@ -316,13 +316,3 @@ def refuse_local_layers(problem: Problem, algorithm: Algorithm, virtual: bool, i
             "averaging (fedavg, scaffold, ...), synchronous decentralised methods "
             "(decentralized_sgd, gradient_tracking, ...), and asynchronous methods on Poisson clocks"
         )
-
-
-def refuse_statistics(problem: Problem) -> None:
-    """Raise an error if running statistics are sent to robust aggregation, which only protects the parameters."""
-    if problem.buffers > problem.local_buffers:
-        raise InputError(
-            "problem.model: it sends running statistics (batch norm), which robust means do not "
-            "protect. Keep them on their nodes (problem.local: [BatchNorm*]), or use group or layer "
-            "norm"
-        )

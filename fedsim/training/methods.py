@@ -18,7 +18,7 @@ from fedsim.errors import InputError, Unsupported
 from fedsim.parallel.layout import Layout
 from fedsim.runtime.build import mixing_of, rates_of
 from fedsim.runtime.setting import RunSetting
-from fedsim.scenario.combinations import refuse_local_layers, refuse_statistics
+from fedsim.scenario.combinations import refuse_local_layers
 from fedsim.scenario.defaults import weighs_samples
 from fedsim.scenario.load import load_study
 from fedsim.topology import build, generators
@@ -107,8 +107,6 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
         raise InputError("algorithm: the ranks have got different arguments. Only records may differ between them")
     _refuse_method(algorithm, options, records is not None)
     refuse_local_layers(problem, algorithm, virtual=False)
-    if algorithm.aggregates_robustly:
-        refuse_statistics(problem)
     rounds = options.rounds or ENDLESS
     setting = _setting(scenario, algorithm, RunSetting(problem, topology, rounds=rounds, base=scenario.base))
     resolved = algorithm.scheduled(rounds, setting)
