@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[1]
 HOSTS = 3
 MBIT = 10
 STEPS = 20  # of an epoch, after which the script tests its loss
-INNER = {"kind": "adamw", "step": 0.003, "weight_decay": 0.01}
+INNER = {"kind": "adamw", "weight_decay": 0.01}
 METHODS: dict[str, dict[str, Any]] = {
     "DistributedDataParallel": {"kind": "allreduce_sgd", "optimiser": INNER},
     "DiLoCo": {"kind": "diloco", "local_steps": STEPS, "optimiser": INNER, "server": {"kind": "sgd", "step": 1}},
@@ -52,7 +52,7 @@ def predicted(method: dict[str, Any], folder: Path) -> tuple[int, float]:
     result: Any = fedsim.run(
         topology={"kind": "server", "n": HOSTS},
         problem=fedsim.Network(model, records),
-        algorithm=method | {"batch": {"size": 30, "kind": "epoch"}},
+        algorithm=method | {"lr": 0.003, "batch": {"size": 30, "kind": "epoch"}},
         cluster={"compute": {"gradient_seconds": "measured"}, "network": network},
         schedule={"horizon": 50 * rounds},
         record={"every": rounds, "metrics": ["loss"]},
