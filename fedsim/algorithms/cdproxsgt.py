@@ -97,8 +97,6 @@ class Compressed(WithUpdateRule):
         kept = quality_constants(self.compress.quality(self._sizes), " of x" if of_y else "")
         if of_y:
             kept += quality_constants(of_y.quality(self._sizes), " of y")
-        else:
-            kept += ()
         return (*super().constants(setting), *gammas, *kept)
 
     async def _tell(

@@ -112,11 +112,10 @@ class AllReduceSGD(Aggregating):
         # All rows are equal, so the optimiser computes only the first one.
         first = None if s.moments is None else s.moments[:1]
         x, moments = self.optimiser(s.x[:1], mean, first, k, self.eta)
-        if moments is None:
-            moments = None
-        else:
-            moments = moments.expand(len(g), -1, -1)
-        return ModelState(f.prox(x.expand_as(g).clone(), self.eta), moments, change)
+        if len(g) != 1:
+            x = x.expand_as(g).clone()
+            moments = None if moments is None else moments.expand(len(g), -1, -1)
+        return ModelState(f.prox(x, self.eta), moments, change)
 
     async def _mean_change(self, v: torch.Tensor, s: ModelState, f: Oracle) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Return the aggregated changes, and the same as a robust rule remembers it."""

@@ -180,7 +180,8 @@ def descended(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool = False
         if change.shape == x.shape:
             return torch.sub(x, change, out=change)
         return x - change
-    out = x if reuse else torch.empty_like(x)
+    # NumPy asks the system for huge pages, which are much faster to obtain.
+    out = x if reuse else torch.from_numpy(np.empty_like(x.numpy()))
     a, b, c = (part.view(-1).numpy() for part in (x, g, out))
     _descend(a, b, a.dtype.type(step), c)
     return out

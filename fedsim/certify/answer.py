@@ -171,7 +171,7 @@ def _certified_instead(case: Case) -> Iterator[str]:
     if isinstance(case, RoundCase):
         low, high = case.claim.spectrum.get("W", (0, 0))
     else:
-        low, high = (0, 0)
+        low, high = 0, 0
     if isinstance(case, RoundCase) and low < 0:
         spectrum = {**case.claim.spectrum, "W": ((1 + low) / 2, (1 + high) / 2)}
         speed = replace(case, claim=replace(case.claim, spectrum=spectrum)).speed()

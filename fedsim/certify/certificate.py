@@ -61,9 +61,9 @@ def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int =
     while high - low > 10.0**-digits:
         middle = (low + high) / 2
         if solves(_cut(math.exp(middle), digits)):
-            low, high = (middle, high)
+            low, high = middle, high
         else:
-            low, high = (low, middle)
+            low, high = low, middle
     return next((speed for speed, theta in reversed(found) if proves(inequalities, speed, theta)), None)
 
 

@@ -78,9 +78,7 @@ def certify(
         best = tuned(case, tune)[0] if tune else case
         answer = fedsim.certify.answer.certify(best)
         place = out or Path("worst.yaml")
-        if len(questions) == 1:
-            place = place
-        else:
+        if len(questions) != 1:
             place = place.with_stem(f"{place.stem}-{answer.case.name}")
         file = write(answer, place if out else _new(place))
         if as_json:

@@ -31,7 +31,7 @@ def table(heads: Sequence[str], rows: Iterable[Sequence[Cell]], texts: int = 1) 
     for k, head in enumerate(heads):
         least = max((len(line) for row in cells for line in row[k].plain.splitlines()), default=1)
         if k < texts:
-            side, width = ("left", None)
+            side, width = "left", None
         else:
             side = "right"
             width = max(least, *map(len, head.split() or [""]))

@@ -109,7 +109,7 @@ def _model(problem: Problem, row: torch.Tensor) -> Any:
     if problem.module is None:
         return row.clone()
     module = copied(problem.module)[0]
-    (tensors, _) = problem.tensors()
+    tensors, _ = problem.tensors()
     owned = [t for t in tensors if "begin" in t]
     own = {t["name"]: from_row(row[t["begin"] : t["end"]], t["shape"], getattr(torch, t["dtype"])) for t in owned}
     module.load_state_dict(own, strict=False)

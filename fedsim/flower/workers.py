@@ -168,7 +168,7 @@ def _received(source: IO[bytes], questions: SimpleQueue[Any]) -> None:
 
 def serve() -> None:
     """Call clients until the parent process ends, or closes the connection."""
-    (source, answers) = pipes_to_parent()
+    source, answers = pipes_to_parent()
     questions = SimpleQueue[Any]()
     threading.Thread(target=_received, args=(source, questions), daemon=True).start()
     prepare()

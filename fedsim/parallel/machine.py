@@ -129,9 +129,7 @@ class Compilation:
 
     def _end(self) -> None:
         self._depth -= 1
-        if self._depth:
-            self.seconds += 0.0
-        else:
+        if not self._depth:
             self.seconds += time.perf_counter() - self._since
 
 

@@ -176,9 +176,7 @@ def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
     rows = np.minimum(frames.rows, run.observations - 1)
     # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
     is_timed = cost == "cluster_seconds"
-    if cost in COSTS and "seconds" not in cost:
-        cost = cost
-    else:
+    if cost not in COSTS or "seconds" in cost:
         cost = "communications"
     return packed | {
         "clock": (run.column("cluster_seconds")[rows] if is_timed else frames.clock).tolist(),

@@ -135,11 +135,11 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
     lines = []
     for view in said.views:
         verdict = view.verdict
-        (name, own) = next(iter(view.lines.items()))
+        name, own = next(iter(view.lines.items()))
         if verdict:
             first, second = (_with_signs(text) for text in (verdict.answer, verdict.costs))
             if second and (verdict.is_tie or "seconds" in said.cost):
-                first, second = (second, first)
+                first, second = second, first
             second = "; ".join(filter(None, (second, verdict.others.removeprefix("; "))))
             lines.append((view.title, f"{first}.", second and f"{second}."))
         elif has_ended and not said.question.is_final:
@@ -171,7 +171,7 @@ def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
     if result.runs:
         compared, why_not = comparison.comparisons(result)
     else:
-        compared, why_not = ([], [])
+        compared, why_not = [], []
     graphs, no_graphs = pictures.topologies(first) if with_figures else ([], [])
     return {
         "sentence": _standing(result),

@@ -35,8 +35,8 @@ class Fork:
     _pipes: ClassVar[list[IO[bytes]]] = []  # of all copies; one that stayed open in another copy would never end
 
     def __init__(self, main: Callable[[], None]) -> None:
-        (questions, to_copy) = os.pipe()
-        (from_copy, answers) = os.pipe()
+        questions, to_copy = os.pipe()
+        from_copy, answers = os.pipe()
         self.stdin = os.fdopen(to_copy, "wb")
         self.stdout = os.fdopen(from_copy, "rb")
         self.returncode: int | None = None

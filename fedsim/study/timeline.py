@@ -73,7 +73,7 @@ def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
         )
-    (spans, watch) = _watched()
+    spans, watch = _watched()
     latest = 0.0
     for rounds, clocks in enumerate(replayed_rounds(run, scenario, watch)):
         latest = clocks.latest

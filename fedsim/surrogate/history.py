@@ -129,7 +129,7 @@ class History:
         if len(values):
             low, high = map(float, values.aminmax())
         else:
-            low, high = (0.0, 0.0)
+            low, high = 0.0, 0.0
         return chosen, (values - low) / (high - low or 1.0), high - low
 
     def _conditioned(self, chosen: torch.Tensor, x: torch.Tensor, spread: float) -> Posterior:

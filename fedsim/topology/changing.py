@@ -106,7 +106,7 @@ def _paired(topology: Topology, used: NDArray[np.bool_], weight: float = 0.5) ->
 
     n = topology.n
     nodes = np.arange(topology.n)
-    (u, v) = topology.edges[used].T
+    u, v = topology.edges[used].T
     given = np.full(2 * len(u), weight)
     where = np.concatenate([nodes, u, v, u, v]), np.concatenate([nodes, v, u, u, v])
     matrix = coo_array((np.concatenate([np.ones(n), given, -given]), where), shape=(n, n)).tocsr()

@@ -191,7 +191,7 @@ class WeightSequence:
         exact = self.period is not None and n <= EXACT
         period = self.period or 1
         if exact:
-            begin, counted = (0, period)
+            begin, counted = 0, period
         else:
             begin = 50
             counted = period * max(1, 50 // period)

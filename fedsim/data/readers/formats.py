@@ -80,7 +80,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
         # The name stands inside quotes of the shell and of another language, where no escaping suits all of them.
         is_plain = re.fullmatch(r"\w[\w .,+()-]*", path.name)
         if is_plain:
-            file, advice = (path, "Convert it")
+            file, advice = path, "Convert it"
         else:
             file = Path(f"table{ending}")
             advice = f"Name it table{ending}, and run"

@@ -100,7 +100,7 @@ class Clocks:
             everybody = len(row)
             ticks = float(own.sum())
         else:
-            everybody, ticks = (0, 0.0)
+            everybody, ticks = 0, 0.0
         self._window = max(LEAST_WINDOW, everybody + np.count_nonzero(rates > 0.0)), ticks + float(rates.sum())
         self.count = np.full(len(self._u), -1, np.int64)
         self.next = np.zeros(len(self._u))

@@ -323,7 +323,7 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
             sine = math.sin(half)
             cosine = math.cos(half)
         else:
-            sine, cosine = (0.0, 1.0)
+            sine, cosine = 0.0, 1.0
         # These are exp(.) cos - 1 and exp(.) sin.
         first = less - 2.0 * sine * sine * whole
         second = 2.0 * sine * cosine * whole

@@ -278,7 +278,7 @@ class Events(Runner):
 
     def _kernel(self) -> Callable[[Batch], int]:
         arrays = self._arrays()
-        (gradient, data) = self._compiled_gradient()
+        gradient, data = self._compiled_gradient()
 
         def play(batch: Batch) -> int:
             bad, samples = kernel.with_gradient(kernel.play, gradient, *arrays, data, batch)

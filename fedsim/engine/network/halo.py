@@ -257,8 +257,8 @@ def refuse_another(transport: Transport, peer: int, theirs: Bytes, mine: Bytes) 
     """Raise a `RunError` if a message belongs to another request. It names both ranks and this rank's request."""
     if theirs.tobytes() == mine.tobytes():
         return
-    (number, _, width) = mine.view(np.int64)
-    (other, _, far_width) = theirs.view(np.int64)
+    number, _, width = mine.view(np.int64)
+    other, _, far_width = theirs.view(np.int64)
     raise RunError(
         f"ranks disagree on the next request: rank {transport.rank} asks for {transport.request[1]} (request {number},"
         f" {width} bytes a row), rank {peer} for something else (request {other}, {far_width} bytes a row)"

@@ -129,11 +129,9 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     # Load the next columns while the current ones are summed.
     ahead = tile >= NARROW and len(addresses) * dim * size > LARGE
     streams = not ahead and dim >= STREAMED and out.shape[0] * dim * size > LARGE
-    if ahead:
-        tile = tile
-    elif streams:
+    if streams:
         tile = STREAMED
-    else:
+    elif not ahead:
         tile = TILE
     # Part of a sum that is then written directly to memory.
     piece = np.empty(STREAMED if streams else 1, out.dtype)

@@ -74,7 +74,7 @@ def draw_partition(result: Result | StudyResult, out: Path, width: Width | None 
     if shown:
         across, above = legend_shape(shown, inches, paper)
     else:
-        across, above = (1, 0.0)
+        across, above = 1, 0.0
     from matplotlib.ticker import MaxNLocator
 
     with panels(1, 1, (inches, min(2.6, 0.6 * inches) + above), paper) as (figure, axes):

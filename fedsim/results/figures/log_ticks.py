@@ -38,7 +38,7 @@ class Numbers(Formatter):
         if self.axis:
             low, high = sorted(self.axis.get_view_interval())
         else:
-            low, high = (x, x)
+            low, high = x, x
         if low >= 0.01 and high < min(100 * low, 1e5):
             return f"{x:g}"
         exponent = math.floor(math.log10(x) + 1e-9)

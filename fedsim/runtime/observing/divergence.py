@@ -76,9 +76,7 @@ class Growth:
         _, node, index = max(tuple(part.view(np.float64)) for part in p.layout.transport.all_gather(as_bytes(mine)))
         layers = [one["name"] for one in p.problem.tensors()[0] if one.get("begin", 0) <= index < one.get("end", 0)]
         places = [f"in {name}" for name in layers[:1]]
-        if p.topology.is_server:
-            places += []
-        else:
+        if not p.topology.is_server:
             places += [f"on node {p.topology.label(int(-node))}"]
         if not places:
             return f"{words}."

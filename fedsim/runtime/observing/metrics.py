@@ -161,9 +161,7 @@ class Observer:
             default = ["consensus"]
         else:
             default = ["distance", "consensus"]
-        if problem.only_ranks:
-            default += []
-        else:
+        if not problem.only_ranks:
             default += ["stationarity" if self._goal == "equilibrium" else "loss"]
         default = default if own is None else []
         default += [f"{name}{of}" for name in kept for of in ("", *(f".{of}" for of in OVER_NODES))]
@@ -510,8 +508,6 @@ class Observer:
         meaningless = MEANINGLESS[self._goal] + (("relative_error",) if self._private else ())
         if self._problem.only_ranks:
             meaningless += ("loss", "suboptimality", "stationarity")
-        else:
-            meaningless += ()
         meaningless += () if self._problem.has_gradient else ("stationarity",)
         allowed = [name for name in (*BUILT_IN, *self._extra, *self._local) if name not in (*missing, *meaningless)]
         metrics = [self._split(name)[1] for name in self.names]

@@ -78,7 +78,7 @@ def _listed_rates(place: Path, topology: Topology) -> Vector:
     if isinstance(given, list):
         labels, pairs = files.listed_edges(place, content)
     else:
-        labels, pairs = ([], [])
+        labels, pairs = [], []
     if not isinstance(given, list) or len(given) != len(pairs):
         raise InputError(f"{place.name}: 'rates' must list one number per entry of 'edges'")
     ends = np.sort(np.array(pairs).reshape(-1, 2), axis=1)
