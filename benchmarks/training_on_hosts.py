@@ -22,7 +22,7 @@ import fedsim
 
 ROOT = Path(__file__).parents[1]
 HOSTS = 3
-MBIT = 10
+MBIT = 4
 STEPS = 20  # of an epoch, after which the script tests its loss
 INNER = {"kind": "adamw", "weight_decay": 0.01}
 METHODS: dict[str, dict[str, Any]] = {
