@@ -238,8 +238,8 @@ def two_more_steps(name, state=None):
 
 
 @pytest.mark.parametrize("name", STORED_METHODS)
-def test_stored_states_of_released_versions_continue(name):
-    """The files are from version 0.4.0. Never write them again."""
+def test_stored_states_continue(name):
+    """The files have format 1. Never write them again."""
     _, resumed = two_more_steps(name, torch.load(STORED / f"{name}.pt", weights_only=True))
     _, uninterrupted = two_more_steps(name)
     torch.testing.assert_close(resumed, uninterrupted, rtol=0, atol=1e-12)
