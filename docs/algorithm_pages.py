@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 from formulas import FORMULAS
-from tables import groups, row, sections_in, summary, table, types_of
+from tables import groups, linked, row, sections_in, summary, table, types_of
 
 from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.cli.keys import Key, keys_of_section, text_of
@@ -41,8 +41,8 @@ GROUPS = {
     "Averages, and a baseline": "Gossip computes the average of the starting points. All-reduce SGD is a baseline in "
     "which all nodes know the mean gradient.",
 }
-COMMON = """Many [algorithms](../algorithms/README.md) have the keys on this page. The page of each algorithm lists all
-its keys with their defaults."""
+COMMON = """Many [algorithms](../algorithms/README.md) have the keys on this page. The page of each algorithm
+describes its other keys."""
 # Number of algorithms from which on a key is described on the page of common keys.
 MANY = 4
 
@@ -56,9 +56,13 @@ def page(kind: str) -> str:
     lines = [f"# {kind}", "", start, "", f"`algorithm: {{kind: {kind}}}` · {source}", ""]
     lines += [rest, "", "## Parameters", ""]
     keys = keys_of_section(cls)
-    short = [Key(k.name, k.default, k.values, _shortened(k.meaning)) if k in common_keys() else k for k in keys]
-    names = {key.name for key in keys if key in common_keys() or _accepts_same_sections(cls, key.name)}
-    lines += table(short, lambda key: _linked(key.name) if key.name in names else f"`{key.name}`")
+    common = [key for key in keys if key in common_keys()]
+    own = [key for key in keys if key not in common]
+    with_sections = {key.name for key in own if _accepts_same_sections(cls, key.name)}
+    if own or not common:
+        lines += table(own, lambda key: _linked(key.name) if key.name in with_sections else f"`{key.name}`")
+    if common:
+        lines += [f"Common keys: {', '.join(map(_with_default, common))}.", ""]
     return "\n".join([*lines, "## Scenarios", "", *scenarios(kind), ""])
 
 
@@ -66,10 +70,10 @@ def _linked(name: str) -> str:
     return f"[`{name}`](../reference/algorithm-keys.md#{name})"
 
 
-def _shortened(meaning: str) -> str:
-    """Return the first sentence of the meaning of a common key, and those about its default and about other keys."""
-    first, *others = re.split(r"(?<=[\w`)}])\. (?=[A-Z`])", meaning)
-    return ". ".join([first, *(other for other in others if other.startswith(("By default", "Set either")))])
+def _with_default(key: Key) -> str:
+    """Return a link to a common key, with its default if it has one."""
+    remark = {"": " (required)", "null": ""}.get(key.default, f" (default `{key.default}`)")
+    return _linked(key.name) + remark
 
 
 def _accepts_same_sections(cls: type, name: str) -> bool:
@@ -170,7 +174,8 @@ def common_page() -> str:
         for key, kinds in common_keys().items():
             if key.name == name:
                 links = ", ".join(f"[{kind}](../algorithms/{kind}.md)" for kind in kinds)
-                lines += [f"{key.meaning[:1].upper()}{key.meaning[1:]}.", "", f"Methods: {links}.", ""]
+                lines += [f"{key.meaning[:1].upper()}{key.meaning[1:]}.", ""]
+                lines += [f"Values: {linked(key.values)}. Methods: {links}.", ""]
         sections = common_sections().get(name, [])
         # All schedules of a step size have some keys in common.
         common = [] if len(sections) < 2 else [key for key in keys_of_section(sections[0]) if _in_all(key, sections)]
@@ -189,4 +194,3 @@ def common_page() -> str:
 
 def _in_all(key: Key, sections: list[type]) -> bool:
     return all(key in keys_of_section(section) for section in sections)
-

@@ -43,11 +43,14 @@ REDIRECTS = {
     "clusters": "several-machines.html",
     "fine-tuning": "pytorch.html#fine-tune-a-pretrained-model",
     "five-minutes": "getting-started.html",
-    "live": "several-machines.html",
+    "live": "distributed.html#run-in-real-time",
     "networks": "pytorch.html",
     "report": "results.html",
     "search": "studies.html#ranges",
-    "your-own": "custom-algorithms.html",
+    "seeing": "results.html#the-page",
+    "tables": "own-data.html",
+    "watching": "hooks.html",
+    "your-own": "own-method.html",
 }
 ALGORITHMS = """
 ```{toctree}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from inspect import getdoc, signature
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ from fedsim.topology.generators import SHORT, keys_of_kind, maker
 from fedsim.topology.sections import GraphFile, Mixing, Rates
 
 ROOT = Path(__file__).parent.parent
-KEYS = """This page describes the sections of a [scenario](../guide/scenarios.md#sections) whose keys do not depend on a
+KEYS = """This page describes the sections of a [scenario](scenarios.md) whose keys do not depend on a
 `kind`. A default of "not set" means that you can omit the key.
 
 Other pages describe the kinds of [algorithms](../algorithms/README.md), [problems](problem.md), [data](data.md),
@@ -37,7 +38,10 @@ You can end a run when a column reaches a value. The last column of the table ha
 
 Metrics of nodes have three more forms, which you can record and plot: `node_test_accuracy.3` belongs to node 3,
 `node_test_accuracy.worst` is the mean over the worst tenth of the nodes, and `node_test_accuracy.spread` is the
-standard deviation over the nodes."""
+standard deviation over the nodes.
+
+The table does not list every combination of a model, held-out records and a score, such as `own_test_f1` or
+`validation_accuracy`. The page on [scores](scores.md) defines these."""
 COMPRESSORS = """Values of `algorithm.compress.kind`. The theory of a method depends on one of two constants of the
 compressor Q. In the formulas, `d` is the number of compressed numbers:
 
@@ -51,14 +55,14 @@ You can also use every generator of [networkx](https://networkx.org/documentatio
 its name, or read a [graph file](../guide/graphs.md)."""
 SECTIONS = {
     "problem": ("Problems", "Values of `problem.kind`."),
-    "data": ("Data", "Values of `problem.data.kind`. [Tables](../guide/tables.md) shows how to use your own table."),
+    "data": ("Data", "Values of `problem.data.kind`. You can also [use your own table](../guide/own-data.md)."),
     "partition": (
         "Partitions",
         "Values of `problem.partition.kind`. The partition decides which node has which records.",
     ),
     "model": (
         "Models",
-        "Values of `problem.model`, for `problem.kind: module`. The keys belong to `problem.arguments`.",
+        "Values of `problem.model`, for `problem.kind: module`. Keys without a dot belong to `problem.arguments`.",
     ),
     "composite": ("Composite terms", "Values of `problem.composite.kind`."),
     "compressor": ("Compressors", COMPRESSORS),
@@ -125,6 +129,8 @@ def kinds_page(section: str) -> str:
     special = {
         kind: [key for key in keys_of_section(cls) if not _is_common(key, common)] for kind, cls in classes.items()
     }
+    if section == "model":
+        special |= {kind: _layer_keys(kind) for kind in ("softmax", "mlp")}
     described = [kind for kind, cls in documented.items() if special[kind] or text_of(cls).count("\n\n")]
     lines = [f"# {title}", "", introduction, "", row("kind", "description"), "|---|---|"]
     for kind, cls in documented.items():
@@ -144,6 +150,13 @@ def kinds_page(section: str) -> str:
         lines += table(special[kind]) if special[kind] or not links else []
         lines += [f"{'More keys' if special[kind] else 'Keys'}: {' and '.join(links)}.", ""] if links else []
     return "\n".join(lines)
+
+
+def _layer_keys(kind: str) -> list[Key]:
+    """Return the keys of the problem that describe the layers of `softmax` or `mlp`."""
+    names = ("hidden", "activation", "initial") if kind == "mlp" else ("initial",)
+    keys = keys_of_section(registry.find("problem", "module", ROOT))
+    return [replace(key, name=f"problem.{key.name}") for key in keys if key.name in names]
 
 
 def _is_common(key: Key, common: list[Group]) -> bool:

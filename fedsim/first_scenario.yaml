@@ -13,7 +13,7 @@ problem:
   data: {kind: breast_cancer, normalise: rows}
   partition: {kind: dirichlet, alpha: 0.3}
 
-# The method. `fedsim list algorithm` shows more than fifty of them.
+# The method. `fedsim list algorithm` shows all of them.
 algorithm: {kind: extra}
 
 # 200 rounds, with an observation in every fifth. The loss reads all records, so it is only computed in every twentieth.

@@ -1,8 +1,9 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: quickstart
 claim: >-
-  On a geometric graph, SDP-optimal gossip rates reach the same precision as uniform rates with far fewer
-  communications (59 % fewer to 1e-10), and with a few per cent more gradients.
+  DADAO, an asynchronous method, trains a logistic regression on a geometric graph of 50 nodes. SDP-optimal gossip rates
+  reach the same precision as uniform rates with far fewer communications (59 % fewer to 1e-10), and with a few per cent
+  more gradients.
 seed: 0
 topology: {file: geometric-50.yaml}
 problem:

@@ -11,16 +11,25 @@ import pytest
 from forked import interpreter
 
 ROOT = Path(__file__).parent.parent
-GUIDE = sorted((ROOT / "docs" / "guide").glob("*.md"))
+DOCS = ROOT / "docs"
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```", re.M | re.S)
-PAGES = [
-    page
-    for page in (ROOT / "README.md", *GUIDE)
-    if any(language in ("python", "console") for language, _ in BLOCK.findall(page.read_text()))
+CORE = [
+    DOCS / f"{name}.md" for name in (DOCS / "index.md").read_text().split("Core\n:hidden:")[1].split("```")[0].split()
 ]
+# The other pages of the reference are generated.
+WRITTEN = [
+    DOCS / "reference" / f"{name}.md"
+    for name in ("cluster", "custom-algorithms", "execution", "files", "network", "scenarios", "scores")
+]
+# The pages of the core follow one example, so they run in one folder. Every other page stands alone.
+SEQUENCES = {"core": CORE} | {
+    page.stem: [page]
+    for page in (ROOT / "README.md", *sorted((DOCS / "guide").glob("*.md")), *WRITTEN)
+    if page not in CORE and any(language in ("python", "console") for language, _ in BLOCK.findall(page.read_text()))
+}
 
 
-PLAYER = """
+RUNNER = """
 import gc, json, os, sys
 from fedsim.parallel.machine import prepare
 prepare()
@@ -28,7 +37,7 @@ import matplotlib.figure, numba, pandas, sklearn.datasets
 from fedsim import run
 from fedsim.cli import main as cli
 
-def play(kind, step):
+def run_step(kind, step):
     try:
         sys.argv = step
         exec(step, {"__name__": "__main__"}) if kind == "python" else cli.main()
@@ -41,7 +50,7 @@ for kind, step in json.load(sys.stdin):
     print(">", step, flush=True)
     child = os.fork()
     if not child:
-        code = play(kind, step)
+        code = run_step(kind, step)
         sys.stdout.flush()
         os._exit(code)
     if os.waitpid(child, 0)[1]:
@@ -50,12 +59,12 @@ for kind, step in json.load(sys.stdin):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_snippets_run(page, tmp_path):
-    """Files are written, commands exit with 0, and Python runs, in the order of the page."""
+@pytest.mark.parametrize("pages", SEQUENCES.values(), ids=SEQUENCES)
+def test_snippets_run(pages, tmp_path):
+    """Files are written, commands exit with 0, and Python runs, in the order of the pages."""
     (tmp_path / "scenarios").symlink_to(ROOT / "scenarios")
     steps = []
-    for language, text in BLOCK.findall(page.read_text()):
+    for language, text in BLOCK.findall("".join(page.read_text() for page in pages)):
         name = re.match(r"# file: (\S+)\n", text)
         if name:
             (tmp_path / name[1]).write_text(text)
@@ -64,7 +73,7 @@ def test_snippets_run(page, tmp_path):
         elif language == "console":
             steps += [(language, shlex.split(line.removeprefix("$ "))) for line in text.splitlines()]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
-    call, given = [*interpreter(), "-c", PLAYER], json.dumps(steps)
+    call, given = [*interpreter(), "-c", RUNNER], json.dumps(steps)
     done = subprocess.run(call, cwd=tmp_path, input=given, capture_output=True, text=True, env=environment)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     assert steps
@@ -109,4 +118,35 @@ def test_generated_pages_are_current(monkeypatch):
     for file, text in texts.items():
         assert file.read_text() == text, file
     generated = [*(ROOT / "docs" / "algorithms").glob("*.md"), *(ROOT / "docs" / "reference").glob("*.md")]
-    assert {*texts} == {*generated}
+    assert {*texts} == {*generated} - {*WRITTEN}
+
+
+def faulty_rows(text):
+    """Return the keys in the tables of a page whose meaning is empty, or contains the description of another key."""
+    rows = re.findall(r"^\| \[?`([\w.]+)`\S* \| .+? \| .+? \| (.*?) ?\|$", text, re.M)
+    return [key for key, meaning in rows if not meaning.strip() or re.search(r"\.\)? [a-z_0-9]+: ", meaning)]
+
+
+def test_empty_and_merged_rows_are_recognised():
+    """The search for faulty rows finds both kinds, also behind a link, and accepts a right row."""
+    rows = [
+        "| `validation` | `0.0` | number |  |",
+        "| [`clip`](keys.md#clip) | `true` | true \\| false | clip the models. safeguard: keep the old model |",
+        "| `noise` | `0.0` | number | noise. (It is added once.) validation: share of the records |",
+        "| `batch` | not set | section | sampling of records: `{size: 8}`. By default, all |",
+    ]
+    assert faulty_rows("\n".join(rows)) == ["validation", "clip", "noise"]
+
+
+def test_generated_pages_have_no_empty_or_merged_rows():
+    """Every key of an algorithm or a section has a description, and only its own."""
+    pages = {*DOCS.glob("algorithms/*.md"), *DOCS.glob("reference/*.md")} - {*WRITTEN}
+    assert {page.name: keys for page in pages if (keys := faulty_rows(page.read_text()))} == {}
+
+
+def test_the_api_page_lists_every_public_name():
+    """No name in `fedsim.__all__` is missing from the page of the Python interface."""
+    import fedsim
+
+    listed = re.findall(r"^   (\w+)$", (DOCS / "api" / "README.md").read_text(), re.M)
+    assert {*fedsim.__all__} - {*listed} == {"__version__"}

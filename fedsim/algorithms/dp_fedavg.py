@@ -46,8 +46,10 @@ class DPFedAvg(PrivateAlgorithm):
         clip_model: clipping radius S, the largest norm of a client's change.
         client_rate: probability q that a client participates in a round.
         server_eta: step size of the server.
-
-    The options `optimiser`, `epochs`, `clip_grad` and `server` work as in `fedavg`. Only `clip_model` affects privacy.
+        optimiser: optimiser of the local steps, as in `fedavg`.
+        epochs: number of passes through a client's records in a round, in place of `local_steps`.
+        clip_grad: largest norm of a client's gradient in a local step. It does not affect privacy.
+        server: optimiser of the server, as in `fedavg`.
 
     Reference: McMahan, Ramage, Talwar & Zhang, *Learning differentially private recurrent language models*, ICLR 2018.
     """

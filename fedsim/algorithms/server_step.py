@@ -27,6 +27,7 @@ class Adaptive:
     There is no bias correction, unlike in the `adam` of local steps. `FedAvg` describes the differences from Flower.
 
     Attributes:
+        kind: rule for v.
         step: step size, a number or a schedule. The default is 0.01.
         beta1: decay factor of m.
         beta2: decay factor of v, for adam and yogi.

@@ -76,12 +76,13 @@ def text_of(documented: Any) -> str:
 def _meanings(cls: type, names: list[str]) -> dict[str, str]:
     """Return the descriptions of these attributes in the docstring of a class."""
     described = inspect.cleandoc(cls.__doc__ or "").partition("Attributes:\n")[2].partition("\n\n")[0]
-    choice = "|".join(map(re.escape, names)) or "(?!)"
-    parts = re.split(rf"(?:^|(?<=[.;]) )((?:{choice})(?:, (?:{choice}))*): ", " ".join(described.split()))
+    # The indentation shows where an entry starts, also for attributes that a subclass has removed.
+    parts = re.split(r"^    (\w+(?:, \w+)*): ", described, flags=re.MULTILINE)
     return {
-        name: meaning.strip().rstrip(";.")
+        name: " ".join(meaning.split()).rstrip(";.")
         for heads, meaning in zip(parts[1::2], parts[2::2], strict=True)
         for name in heads.split(", ")
+        if name in names
     }
 
 

@@ -6,7 +6,7 @@ requested. So a clock does not change the results of a synchronous run, and a fi
 cluster.
 
 Asynchronous methods follow the live protocol on simulated clocks. Their schedule (`gossip.py`) does not depend on the
-values of the models. So every rank computes the same schedule, and one compiled loop replays it (`replay.py`), with the
-same result as a replayed live run, bit for bit. Failures are sampled from the run's random streams by edge or node and
-round, independently of the method.
+values of the models. So every rank computes the same schedule, and one compiled loop replays it (`live/replay.py`),
+with the same result as a replayed live run, bit for bit. Failures are sampled from the run's random streams by edge or
+node and round, independently of the method.
 """

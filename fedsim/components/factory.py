@@ -149,7 +149,7 @@ def _unusable(cls: Any, base: type) -> str:
         return "is not a class"
     if not issubclass(cls, base):
         own = ", ".join(sorted(getattr(base, "__abstractmethods__", ())))
-        such = own and f". Derive your class from it, and define {own} (docs/guide/custom-algorithms.md)"
+        such = own and f". Derive your class from it, and define {own} (docs/guide/own-method.md)"
         return f"is not derived from {base.__name__} ({base.__module__}){such}"
     missing = sorted(getattr(cls, "__abstractmethods__", ()))
     if missing:

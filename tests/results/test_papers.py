@@ -75,7 +75,7 @@ def test_the_page_of_the_guide_compiles_and_nothing_is_too_wide(tmp_path):
         for n in (8, 16, 32)
         for s in range(3)
     ]
-    for found in (study(tmp_path / "baselines", runs), study(tmp_path / "sizes", sizes, reported="topology.n")):
+    for found in (study(tmp_path / "fair", runs), study(tmp_path / "sizes", sizes, reported="topology.n")):
         found.plot(metric="loss", against="bytes", width="column", out=found.folder / "plots" / "distance.pdf")
         (found.folder / "plots" / "costs.tex").write_text(written(found.compare(to=("loss", 2.9)), "latex"))
     assert r"method 3 & -- & -- & -- \\" in (tmp_path / "sizes" / "plots" / "costs.tex").read_text()

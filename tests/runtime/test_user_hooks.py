@@ -43,7 +43,7 @@ number = 3
 """
 
 
-GUIDE = Path(__file__).parents[2] / "docs" / "guide" / "watching.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "guide" / "hooks.md"
 RECIPES = dict(re.findall(r"^```python\n# file: (\S+)\n(.*?)^```", GUIDE.read_text(), re.M | re.S))
 
 

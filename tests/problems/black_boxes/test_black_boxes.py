@@ -397,15 +397,15 @@ def test_constraints_move_points_to_the_nearest_ones_that_meet_them(tmp_path):
 
 def test_a_users_module_may_lie_beside_the_scenario_and_is_read_anew(tmp_path):
     """`module:name` and `package.module:name` are found there, and so is what a file imports; edits count."""
-    (tmp_path / "i7_helper.py").write_text("def half(v):\n    return v / 2\n")
-    (tmp_path / "i7_mine.py").write_text("from i7_helper import half\n\ndef f(x, node):\n    return half(x[0])\n")
-    (tmp_path / "i7_pack").mkdir()
-    (tmp_path / "i7_pack" / "part.py").write_text("def f(x, node):\n    return 3.0\n")
+    (tmp_path / "own_helper.py").write_text("def half(v):\n    return v / 2\n")
+    (tmp_path / "own_function.py").write_text("from own_helper import half\n\ndef f(x, node):\n    return half(x[0])\n")
+    (tmp_path / "own_pack").mkdir()
+    (tmp_path / "own_pack" / "part.py").write_text("def f(x, node):\n    return 3.0\n")
     at = torch.ones(1, 1, 1).double(), np.array([0])
-    for name, value in (("i7_mine.py:f", 0.5), ("i7_mine:f", 0.5), ("i7_pack.part:f", 3.0)):
+    for name, value in (("own_function.py:f", 0.5), ("own_function:f", 0.5), ("own_pack.part:f", 3.0)):
         assert problem(1, tmp_path, kind="function", function=name, dim=1).values(*at).tolist() == [[value]]
-    (tmp_path / "i7_mine.py").write_text("def f(x, node):\n    return 7.0\n")
-    assert problem(1, tmp_path, kind="function", function="i7_mine.py:f", dim=1).values(*at).tolist() == [[7.0]]
+    (tmp_path / "own_function.py").write_text("def f(x, node):\n    return 7.0\n")
+    assert problem(1, tmp_path, kind="function", function="own_function.py:f", dim=1).values(*at).tolist() == [[7.0]]
 
 
 SIMULATOR = """
