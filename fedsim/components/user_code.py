@@ -16,7 +16,7 @@ import importlib.util
 import site
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, lru_cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -36,6 +36,7 @@ _bases: list[str] = []  # the folders of scenarios that fedsim has added to `sys
 _imported: dict[str, tuple[Path, str]] = {}  # file and hash of the modules that `_Loader` has run
 _of_script: dict[str, str] = {}  # hash of the modules that the script had imported, when fedsim first saw them
 _foreseen: set[Path] = set()  # files that scenarios name, or that import statements reach
+_importing_by_name: set[str] = set()  # hashes of the loaded files that call a function to import a module
 
 
 def source_of(file: Path) -> bytes:
@@ -93,7 +94,10 @@ class _Loader(SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType:
         file = Path(self.path).resolve()
         source = source_of(file)
-        _imported[fullname] = file, hashlib.sha256(source).hexdigest()
+        known = hashlib.sha256(source).hexdigest()
+        _imported[fullname] = file, known
+        if b"import_module" in source or b"__import__" in source:
+            _importing_by_name.add(known)
         return compile(source, self.path, "exec", dont_inherit=True)
 
 
@@ -201,16 +205,18 @@ def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
     return {name: hash_of(files[name]) for name in sorted(files)}
 
 
-def unforeseen(base: Path) -> dict[str, str]:
+def unforeseen(base: Path, own: Collection[str] = ()) -> dict[str, str]:
     """Return path and hash of the user's files that this process has loaded, although no import statement names them.
 
-    The paths of files in `base` are relative to it.
+    The paths of files in `base` are relative to it. `own` are the hashes of the files that a run is known to need. If
+    one of them imports by name, it may get the files of other runs, which Python does not load again.
     """
     base = base.resolve()
+    may_use_others = not _importing_by_name.isdisjoint(own)
     return {
         str(file.relative_to(base) if file.is_relative_to(base) else file): known
         for file, known in sorted(_imported.values())
-        if file not in _foreseen
+        if file not in _foreseen or (may_use_others and known not in own)
     }
 
 

@@ -7,7 +7,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +19,7 @@ from fedsim.errors import Unavailable
 from fedsim.scenario.apps import code_of_app
 from fedsim.scenario.provided_objects import ProvidedObjects, content_of
 from fedsim.scenario.validate import Origin
+from fedsim.topology.search_path import find
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
@@ -31,6 +32,7 @@ SECTIONS = (
 NOT_IN_DIGEST = ("name", "claim", "record", "keep", "checkpoint", "engine")
 NOT_IN_KEY = ("transport", "block", "player", "timeout", "frames")  # keys of `engine`
 CODE = re.compile(r"(?P<module>.+\.py|\w+(\.\w+)*):[\w.]+")  # the name of a class or function
+OF_GRAPH_FILES = ("file", "network", "mbit", "latency_ms", "rtt_ms")  # keys whose files have a search path
 
 
 @dataclass(frozen=True, eq=False)
@@ -163,7 +165,8 @@ class Scenario:
     def loaded_code(self) -> dict[str, Any]:
         """Return the entry of `run.json` for the files that custom code has loaded without an import statement."""
         has_code = self.sources or self.modules or self.needs_script
-        loaded = user_code.unforeseen(self.base) if has_code else {}
+        own = {*self.sources.values(), *self.modules.values()}
+        loaded = user_code.unforeseen(self.base, own) if has_code else {}
         return {"loaded": loaded} if loaded else {}
 
     def key(self) -> str:
@@ -240,6 +243,27 @@ def _names_of_code(value: Any) -> Iterator[tuple[str, str]]:
             yield from _names_of_code(part)
     elif isinstance(value, str) and (match := CODE.fullmatch(value)):
         yield value, match["module"]
+
+
+def files_of_section(key: str, values: Any, component: Any, base: Path) -> tuple[str, ...]:
+    """Return the `named_files` of a section, those that a cluster's file names, and those on the path of graphs."""
+    names = [*named_files(values, base)]
+    if key in ("topology", "rates"):
+        names += _graph_files(values, base)
+    if key == "cluster" and component is not None:
+        merged = asdict(component)
+        names += [*named_files(merged, base), *_graph_files(merged["network"], base)]
+    return tuple(dict.fromkeys(names))
+
+
+def _graph_files(values: Any, base: Path) -> Iterator[str]:
+    for key, value in values.items() if isinstance(values, Mapping) else ():
+        yield from _graph_files(value, base)
+        if key in OF_GRAPH_FILES and isinstance(value, str):
+            place = find(value, base)
+            # The other places belong to fedsim.
+            names = value, f"{value}.yaml", f"topologies/{value}", f"topologies/{value}.yaml"
+            yield from (name for name in names if base / name == place)
 
 
 def named_files(value: Any, base: Path) -> Iterator[str]:

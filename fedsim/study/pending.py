@@ -136,6 +136,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
         InputError: something that the run depends on has changed since.
     """
     from fedsim.scenario.load import load_study
+    from fedsim.scenario.scenario import named_files
 
     facts = RunFolder(folder).read_run()
     scenario = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base).runs[0]
@@ -156,7 +157,11 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
         scenario = replace(scenario, started_as=as_written.digest())
     else:
         as_written = scenario
-    for name, now in from_json(to_json(as_written.marks())).items():
+    marks = from_json(to_json(as_written.marks()))
+    # Released versions have only recorded the files whose paths are in the scenario itself.
+    recorded = {*facts.get("files", ()), *named_files(scenario.sections, scenario.base)}
+    marks["files"] = {name: known for name, known in marks["files"].items() if name in recorded}
+    for name, now in marks.items():
         if facts.get(name, now) != now:
             old = facts[name]
             if name in ("files", "modules"):

@@ -17,6 +17,9 @@ from fedsim.training.job import Job
 from fedsim.training.wrappers import Wrappers
 
 Place = tuple[int, int]
+# Changes through `.data` leave no trace but the values. Comparing these takes a pass through the model, and lets a GPU
+# wait, so it happens in this number of first steps, and then once in this number of steps.
+COMPARED_STEPS = 16
 
 
 class Gradient(NamedTuple):
@@ -64,6 +67,7 @@ class LoopModel:
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
         self._point = self.layout.initial
         self._versions: list[int] = []
+        self._steps = 0
         # While the module has the trained model, these are the running statistics with which the training continues.
         self._set_aside: torch.Tensor | None = None
         self._gradients = Recycler()
@@ -156,15 +160,19 @@ class LoopModel:
 
     def _refuse_changes(self) -> None:
         layout = self.layout
+        compares_all = self._steps < COMPARED_STEPS or self._steps % COMPARED_STEPS == 0
+        self._steps += 1
         for number, (name, parameter) in enumerate(zip(layout.names, layout.trained, strict=True)):
             is_same_kind = parameter.device == self.device and parameter.shape == layout.shapes[number]
             if layout.tensor(name) is not parameter or not is_same_kind:
                 raise InputError(
                     f"model: {name} was moved, replaced or sharded. Do this before you create the optimiser"
                 )
-            if parameter._version != self._versions[number]:
+            if not parameter.requires_grad and parameter.grad is None:
+                raise InputError(f"model: {name} was trained, and is now frozen. Create a new optimiser")
+            if compares_all or parameter._version != self._versions[number]:
                 begin, end = self.places[number]
-                if not torch.equal(parameter.detach().reshape(-1), self._point[begin:end].to(parameter)):
+                if not _is_equal(parameter.detach().reshape(-1), self._point[begin:end].to(parameter)):
                     raise InputError(
                         f"model: {name} was changed outside the optimiser, which would overwrite this change. Load"
                         " weights before you create the optimiser, or continue with optimizer.load_state_dict"
@@ -172,6 +180,11 @@ class LoopModel:
         for name, parameter in self._frozen:
             if parameter.requires_grad:
                 raise InputError(f"model: {name} was frozen, and is now trained. Create a new optimiser")
+
+
+def _is_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
+    # The method itself reports a point with nan.
+    return torch.equal(first, second) or torch.equal(first.nan_to_num(), second.nan_to_num())
 
 
 def _refuse_other_tensors(module: torch.nn.Module) -> None:

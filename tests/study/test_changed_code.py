@@ -1,13 +1,14 @@
 """A sweep repeats the runs whose code has changed, and is not affected by edits while it runs."""
 
 import importlib
+import json
 import sys
 from concurrent.futures import Future
 
 import pytest
 
 import fedsim
-from fedsim.errors import InputError
+from fedsim.errors import InputError, RunError
 
 METHOD = """
 import importlib
@@ -87,6 +88,72 @@ def test_a_sweep_repeats_the_runs_whose_code_has_changed(way, tmp_path, capsys):
     assert (second.runs[1].folder / "run.json").stat().st_mtime_ns == kept
     assert "changed since the last sweep in this folder, so 1 runs are repeated" in capsys.readouterr().err
     fedsim.sweep(write(tmp_path, way, 4), folder="study", executor=Inline(lambda: pytest.fail("nothing has changed")))
+
+
+def test_a_module_that_one_variant_imports_by_name_and_another_by_a_statement(tmp_path):
+    """Both are repeated after an edit."""
+    (tmp_path / "other.py").write_text(METHOD.format(top="from rules import FACTOR", inside=""))
+    for factor in (2, 4):
+        scenario = write(tmp_path, "by name", factor)
+        scenario["variants"]["other"] = {"algorithm": {"kind": "other.py:Mine", "eta": 0.01}}
+        study = fedsim.sweep(scenario, folder="study", executor=Inline())
+    assert study.runs[0].last("distance") == study.runs[2].last("distance") == distance(0.04, "four")
+
+
+def on_links(folder, file, mbit):
+    """Write the links of a ring, and a cluster that names them. Return a scenario with this cluster."""
+    (folder / "topologies").mkdir(exist_ok=True)
+    rows = "".join(f"{pair},{mbit},30\n" for pair in ("A,B", "B,C", "C,D", "D,A"))
+    (folder / file).write_text("from,to,mbit,rtt_ms\n" + rows)
+    (folder / "lab.yaml").write_text("compute: {gradient_seconds: 0.25}\nnetwork: {file: links.csv}\n")
+    return BASE | {"algorithm": {"kind": "decentralized_sgd", "eta": 0.01}, "cluster": {"file": "lab.yaml"}}
+
+
+@pytest.mark.parametrize("file", ["links.csv", "topologies/links.csv"])
+def test_a_sweep_notices_the_files_that_a_cluster_file_names(file, tmp_path):
+    """A round takes a gradient, the latency, and the transfer of 24 bytes."""
+    for mbit in (0.001, 0.002):
+        scenario = on_links(tmp_path, file, mbit) | {"sweep": {"algorithm.eta": [0.01]}}
+        study = fedsim.sweep(scenario, folder="study", executor=Inline())
+        assert study.runs[0].last("cluster_seconds") == pytest.approx(4 * (0.25 + 0.015 + 24 * 8e-6 / mbit))
+
+
+def test_a_sweep_notices_a_graph_on_the_search_path(tmp_path):
+    """The scenario does not have the folder of the file."""
+    (tmp_path / "topologies").mkdir()
+    scenario = BASE | {"topology": {"file": "graph.txt"}, "algorithm": {"kind": "decentralized_sgd"}}
+    for edges in (["a b", "b c"], ["a b", "b c", "c a"]):
+        (tmp_path / "topologies" / "graph.txt").write_text("\n".join(edges))
+        study = fedsim.sweep(scenario, sweep={"algorithm.eta": [0.01]}, folder="study", executor=Inline())
+        assert study.runs[0].last("messages") == 4 * 2 * len(edges)
+
+
+def test_a_run_resumes_without_the_hashes_that_released_versions_lack(tmp_path):
+    """With the hash of the network, an edit is rejected."""
+
+    def interrupt(run, now, horizon, row):
+        if now == 2:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.run(on_links(tmp_path, "links.csv", 1), folder="run", progress=interrupt)
+    on_links(tmp_path, "links.csv", 2)
+    with pytest.raises(InputError, match=r"links\.csv changed since the run started"):
+        fedsim.resume("run")
+    facts = json.loads((tmp_path / "run" / "run.json").read_text())
+    del facts["files"]["links.csv"]
+    del facts["sha256"]
+    (tmp_path / "run" / "run.json").write_text(json.dumps(facts))
+    assert fedsim.resume("run").status == "finished"
+
+
+def test_a_single_cell_of_variants_that_lacks_memory_is_an_error(tmp_path):
+    """A sweep without axes reports the missing run, too."""
+    scenario = write(tmp_path, "module", 2)
+    with (tmp_path / "mine.py").open("a") as file:
+        file.write("async def round(*_):\n    raise MemoryError\nMine.round = round\n")
+    with pytest.raises(RunError, match="1 of 1 runs are missing"):
+        fedsim.sweep(scenario, folder="study", cell=0)
 
 
 def test_two_folders_have_their_own_modules(tmp_path, monkeypatch):

@@ -254,6 +254,14 @@ def clamp(model, optimizer):
         model[2].weight.clamp_(-0.1, 0.1)
 
 
+def clamp_data(model, optimizer):
+    model[2].weight.data.clamp_(-0.1, 0.1)
+
+
+def freeze(model, optimizer):
+    model[2].weight.requires_grad_(False)
+
+
 def replace_layer(model, optimizer):
     model[2] = nn.Linear(4, 3).double()
 
@@ -271,6 +279,8 @@ def momentum_of_torch(model, optimizer):
     [
         (unfreeze, "0.bias was frozen, and is now trained"),
         (clamp, "2.weight was changed outside the optimiser"),
+        (clamp_data, "2.weight was changed outside the optimiser"),
+        (freeze, "2.weight was trained, and is now frozen"),
         (replace_layer, "2.weight was moved, replaced or sharded"),
         (other_step_size, "Give all groups the same lr"),
         (momentum_of_torch, "Set this option in the algorithm"),

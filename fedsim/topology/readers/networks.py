@@ -131,6 +131,10 @@ class _Sources:
             known = [table[link] for table in tables for link in directions if link in table]
             has_used_key |= not known
             values.append(known[0] if known else self._default(quantity, pair))
+        of_file = {pair for table in self._columns(quantity) for link in table for pair in (link, link[::-1])}
+        for key in self._matrices:
+            if key in quantity.units and of_file.issuperset(pairs):
+                self.notes.append(f"{key} has no effect, because every link has its own {quantity.name}")
         unused = [key for key in self._numbers if key in quantity.units]
         if quantity is LATENCY and self._keys.ms_per_km:
             unused.append("ms_per_km")

@@ -97,6 +97,13 @@ def test_input_without_an_effect_gets_a_note(tmp_path, text, keys, note):
     assert note in actual
 
 
+def test_a_matrix_without_an_effect_gets_a_note(tmp_path):
+    """The values of the file take precedence."""
+    files = {"links.csv": PAIRS, "speeds.csv": ",a,b\na,,5\nb,5,\n"}
+    (note,) = network_of(tmp_path, files, file="links.csv", mbit="speeds.csv").notes
+    assert "mbit has no effect" in note
+
+
 @pytest.mark.parametrize(
     ("text", "keys", "message"),
     [
