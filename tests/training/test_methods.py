@@ -11,6 +11,7 @@ from training.loops import RECORDS, flat, network, simulated, step, through_file
 
 import fedsim
 from fedsim import Mix, Rows, StepSize, SyncAlgorithm
+from fedsim.api.step_sizes import Listed
 from fedsim.components.registry import find, kinds
 from fedsim.training.methods import REJECTED
 
@@ -78,7 +79,8 @@ def case(name, lr=0.1):
     kind = name.partition("/")[0]
     model = network(norm=name == "fedbn" or name.endswith("/norm"))
     if name == "custom":
-        return Case(model, HeavyBall(lr), "ring", [])
+        step_size = Listed(lr) if isinstance(lr, list) else lr
+        return Case(model, HeavyBall(step_size), "ring", [])
     algorithm = {"kind": kind, "lr": lr, **OPTIONS.get(name, {})}
     if "local_steps" in {field.name for field in fields(find("algorithm", kind, None)) if field.init}:
         algorithm["local_steps"] = 2
