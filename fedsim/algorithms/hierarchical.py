@@ -62,7 +62,6 @@ class HierarchicalFedAvg(WithEta):
     kind: ClassVar[str] = "hierarchical_fedavg"
     paper: ClassVar[str] = "Liu et al., ICC 2020"
     provenance: ClassVar[Provenance] = "reconstruction"
-    step_may_vary_in_round: ClassVar[bool] = True
     needs: ClassVar[tuple[str, ...]] = ("gradient", "laplacian", "no local layers", "no statistics")
     lacks: ClassVar[Mapping[str, str]] = {
         "participants": "its servers are nodes, which must take part in every round",
