@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
+from fedsim.algorithms.federated import WithEta
 from fedsim.algorithms.optimisers import SGD, Adam, Muon, warmed_up
 from fedsim.algorithms.spaces import step_key
 from fedsim.api.algorithm import Algorithm
@@ -40,11 +41,15 @@ class Groups:
     """
 
     def __init__(self, algorithm: Algorithm, model: LoopModel) -> None:
+        key = None if algorithm._changing else step_key(type(algorithm))
+        if isinstance(algorithm, WithEta) and key == "eta":
+            # With eta, the method replaces its optimiser before a round, when a scheduler still has the old value.
+            algorithm = algorithm.derived(eta=None)
+            key = "optimiser.step"
         self._algorithm = algorithm
         self._places = {id(p): place for p, place in zip(model.layout.trained, model.places, strict=True)}
         optimiser = getattr(algorithm, "optimiser", None)
         self._optimiser = optimiser if isinstance(optimiser, SGD | Adam | Muon) else None
-        key = None if algorithm._changing else step_key(type(algorithm))
         step = _value_at(algorithm, key)
         self.step_key = key if isinstance(step, int | float) else None
         self.lr = float(step) if self.step_key else 1.0
