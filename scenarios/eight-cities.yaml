@@ -16,7 +16,7 @@ cluster:
   compute: {gradient_seconds: 0.25}
   network: {file: eight-cities.csv} # generated figures, which the file explains
   links: {slowdown: 5000} # this model has 5.1 kB, and represents one of 26 MB
-algorithm: {kind: decentralized_sgd, batch: {size: 16}}
+algorithm: {kind: decentralized_sgd, lr: 32, batch: {size: 16}}
 schedule: {horizon: 300}
 stop: {cluster_seconds: 250}
 record: {every: 1, metrics: [loss, test_accuracy]}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Coroutine, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
@@ -21,6 +22,7 @@ from fedsim.api.problem import Pass, Problem
 from fedsim.api.requests import Mean, Mix, Sum
 from fedsim.compression.compressors import Compressor, Quality
 from fedsim.compression.packets import Body, DensePacket
+from fedsim.engine.network.request_rows import dense
 from fedsim.engine.states import parts_of
 from fedsim.errors import Unsupported
 
@@ -183,8 +185,11 @@ class _NoDraws:
     def __init__(self, tape: _Tape) -> None:
         self.tape = tape
 
-    def new_name(self) -> str:
+    def new_name(self, is_shared: bool = False) -> str:
         return "certified"
+
+    def section(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def __getattr__(self, name: str) -> Any:
         raise Unsupported("it uses random numbers. Certificates need deterministic methods")
@@ -317,18 +322,14 @@ class _Tape:
         if isinstance(request, Mix | Sum | Mean) and isinstance(request.v, tuple):
             return tuple(self.answer(dataclasses.replace(request, v=part)) for part in request.v)
         if isinstance(request, Mix):
-            v = request.v if request.copies is None else request.copies
-            v = v if isinstance(v, torch.Tensor) else v.dense
+            v = dense(request.v if request.copies is None else request.copies)
             if request.matrix not in ("W", "laplacian"):
                 raise Unsupported(f"it mixes with {request.matrix!r}. Certificates support W and laplacian")
             kind = request.matrix
         elif isinstance(request, Sum | Mean):
             if request.weight is not None or request.rows is not None:
                 raise Unsupported("its server selects or weights nodes. Certificates need equal means over all nodes")
-            if isinstance(request.v, torch.Tensor):
-                v = request.v
-            else:
-                v = request.v.dense
+            v = dense(request.v)
             kind = "mean"
         else:
             raise Unsupported(f"it uses {type(request).__name__}. Certificates support Mix, Sum and Mean")

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any
 
 from fedsim.components import registry
 from fedsim.errors import InputError, few
-from fedsim.scenario.learning_rate import class_of
 from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.reported import Part
 
@@ -42,56 +41,6 @@ def _takes_weights(part: Part, base: Path) -> bool:
     if isinstance(problem, Provided):
         return getattr(problem.value, "_weights", "") is None
     return isinstance(problem, Mapping) and with_weights(problem, "uniform", base).keys() != problem.keys()
-
-
-def with_relation(parts: Sequence[Part], base: Path) -> list[Part]:
-    """Return the variants with `privacy.relation: zero_out` as their default if a method samples records or clients.
-
-    Poisson sampling has no accountant for `replace_one`, and all runs of a study need the same relation.
-    """
-    sections = [part.merged.get("privacy") for part in parts]
-    private = [part for part, section in zip(parts, sections, strict=True) if isinstance(section, Mapping)]
-    if any("relation" in part.merged["privacy"] for part in private):
-        return list(parts)
-    causes = [part for part in private if _samples(part, base)]
-    warning = (
-        f"privacy.relation: the default is zero_out, because the sampling of {_names(causes)} has no accountant for"
-        " replace_one. For the same epsilon, this guarantee is weaker. Set privacy.relation to confirm it"
-    )
-    return [
-        replace(
-            part,
-            merged=part.merged | {"privacy": {**section, "relation": "zero_out"}},
-            warnings=(*part.warnings, warning),
-        )
-        if causes and isinstance(section, Mapping)
-        else part
-        for part, section in zip(parts, sections, strict=True)
-    ]
-
-
-def _samples(part: Part, base: Path) -> bool:
-    """Return whether all cells of a variant sample with a rate below 1."""
-    section = part.merged.get("algorithm")
-    cls = class_of(section, base)
-    if cls is None or not cls.__module__.startswith("fedsim."):
-        return False
-    values = {one.name: one.default for one in fields(cls)}
-    values |= vars(section.value) if isinstance(section, Provided) else dict(section or {})
-    axes = part.merged.get("sweep")
-    axes = axes if isinstance(axes, Mapping) else {}
-
-    if axes.keys() & {"algorithm", "algorithm.kind"}:
-        return False
-
-    def may_be_one(key: str) -> bool:
-        axis = axes.get(f"algorithm.{key}", [values.get(key, 1)])
-        return isinstance(axis, list) and 1 in axis
-
-    # DIFF2 only samples in its local steps.
-    if cls.kind == "diff2_bvr_l_sgd" and may_be_one("local_steps"):
-        return False
-    return not (may_be_one("batch_rate") and may_be_one("client_rate"))
 
 
 def _names(parts: Sequence[Part]) -> str:

@@ -98,7 +98,7 @@ def averaged(row: torch.Tensor, method: Method) -> torch.Tensor:
     mean = row.clone()
     for shared in (slice(problem.dim - problem.local_dim), slice(problem.dim, len(row) - problem.local_buffers)):
         # Clients of a server already have the same model, which a slow link need not carry again.
-        digest = hashlib.sha256(row[shared].contiguous().numpy()).digest()
+        digest = hashlib.sha256(row[shared].contiguous().numpy().data).digest()
         if len(set(method.layout.transport.gather_objects(digest))) > 1:
             mean[shared] = total(row[None, shared], method.layout) / problem.n
     return mean

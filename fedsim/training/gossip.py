@@ -160,6 +160,7 @@ class GossipDriver:
         self._place: str | None = None
         self._durations = deque[float](maxlen=TIMED_STEPS)
         self._last_step: float | None = None
+        self.wire_bytes = 0
         self._epochs = 0
         self._common_epochs = 0
         # With gradients in its start, the method starts in the first step.
@@ -191,14 +192,6 @@ class GossipDriver:
     @property
     def time(self) -> float:
         return 0.0 if self._events is None else self._events.now
-
-    @property
-    def wire_bytes(self) -> int:
-        return self.counts["bytes"]
-
-    @wire_bytes.setter
-    def wire_bytes(self, count: int) -> None:
-        """Ignore the number of a checkpoint, since messages are sent as they are counted."""
 
     @property
     def counts(self) -> dict[str, int]:
@@ -297,6 +290,7 @@ class GossipDriver:
         until = min(events.now, statistics.mean(rank.steps for rank in ranks)) + length
         if unit < math.inf and until > events.now:
             events.gossip(until, unit)
+            self.wire_bytes = events.counts.bytes
         else:
             time.sleep(IDLE_SECONDS)
         return True

@@ -80,9 +80,9 @@ class Method:
 class _Alone(RunSetting):
     """The setting of a single process, which mixes with itself. So a script also runs without a launcher."""
 
-    mixing_gap = 1.0  # pyright: ignore[reportAssignmentType]
-    mixing_eigenvalues = (0.0, 0.0)  # pyright: ignore[reportAssignmentType]
-    laplacian_eigenvalues = (1.0, 1.0)  # pyright: ignore[reportAssignmentType]
+    mixing_gap = 1.0  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    mixing_eigenvalues = (0.0, 0.0)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    laplacian_eigenvalues = (1.0, 1.0)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def require(self, who: str, *names: str) -> None:
         super().require(who, *(name for name in names if name != "edges"))
@@ -141,7 +141,7 @@ def _setting(scenario: Scenario, algorithm: Algorithm, plain: RunSetting) -> Run
         rates = rates_of(scenario, topology)
         return replace(plain, given_rates=rates.rates, given_chi=rates.chi)
     if topology.n == 1:
-        return _Alone(**field_values(plain) | {"mixing": _identity()})
+        return _Alone(**field_values(replace(plain, mixing=_identity())))
     if not topology.is_server:
         return replace(plain, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
     if scenario.mixing is not None:
@@ -170,7 +170,7 @@ def _topology(spec: Any, size: int, seed: int) -> Topology:
     if isinstance(spec, str):
         spec = build.parse(spec)
     if isinstance(spec, Mapping):
-        section = dict(spec)
+        section: dict[str, Any] = dict(spec)
         # A ring needs three nodes.
         if section == {"kind": "ring"} and size == 2:
             section = {"kind": "complete"}

@@ -237,7 +237,7 @@ def test_a_deadline_does_not_concern_observations():
         ({"churn": CHURN}, {"algorithm": {"kind": "choco_sgd", "eta": 0.1}}, "choco_sgd does not support failures"),
         ({"churn": {"up": 1000, "down": 1}}, ONE_WAY, "These weights are not symmetric"),
         ({"loss": 1e-3}, {**ONE_WAY, "mixing": {"kind": "one_peer"}}, "These weights are not symmetric"),
-        ({"deadline": 1}, {}, "gradient_tracking has no server"),
+        ({"deadline": 1}, {}, "gradient_tracking does not select its clients"),
         ({"loss": 0.1}, SERVER, "cluster.offline or cluster.churn"),
         ({"offline": 0.1}, GOSSIP, "Use cluster.churn, with durations in seconds"),
         ({"churn": {"trace": "none.csv"}}, {}, "none.csv: cannot be read"),

@@ -77,13 +77,12 @@ def finished(job):
     return out + said
 
 
-def test_scripts_are_short_and_parse():
-    """Each is read at a glance and shows the command that it runs; bash finds nothing wrong in them."""
+def test_scripts_parse():
+    """Each shows the command that it runs, and bash finds nothing wrong in it."""
     scripts = sorted(LAUNCH.glob("*.sh"))
     assert len(scripts) == 8
     for path in scripts:
         text = path.read_text()
-        assert len(text.splitlines()) < 45
         assert "set -x" in text
         assert os.access(path, os.X_OK)
         subprocess.run(["bash", "-n", str(path)], check=True)

@@ -48,7 +48,7 @@ def made(n=4, **keys):
 
 def texts(play, problem, algorithm, step=0):
     """Return every host's text of a step `[n, sequences, S + 1]`, drawn as the engine draws it."""
-    draws = play._draws(play._oracles[0], step)
+    draws = play.player._draws(play._oracles[0].nodes, step)
     draws.nodes = np.arange(problem.n)
     places = draws.integers("sequences", algorithm.sequences * algorithm.accumulation, problem.records)
     return [problem.sequences(node, own) for node, own in enumerate(places)]

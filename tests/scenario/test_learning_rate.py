@@ -113,12 +113,6 @@ PRIVATE = {"problem": TABLE, "privacy": {"epsilon": 1, "delta": 1e-5}}
             {"problem": TABLE},
             "problem.weights: the default is uniform because of B. Alone, A would have samples",
         ),
-        (
-            {"kind": "dp_gd", "lr": 0.1},
-            {"algorithm": {"kind": "dp_sgd", "lr": 0.1}},
-            PRIVATE,
-            "privacy.relation: the default is zero_out, because the sampling of B",
-        ),
     ],
 )
 def test_every_lost_setting_has_one_warning(algorithm, changes, sections, warning):
