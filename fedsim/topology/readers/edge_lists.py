@@ -98,7 +98,7 @@ def of_table(
         return matrices.of_text(file, found)
     table = _with_corner(table)
     head = _header(file, table, header)
-    notes = _header_note(file, [fields for _, fields in table[: head.rows]])
+    notes = () if header else _header_note(file, [fields for _, fields in table[: head.rows]])
     table = table[head.rows :]
     if not head.columns and (neighbours := _neighbours(file, table)):
         return replace(neighbours, notes=notes)
@@ -528,7 +528,7 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
         attributes={names[place] if names else "weight": columns[place] for place in others},
         usual_cost="cost" if names or konect else "weight",
         lines=range(first_line, first_line + len(ends[0])),
-        notes=_header_note(file, said),
+        notes=() if header else _header_note(file, said),
         form=_form(names, source, target),
     )
 
