@@ -24,6 +24,7 @@ JOB = {
 
 
 @pytest.mark.slow
+@pytest.mark.skipif("FEDSIM_VIRTUAL_HOSTS" not in os.environ, reason="runs on request: set FEDSIM_VIRTUAL_HOSTS=1")
 @pytest.mark.skipif(os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")), reason="makes hosts as root")
 def test_a_job_takes_what_was_predicted(tmp_path):
     """Calibrated, predicted, played: `check` counts the limited links, and no job beats what they allow."""

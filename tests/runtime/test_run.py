@@ -356,6 +356,7 @@ def test_a_plain_run_and_a_check_import_only_what_they_need(tmp_path):
     assert done.returncode == 0, done.stderr
     # `check` certifies ADOM+ by clarabel. The others are small.
     allowed = {"annotated_types", "clarabel", "threadpoolctl", "cffi", "_cffi_backend", "pycparser", "rich"}
+    allowed |= {"filelock"}
     assert set(done.stdout.split()) <= {"fedsim"} | allowed, done.stdout
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-from scipy.special import expit
 
 from fedsim.problems.analytic.newton import Vector, conjugate_gradients
 
@@ -23,6 +22,7 @@ def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vecto
         ridge: positive numbers `[dim]`.
         linear: `[dim]`. If a number is not finite, neither is the result.
     """
+    from scipy.special import expit
 
     def gradient(x: Vector) -> tuple[Vector, Vector]:
         wrong = expit(-signs * (a @ x))
