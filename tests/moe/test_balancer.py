@@ -166,6 +166,7 @@ def test_a_compiled_layer_routes_and_counts_the_same():
 
 
 @pytest.mark.slow
+@pytest.mark.experiment
 def test_a_small_transformer_is_balanced_at_no_cost(capsys):
     """The guide's model learns as well with the bias as without, and its experts are used alike."""
     page = (Path(__file__).parents[2] / "docs" / "guide" / "experts.md").read_text()
