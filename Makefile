@@ -7,7 +7,7 @@ PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
 ASIDE  := -n 2 --dist worksteal --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
-.PHONY: quickstart check test test-slow test-experiments search search-methods lint docs bench clean
+.PHONY: quickstart check test test-slow test-long search search-methods lint docs bench clean
 
 # A stamp, so that the environment is made once and refreshed when the pins change.
 $(VENV)/.installed: pyproject.toml constraints.txt
@@ -33,12 +33,13 @@ test: $(VENV)/.test
 	$(PYTEST) -m "not slow" tests/distributed/test_faults.py tests/distributed/test_live.py
 
 test-slow: $(VENV)/.test
-	$(PYTEST) -m "slow and not experiment" $(ASIDE)
+	$(PYTEST) -m "slow and not long" $(ASIDE)
 	$(PYTEST) -m slow tests/distributed/test_faults.py tests/distributed/test_live.py
 
-# Whole experiments of papers and of the manual. CI has no time for them, so run them before a release.
-test-experiments: $(VENV)/.test
-	$(PYTEST) -m experiment $(ASIDE)
+# Whole experiments of papers, and large samples on several processes or on the imitated GPU. CI has no time for
+# them, so run them before a release.
+test-long: $(VENV)/.test
+	$(PYTEST) -m long $(ASIDE)
 
 # Random combinations of features, from a new seed, until Ctrl-C. SEARCH="--count 300" limits them.
 search: $(VENV)/.test

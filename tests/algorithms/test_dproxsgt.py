@@ -318,7 +318,7 @@ def test_fine_compressors_keep_their_step():
 
 
 @pytest.mark.slow
-@pytest.mark.experiment
+@pytest.mark.long
 def test_noise_leaves_a_consensus_of_the_order_of_the_step_squared():
     """One random record a node: consensus / eta^2 is one constant over a factor four of steps."""
     ratios = []

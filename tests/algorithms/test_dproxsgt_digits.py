@@ -101,7 +101,7 @@ def trained(digits, algorithm, sparse, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
-@pytest.mark.experiment
+@pytest.mark.long
 def test_training_agrees_with_the_published_code(digits, name):
     """Five seeds of our own lie around its one run: accuracy, distance between nodes, loss of the average.
 

@@ -175,7 +175,7 @@ def test_what_is_no_number_moves_no_robust_mean(robust, value):
 @pytest.mark.parametrize(
     "rule", [pytest.param(rule, marks=pytest.mark.slow if rule == "geometric median" else ()) for rule in ROBUST]
 )
-@pytest.mark.experiment
+@pytest.mark.long
 def test_robust_means_hold_attacks_off_as_the_reference_says(rule):
     """Two bad clients of twelve: distances of the honest to their optimum, to four digits, for each rule and attack."""
     robust, expected = ROBUST[rule]

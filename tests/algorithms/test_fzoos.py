@@ -363,7 +363,7 @@ def test_small_heterogeneous_quadratics_are_solved():
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.experiment
+@pytest.mark.long
 def test_the_envelope_of_the_default():
     """d = 300, C = 5, l = 3: F(5) in [0.65, 1.05] where FedZO is in [1.9, 2.3]; F(10) > 2 with none active."""
     blind = []
@@ -380,7 +380,7 @@ def test_the_envelope_of_the_default():
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.experiment
+@pytest.mark.long
 def test_strong_heterogeneity_needs_the_whole_correction():
     """C = 50: 1/t makes no progress in 15 rounds, 1 does (F < 2.2): a limit of the method that the docs name."""
     p = problem(dim=300, C=50.0, seed=1234)

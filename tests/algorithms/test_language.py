@@ -13,7 +13,7 @@ DATA = {"kind": f"{Path(__file__).with_name('help_texts.py')}:HelpTexts"}
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.experiment
+@pytest.mark.long
 def test_four_bits_and_overlap_cost_little_accuracy(tmp_path):
     """The loss is that of the other program (1.936 and 1.949 for two seeds), and the workers never wait at home."""
     scenario, name = yaml.safe_load(SCENARIO.read_text()), "DiLoCo with 4 bits and overlap"

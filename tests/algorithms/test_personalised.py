@@ -228,6 +228,7 @@ def make():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_results_do_not_depend_on_blocks_processes_and_interruptions(tmp_path):
     """With epochs, dropout, batch norm, pooled scores, an unseen client and a process without participants."""
     same = "epochs: 1, participants: 2, batch: {size: 4, kind: full_batches}, optimiser: {kind: sgd, step: 0.1}"

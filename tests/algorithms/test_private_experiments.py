@@ -42,7 +42,7 @@ def estimator_error(period, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.experiment
+@pytest.mark.long
 def test_the_estimators_error_is_the_formulas():
     """At epsilon 1 it is d (s1^2 + s2^2 sum of squared steps) within 10 % (2 seeds), least at T = 20, as published."""
     found = {
@@ -58,7 +58,7 @@ def test_the_estimators_error_is_the_formulas():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("epsilon", "ratio"), [(1.0, 2.0), (3.0, 4.0), (10.0, 3.0)])
-@pytest.mark.experiment
+@pytest.mark.long
 def test_diff2_beats_private_gradient_descent_where_theory_says(tmp_path, epsilon, ratio):
     """Shared curvature, T = 50, eta = 1: the squared gradient is so many times smaller (published 4.8, 6.8, 4.6)."""
     runs = {
@@ -69,7 +69,7 @@ def test_diff2_beats_private_gradient_descent_where_theory_says(tmp_path, epsilo
 
 
 @pytest.mark.slow
-@pytest.mark.experiment
+@pytest.mark.long
 def test_local_steps_pay_where_hessians_agree(tmp_path):
     """300 rounds at epsilon 3, zero-out: K = 4 ends 20 times below DP-GD and DIFF2-GD (published: 58 and 57 times)."""
     promise = {"epsilon": 3.0, "relation": "zero_out"}
@@ -86,7 +86,7 @@ def test_local_steps_pay_where_hessians_agree(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.experiment
+@pytest.mark.long
 def test_on_digits_it_is_not_claimed(tmp_path):
     """The advisor says that it cannot help, and it does not: test accuracy 0.894 (DP-GD), 0.884 (DIFF2), +- 0.03."""
     assert advise(Privacy(1e-5, 3.0), 200, 760, 1 / 1437, 1.0, 1.0, 1.0).period == 1

@@ -162,6 +162,7 @@ def test_draws_of_ones_own_algorithm_follow_the_seed(folder):
 @pytest.mark.slow
 @needs_mpi
 @pytest.mark.filterwarnings("ignore:.*raised ValueError")
+@pytest.mark.long
 def test_draws_of_users_functions_are_the_same_on_all_ranks(folder):
     """Three processes give the digests of one."""
     done = launch("mpi", 3, "run", folder / "noisy.yaml", "--folder", folder / "there", cwd=folder)

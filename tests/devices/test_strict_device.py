@@ -38,6 +38,7 @@ def test_every_method_has_a_case():
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @needs_far
+@pytest.mark.long
 def test_resumed_runs_on_the_device_equal_those_on_the_cpu(tmp_path):
     """No operation breaks a rule of CUDA, and all metrics and counts agree. One process runs all cases."""
     results = differences(tmp_path)

@@ -157,6 +157,7 @@ def test_processes_share_their_loads(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, as it compiles
+@pytest.mark.long
 def test_a_compiled_layer_routes_and_counts_the_same():
     """`torch.compile` takes the module in one graph."""
     plain, compiled = fedsim.LoadBalancer(16, 2), torch.compile(fedsim.LoadBalancer(16, 2), fullgraph=True)
@@ -166,7 +167,7 @@ def test_a_compiled_layer_routes_and_counts_the_same():
 
 
 @pytest.mark.slow
-@pytest.mark.experiment
+@pytest.mark.long
 def test_a_small_transformer_is_balanced_at_no_cost(capsys):
     """The guide's model learns as well with the bias as without, and its experts are used alike."""
     page = (Path(__file__).parents[2] / "docs" / "guide" / "experts.md").read_text()

@@ -187,7 +187,7 @@ def test_balance_is_absorbing():
 
 
 @pytest.mark.slow
-@pytest.mark.experiment
+@pytest.mark.long
 def test_limit_cycles_at_ten_thousand_steps():
     """INST-M at n = 10000: sign 1e-2 and 1e-3 leave 0.0977 and 0.0156, decaying steps leave 0.0078 or nothing."""
     _, large = instance(2048, 16)
@@ -497,7 +497,7 @@ def divergence(rule, star, tokens, runs, steps):
 
 
 @pytest.mark.slow
-@pytest.mark.experiment
+@pytest.mark.long
 def test_the_regret_of_eight_experts_is_logarithmic_and_independent_of_the_batch():
     """E = 8, K = 2, c = 1/lambda_2: the slope per ln N is below K (1 - K/E)/(2 lambda_2), as predicted, at any T."""
     star = root(lambda p: shares(np.append(p, -p.sum()))[:7] - 0.25, np.zeros(7), tol=1e-12).x

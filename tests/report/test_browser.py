@@ -104,6 +104,7 @@ def test_menus_table_and_slider_show_the_recorded_numbers(browser, study):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_clients_and_tuning_fit_a_phone(browser, study, tmp_path):
     """At 390 pixels nothing is wider than the screen, also with all details open."""
     tuned = fedsim.sweep(CLIENTS | {"name": "clients"}, folder=tmp_path)

@@ -95,6 +95,7 @@ def test_a_long_run_has_few_frames_and_a_private_one_none(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["compressed", "events", "cluster", "live"])
+@pytest.mark.long
 def test_two_processes_write_the_same_frames(tmp_path, kind):
     """Each rank counts its own messages, and rank 0 adds them. Of live runs, only the sums can be compared."""
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(BASE | KINDS.get(kind, LIVE)))

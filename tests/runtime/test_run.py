@@ -361,6 +361,7 @@ def test_a_plain_run_and_a_check_import_only_what_they_need(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_long_study_runs_side_by_side_to_the_same_digest(tmp_path, monkeypatch):
     """Runs in separate processes have the same digests as runs one after another. A failed run is named."""
     import fedsim.study.worker_pool

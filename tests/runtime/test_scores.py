@@ -137,6 +137,7 @@ def test_a_score_that_the_run_cannot_compute_is_rejected(name, words, tmp_path):
         ("own_validation_top_score", 0, None),
     ],
 )
+@pytest.mark.long
 def test_a_study_reports_its_tuned_metric_on_the_test_records(metric, seed, words, tmp_path):
     """It says so if the tuning has seen these records. The reported runs keep their personal models."""
     problem = {

@@ -150,6 +150,7 @@ def test_the_cells_of_a_search_have_no_numbers(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_two_workers_give_the_same_search(searched, tmp_path, monkeypatch):
     """The built-in pool pauses and continues runs in any of its processes."""
     monkeypatch.setenv("FEDSIM_CORES", "2")

@@ -17,6 +17,7 @@ def test_a_generated_model_trains_as_in_plain_torch(seed, tmp_path):
 
 @pytest.mark.slow
 @needs_mpi
+@pytest.mark.long
 def test_generated_models_train_as_in_plain_torch_on_two_ranks(tmp_path):
     """The attributes of a client follow it to the rank that runs it, and are part of a checkpoint."""
     path = os.pathsep.join([str(Path(__file__).parents[2]), *filter(None, [os.environ.get("PYTHONPATH")])])
