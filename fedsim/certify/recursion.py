@@ -320,17 +320,18 @@ class _Tape:
 
     def answer(self, request: Any) -> Any:
         """Return new vectors as the result of a communication request."""
-        if isinstance(request, Mix | Sum | Mean) and isinstance(request.v, tuple):
-            return tuple(self.answer(dataclasses.replace(request, v=part)) for part in request.v)
+        message: Any = getattr(request, "v", None)
+        if isinstance(request, Mix | Sum | Mean) and isinstance(message, tuple):
+            return tuple(self.answer(dataclasses.replace(request, v=part)) for part in message)
         if isinstance(request, Mix):
-            v = dense(request.v if request.copies is None else request.copies)
+            v = dense(message if request.copies is None else request.copies)
             if request.matrix not in ("W", "laplacian"):
                 raise Unsupported(f"it mixes with {request.matrix!r}. Certificates support W and laplacian")
             kind = request.matrix
         elif isinstance(request, Sum | Mean):
             if request.weight is not None or request.rows is not None:
                 raise Unsupported("its server selects or weights nodes. Certificates need equal means over all nodes")
-            v = dense(request.v)
+            v = dense(message)
             kind = "mean"
         else:
             raise Unsupported(f"it uses {type(request).__name__}. Certificates support Mix, Sum and Mean")
