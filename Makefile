@@ -34,12 +34,13 @@ test: $(VENV)/.test
 
 test-slow: $(VENV)/.test
 	$(PYTEST) -m "slow and not long" $(ASIDE)
-	$(PYTEST) -m slow tests/distributed/test_faults.py tests/distributed/test_live.py
+	$(PYTEST) -m "slow and not long" tests/distributed/test_faults.py tests/distributed/test_live.py
 
 # Whole experiments of papers, and large samples on several processes or on the imitated GPU. CI has no time for
 # them, so run them before a release.
 test-long: $(VENV)/.test
 	$(PYTEST) -m long $(ASIDE)
+	$(PYTEST) -m long tests/distributed/test_faults.py tests/distributed/test_live.py
 
 # Random combinations of features, from a new seed, until Ctrl-C. SEARCH="--count 300" limits them.
 search: $(VENV)/.test

@@ -118,7 +118,8 @@ def alive(pid: int) -> bool:
 
 
 slow = pytest.mark.slow
-kinds = pytest.mark.parametrize("kind", [pytest.param("mpi", marks=needs_mpi), pytest.param("torch", marks=slow)])
+with_torch = pytest.param("torch", marks=[slow, pytest.mark.long])
+kinds = pytest.mark.parametrize("kind", [pytest.param("mpi", marks=needs_mpi), with_torch])
 
 
 @pytest.mark.slow
@@ -157,6 +158,7 @@ def test_a_run_that_diverges_on_several_ranks_is_called_so(here):
 
 
 @slow
+@pytest.mark.long
 def test_a_script_whose_ranks_end_apart_is_no_failure(here):
     """Who has nothing left to do waits for rank 0, which may draw for long; who fails is named by its error."""
     lines = "import os, sys, time, fedsim; fedsim.run('s.yaml', overrides=['schedule.horizon=5'], folder=sys.argv[1])"
@@ -191,6 +193,7 @@ def test_a_stopped_rank_ends_the_job_by_name(here, kind):
 
 
 @slow
+@pytest.mark.long
 def test_a_job_that_was_suspended_goes_on_when_it_wakes(here):
     """If all ranks sleep for longer than engine.timeout, as on a closed laptop, none of them counts as lost."""
     process = start("torch", 3, "run", "s.yaml", "--folder", "out", "--json", cwd=here)
@@ -214,6 +217,7 @@ def test_a_rank_that_is_stuck_in_its_own_code_ends_the_job_by_name(here):
 
 @needs_mpi
 @slow
+@pytest.mark.long
 def test_a_rank_that_is_stopped_while_it_works_is_not_called_stuck(here):
     """Silence is called silence, also of a rank that last showed no progress: its code is not to blame."""
     process = start("mpi", 3, "run", "s.yaml", "algorithm.hangs=30", "--folder", "out", "--json", cwd=here)

@@ -91,6 +91,7 @@ def test_scripts_parse():
 @pytest.mark.slow
 @installed
 @needs_mpi
+@pytest.mark.long
 def test_every_script_of_one_machine_gives_one_digest(file, tmp_path):
     """local, mpirun, torchrun, and torchrun's several machines played by two launchers that meet at a port."""
     jobs = [("local.sh",), ("mpirun.sh", 2), ("torchrun.sh", 2)]

@@ -187,6 +187,7 @@ def test_a_live_run_resumes_and_still_replays(file):
     [pytest.param("mpi", "dadao", marks=needs_mpi), ("torch", "randomised_gossip")],
 )
 @pytest.mark.slow
+@pytest.mark.long
 def test_an_observation_may_be_further_than_the_timeout(file, kind, algorithm):
     """Ranks that take gradients, or meet when their clocks say so, for longer than engine.timeout are not given up."""
     overrides = ["schedule={kind: live, horizon: 10, unit: 0.8}", "record.every=10", "engine.timeout=3"]

@@ -57,6 +57,7 @@ def test_messages_of_any_size_arrive_whole(tmp_path, kind):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_torch_waits_for_as_long_as_the_watch_lets_it(tmp_path):
     """A peer may come later than gloo's own timeout: engine.timeout says who waits too long, and it can be raised."""
     play(tmp_path, LATE, "torch", 2)

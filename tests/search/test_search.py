@@ -200,6 +200,7 @@ def test_combinations_that_are_easy_to_break_finish(name):
 
 @pytest.mark.slow
 @needs_mpi
+@pytest.mark.long
 def test_these_combinations_do_not_depend_on_the_processes():
     """They give the same digests and metrics in three processes."""
     compare_processes([check_all(Draft(one, [])) for one in FINISH.values()], 3)

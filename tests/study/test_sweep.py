@@ -120,6 +120,7 @@ def test_content_decides_what_is_the_same(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_killed_sweep_goes_on_and_ends_equal_to_an_unbroken_one(tmp_path, monkeypatch):
     """After SIGKILL in the middle, the same command (and `fedsim resume`) ends with the digest of an unbroken sweep."""
     monkeypatch.setenv("FEDSIM_CORES", "2")
@@ -507,6 +508,7 @@ echo 17
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_array_script_plays_a_whole_study(tmp_path):
     """`launch/slurm-array.sh` submits tuning, reporting and the end, in this order, to the digest of one call."""
     (tmp_path / "sbatch").write_text(SBATCH)

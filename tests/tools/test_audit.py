@@ -58,6 +58,7 @@ def test_a_right_mechanism_passes(epsilon, trust, relation):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_many_trials_measure_mu_within_five_percent():
     """With many trials mu is within 5 % of the claim, and much of the claim is certified."""
     verdict = audit(mechanism(3.0, FEW), 80_000)

@@ -86,6 +86,7 @@ def test_it_refuses_what_promises_no_bits(scenario):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_job_that_fails_is_a_difference_with_its_own_words(scenario):
     """More ranks than nodes: the entry says what the job said, and a program that calls `fedsim verify` sees a 1."""
     call = [sys.executable, "-m", "fedsim", "verify", scenario, "topology.n=3", "--on", "local,torch:4", "--json"]
@@ -109,6 +110,7 @@ def test_a_job_that_fails_says_why(scenario):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [pytest.param("mpi", marks=needs_mpi), pytest.param("torch", marks=pytest.mark.slow)])
+@pytest.mark.long
 def test_what_ends_verify_ends_the_job_that_it_started(scenario, tmp_path, kind):
     """SIGTERM (a batch system's, or of `timeout`): no process of the job plays on."""
     call = [sys.executable, "-m", "fedsim", "verify", "s.yaml", f"schedule.horizon={10**9}", "--on", f"{kind}:2,local"]

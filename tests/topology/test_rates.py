@@ -280,6 +280,7 @@ def test_a_search_that_is_stopped_gives_the_best_rates_so_far(monkeypatch, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_national_backbone_gets_certified_rates():
     """754 nodes, a ring with trees and few loops: within 0.2 % of the optimum."""
     rng = np.random.default_rng(0)
