@@ -13,6 +13,8 @@ ADAM = {"kind": "adamw", "step": 0.01}
 
 def models_in_memory(size):
     """Return the number of bytes of all large tensors, divided by the size of a model."""
+    # Otherwise, the count would depend on the thresholds of the collector, which other tests change.
+    gc.collect()
     storages = {}
     for value in gc.get_objects():
         if type(value) in (torch.Tensor, torch.nn.Parameter) and value.untyped_storage().nbytes() > size / 2:
