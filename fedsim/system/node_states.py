@@ -24,7 +24,7 @@ MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, 
 
 
 class NodeStates:
-    """What the steps of each node have changed in the attributes of a model. Every rank has the states of all nodes.
+    """The attributes of a model that each node's steps have changed. Every rank has the states of all nodes.
 
     Attributes:
         attributes: the attributes of the model that computes for all nodes.
@@ -149,7 +149,7 @@ class NodeStates:
         return entries
 
     def notes(self) -> list[str]:
-        """Return what the reader of a run should know about these states."""
+        """Return the run's notes on these states."""
         notes = []
         if self._names:
             notes.append(

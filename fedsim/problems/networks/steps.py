@@ -22,7 +22,7 @@ Tensors = Mapping[str, torch.Tensor]
 
 
 class Outcome(NamedTuple):
-    """What a step returns.
+    """The result of a step.
 
     Attributes:
         loss: the loss of the batch, without axes.
