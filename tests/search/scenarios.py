@@ -129,6 +129,7 @@ GRAPHS = [
     {"kind": "exponential", "n": 6, "directed": True},
     {"kind": "complete", "n": 6},
     {"kind": "fastest_tree", "network": {"file": str(NETWORK), "sites": list("abcdae")}, "megabytes": 0.001},
+    {"kind": "fastest_ring", "network": {"file": str(NETWORK), "sites": list("abcdae")}, "megabytes": 0.001},
 ]
 LAYERS = {"kind": "module", "model": f"{CUSTOM}:Layers"}
 CLUSTER = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}}
