@@ -141,7 +141,8 @@ def test_partitions_by_label_equal_those_of_the_short_form(records, label):
 )
 def test_methods_give_the_same_numbers_with_a_step(algorithm, tmp_path):
     """Custom local losses, gradients of single records and function values use the step."""
-    sections = {"privacy": {"epsilon": 8, "delta": 1e-3}} if algorithm["kind"] == "dp_sgd" else {}
+    privacy = {"epsilon": 8, "delta": 1e-3, "relation": "zero_out"}
+    sections = {"privacy": privacy} if algorithm["kind"] == "dp_sgd" else {}
     forms = {"short": {}, "step": {"step": step, "task": "classes"}}
     results = [
         run(tmp_path / name, fedsim.Network(mlp(), (X, Y), test=(X, Y), **options), algorithm, rounds=2, **sections)
