@@ -74,10 +74,12 @@ class Originals(Unloaded):
     Attributes:
         label: the key or attribute that has the label of a record, or a function of the record.
         stacked: a faster way to the batch of `default_collate`, if the records are rows of arrays.
+        datasets: the objects that compute the records when they are read.
     """
 
     label: Label = None
     stacked: Callable[[NDArray[np.int64]], Any] | None = None
+    datasets: tuple[Any, ...] = ()
 
     @property
     def shape(self) -> tuple[int, ...]:

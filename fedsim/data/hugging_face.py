@@ -54,54 +54,82 @@ def _own_classes(data: Any, label: Label) -> Classes | None:
     return Classes(column, tuple(features[column].names))
 
 
+def _named_columns(data: Any) -> dict[str, tuple[str, ...]]:
+    """Return the names of the categories in each column that has them, also in sequences."""
+    features = data.features if is_dataset(data) else {}
+    items = {column: getattr(kind, "feature", kind) for column, kind in features.items()}
+    return {column: tuple(kind.names) for column, kind in items.items() if hasattr(kind, "names")}
+
+
 def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
     """Return the names of the classes of some data sets by number, or none if their labels have no names.
 
     Raises:
-        InputError: they give different names to the same number.
+        InputError: they give different names to the same number, in any column.
     """
-    lists = [own.names for part in parts for source in sources(part) if (own := _own_classes(source, label))]
-    longest = max(lists, key=len, default=())
-    for names in lists:
-        if names != longest[: len(names)]:
+    datasets = [source for part in parts for source in sources(part)]
+    longest: dict[str, tuple[str, ...]] = {}
+    for column, names in (item for one in datasets for item in _named_columns(one).items()):
+        shorter, longest[column] = sorted((longest.get(column, ()), names), key=len)
+        if shorter != longest[column][: len(shorter)]:
             raise InputError(
-                f"data: the splits or clients number their classes differently: {few(longest)}, and {few(names)}. "
-                "Call align_labels_with_mapping on each with the same mapping"
+                f"data: the splits or clients number the classes of {column} differently: {few(longest[column])}, and "
+                f"{few(shorter)}. Call align_labels_with_mapping on each with the same mapping"
             )
-    return longest
+    return next((longest[own.column] for one in datasets if (own := _own_classes(one, label))), ())
 
 
 def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[Key, Any], tuple[str, ...]]:
-    """Return data sets in which a name has the same number, and notes on the changes.
+    """Return data sets in which a name has the same number, in labels and in inputs, and notes on the changes.
 
-    The classes are numbered as in the first of the data sets that have the most. Records without a label are removed,
-    unless their value is `ignored` by the loss. A hidden test or validation split, which has no label at all, is
-    always removed.
+    Records without a label are removed, unless their value is `ignored` by the loss. A hidden test or validation split,
+    which has no label at all, is always removed.
     """
-    classes = {key: own for key, part in parts.items() if (own := _own_classes(part, label))}
-    by_length = sorted(classes.values(), key=lambda own: -len(own.names))
-    names = list(dict.fromkeys(name for own in by_length for name in own.names))
     result = dict(parts)
-    removed = 0
     notes = []
-    for key, own in classes.items():
-        column = parts[key].select_columns([own.column]).with_format("arrow")[:][own.column]
-        labels = column.fill_null(NO_LABEL).to_numpy()
-        if key in ("test", "validation") and (labels == NO_LABEL).all():
+    for column in dict.fromkeys(column for part in parts.values() for column in _named_columns(part)):
+        changed, names = _renumbered(result, column)
+        result |= changed
+        if changed:
+            notes.append(
+                f"the splits or clients number their classes differently, so all use this order in {column}: "
+                f"{few(names)}"
+            )
+    removed = 0
+    for key, part in list(result.items()):
+        if (own := _own_classes(part, label)) is None:
+            continue
+        has_label = _numbers(part, own.column) != NO_LABEL
+        if key in ("test", "validation") and not has_label.any():
             notes.append(f"no record of the split {key} has a label, so the run leaves it out")
             del result[key]
-            continue
-        if list(own.names) != names[: len(own.names)]:
-            # The last entry is that of -1.
-            numbers = np.array([*map(names.index, own.names), NO_LABEL])
-            result[key] = _with_labels(parts[key], own.column, numbers[labels], names)
-            notes.append(f"the splits or clients number their classes differently, so all use this order: {few(names)}")
-        if ignored != NO_LABEL and (labels == NO_LABEL).any():
-            result[key] = result[key].select(np.flatnonzero(labels != NO_LABEL), keep_in_memory=True)
-            removed += len(labels) - len(result[key])
+        elif ignored != NO_LABEL and not has_label.all():
+            result[key] = part.select(np.flatnonzero(has_label), keep_in_memory=True)
+            removed += len(part) - len(result[key])
     if removed:
         notes.append(f"{removed} records have no label (-1), and are left out. To train on them, use step")
-    return result, tuple(dict.fromkeys(notes))
+    return result, tuple(notes)
+
+
+def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], list[str]]:
+    """Return the data sets that need other numbers in a column, with these, and the names of all categories.
+
+    The categories are numbered as in the first of the data sets that have the most.
+    """
+    by_part = {key: own.names for key, part in parts.items() if (own := _own_classes(part, column))}
+    names = list(dict.fromkeys(name for own in sorted(by_part.values(), key=len, reverse=True) for name in own))
+    number_of = {name: number for number, name in enumerate(names)}
+    changed = {}
+    for key, own in by_part.items():
+        if list(own) != names[: len(own)]:
+            # The last entry is that of -1.
+            numbers = np.array([*map(number_of.__getitem__, own), NO_LABEL])
+            changed[key] = _with_labels(parts[key], column, numbers[_numbers(parts[key], column)], names)
+    return changed, names
+
+
+def _numbers(data: Any, column: str) -> NDArray[np.int64]:
+    return data.select_columns([column]).with_format("arrow")[:][column].fill_null(NO_LABEL).to_numpy()
 
 
 def _with_labels(data: Any, column: str, labels: NDArray[np.int64], names: list[str]) -> Any:

@@ -76,7 +76,8 @@ def table_of(given: Any, which: str, name: str, label: Label) -> Data:
         return [dataset[place] for place in places]
 
     stacked = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
-    records: Any = Originals(read, np.arange(len(dataset)), label, stacked)
+    computing = tuple(one for one in hugging_face.sources(dataset) if not isinstance(one, list | Rows))
+    records: Any = Originals(read, np.arange(len(dataset)), label, stacked, computing)
     columns = hugging_face.columns(dataset)
     return Data(records, np.full(len(dataset), np.nan), columns, name, "regression")
 

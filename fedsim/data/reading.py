@@ -140,7 +140,8 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
     notes = _notes_on(given)
     every = list(range(count))
     why = watch and watch.reason()
-    if not why and _is_too_large(first, count):
+    is_large = _is_too_large(first, count)
+    if not why and is_large:
         why = TOO_LARGE
     if not why:
         inputs, labels = read(every)
@@ -152,9 +153,11 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
             f"the records of {which} change without the global generators of torch, NumPy or Python, so the seed "
             "does not repeat this run. Use these generators in the Dataset",
         )
-    labels = _known_labels(dataset, record, keys.label)
+    labels = _stored_labels(dataset, record, keys.label) if is_large else None
     if labels is None:
         labels = as_labels([record(place)[1] for place in every])
+    elif not is_constant:
+        notes += (f"{which} is large, so partitions use its stored labels, even if its transform changes some",)
     return Pairs(_batches(read, count, first, why), labels, notes)
 
 
@@ -169,7 +172,7 @@ class _Watch:
     """Notices if reading a Dataset uses random numbers, or changes its attributes."""
 
     def __init__(self, dataset: Any) -> None:
-        self._attributes = Attributes({"dataset": dataset}, with_arrays=False)
+        self._attributes = Attributes({"dataset": dataset}, largest_array=0)
         self._generators = states()
 
     def reason(self) -> str | None:
@@ -193,7 +196,7 @@ def _why_different(read: Callable[[list[int]], Any], inputs: Inputs, labels: Lab
     return None
 
 
-def _known_labels(dataset: Any, record: Callable[[int], tuple[Any, Any]], label: str | None) -> Labels | None:
+def _stored_labels(dataset: Any, record: Callable[[int], tuple[Any, Any]], label: str | None) -> Labels | None:
     """Return the labels from an attribute or column of a Dataset, if there is one. This avoids reading all inputs.
 
     They only serve partitions and the weights of nodes. A step gets its labels together with its inputs.

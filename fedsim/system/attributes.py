@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import dis
+import math
 import random
 import sys
 from collections import deque
-from collections.abc import Iterator
 from copy import deepcopy
 from itertools import chain, starmap
 from operator import is_
@@ -43,14 +42,14 @@ class Attributes:
 
     Args:
         roots: the objects by name.
-        with_arrays: whether to watch the numbers in other tensors and arrays.
+        largest_array: the bytes up to which the numbers in other tensors and arrays are watched.
 
     Attributes:
         objects: all objects that existed at the start, by their paths.
     """
 
-    def __init__(self, roots: dict[str, Any], with_arrays: bool = True) -> None:
-        self._with_arrays = with_arrays
+    def __init__(self, roots: dict[str, Any], largest_array: float = math.inf) -> None:
+        self._largest_array = largest_array
         self.objects: dict[str, Any] = {}
         self._by_id: dict[int, Any] = {}
         self._tables: dict[str, dict[Any, Any]] = {}  # attributes by name
@@ -82,7 +81,7 @@ class Attributes:
         if isinstance(value, torch.nn.Module):
             self._find_in_module(value, path)
         elif isinstance(value, torch.Tensor | np.ndarray):
-            if self._with_arrays and _is_writable(value):
+            if _is_writable(value) and value.nbytes < self._largest_array:
                 self._values[path] = value
         elif isinstance(value, GENERATORS):
             self._values[path] = value
@@ -162,19 +161,6 @@ class Attributes:
                 except (TypeError, RuntimeError):  # Files and iterators have no copies.
                     continue
         return copies
-
-
-def shared_variables(attributes: Attributes, function: Any) -> list[str]:
-    """Return the names of state that has no copies: iterators, and outer variables that the user's code assigns."""
-    names = [path for path, value in attributes.objects.items() if isinstance(value, Iterator)]
-    kinds = {type(value) for value in attributes.objects.values() if callable(value)}
-    methods = [vars(kind).get(name) for kind in kinds for name in ("forward", "__call__")]
-    for one in (getattr(function, "__func__", function), *attributes.objects.values(), *methods):
-        if isinstance(one, FunctionType) and "site-packages" not in one.__code__.co_filename:
-            for step in dis.get_instructions(one):
-                is_outer = step.opname == "STORE_DEREF" and step.argval in one.__code__.co_freevars
-                names += [step.argval] if is_outer or step.opname == "STORE_GLOBAL" else []
-    return list(dict.fromkeys(names))
 
 
 def name_of(key: tuple[str, str]) -> str:

@@ -145,10 +145,10 @@ def _reached(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any],
 def _parts(value: Any) -> Iterator[Any]:
     """Yield the objects to which an object refers."""
     if isinstance(value, FunctionType):
-        yield from map(_content, value.__closure__ or ())
+        yield from map(content_of, value.__closure__ or ())
         yield from value.__defaults__ or ()
         yield from (value.__kwdefaults__ or {}).values()
-        yield from _globals(value).values()
+        yield from globals_of(value).values()
     elif isinstance(value, MethodType):
         yield value.__self__
     elif isinstance(value, partial):
@@ -160,7 +160,7 @@ def _parts(value: Any) -> Iterator[Any]:
         yield from vars(value).values()
 
 
-def _globals(function: FunctionType) -> dict[str, Any]:
+def globals_of(function: FunctionType) -> dict[str, Any]:
     """Return the global variables that a function names. Installed libraries keep no model in theirs."""
     if "site-packages" in function.__code__.co_filename or (function.__module__ or "").startswith("torch."):
         return {}
@@ -174,9 +174,9 @@ def _globals(function: FunctionType) -> dict[str, Any]:
 
 def _blank(function: FunctionType, referring: set[int]) -> FunctionType:
     """Return a function with the same code, and with new variables in place of those that lead to the module."""
-    cells = tuple(CellType() if id(_content(cell)) in referring else cell for cell in function.__closure__ or ())
+    cells = tuple(CellType() if id(content_of(cell)) in referring else cell for cell in function.__closure__ or ())
     scope = function.__globals__
-    if any(id(value) in referring for value in _globals(function).values()):
+    if any(id(value) in referring for value in globals_of(function).values()):
         scope = dict(scope)
     twin = FunctionType(function.__code__, scope, function.__name__, None, cells)
     vars(twin).update(vars(function))
@@ -189,12 +189,13 @@ def _fill(twin: FunctionType, function: FunctionType, memo: dict[int, Any]) -> N
         if new is not cell:
             new.cell_contents = deepcopy(cell.cell_contents, memo)
     if twin.__globals__ is not function.__globals__:
-        twin.__globals__.update(deepcopy(_globals(function), memo))
+        twin.__globals__.update(deepcopy(globals_of(function), memo))
     twin.__defaults__ = deepcopy(function.__defaults__, memo)
     twin.__kwdefaults__ = deepcopy(function.__kwdefaults__, memo)
 
 
-def _content(cell: CellType) -> Any:
+def content_of(cell: CellType) -> Any:
+    """Return the value of an enclosing variable, or None."""
     try:
         return cell.cell_contents
     except ValueError:  # The variable has no value yet.

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from fedsim.errors import few
 from fedsim.system.attributes import HOOKS, REMOVED, Attributes, State, name_of
+from fedsim.system.shared_state import SharedState
 
 Bytes = NDArray[np.uint8]
 SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
@@ -30,7 +31,10 @@ class NodeStates:
         attributes: the attributes of the model that computes for all nodes.
         viewer: the node whose model is being evaluated, or None for a common model.
         version: a number that changes whenever a state changes.
+        shared: the variables outside the model, if they are watched.
     """
+
+    shared: SharedState | None = None
 
     def __init__(self, attributes: Attributes) -> None:
         self.attributes = attributes
@@ -149,8 +153,8 @@ class NodeStates:
         return entries
 
     def notes(self) -> list[str]:
-        """Return the run's notes on these states."""
-        notes = []
+        """Return the run's notes on these states, and on those that the nodes share."""
+        notes = self.shared.notes() if self.shared else []
         if self._names:
             notes.append(
                 f"every node has separate values of {few(self._names)}, and the mean model uses those of the lowest "

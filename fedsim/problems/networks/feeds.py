@@ -49,7 +49,7 @@ class LabelForm(NamedTuple):
     ignored: int = IGNORED
     are_numbers: bool = False
     has_axis: bool = False
-    values: NDArray[np.int64] | None = None
+    values: NDArray[Any] | None = None
 
 
 class Converted(Feed):
@@ -68,7 +68,8 @@ class Converted(Feed):
         if form.values is None and data.classes[-1:] == (str(form.ignored),):
             # Partitions need numbers from 0, so records with a negative label form the last class.
             labels = labels.masked_fill(labels == len(data.classes) - 1, form.ignored)
-        labels = labels.to(device, dtype if data.task == "regression" or form.are_numbers else torch.int64)
+        are_numbers = data.task == "regression" or form.are_numbers or labels.is_floating_point()
+        labels = labels.to(device, dtype if are_numbers else torch.int64)
         self.labels = labels[:, None] if form.has_axis else labels
         if not isinstance(data.features, Batches):
             self.inputs = self._typed(torch.as_tensor(data.features))

@@ -15,7 +15,7 @@ import torch
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
-from fedsim.data.batches import Batches
+from fedsim.data.batches import Batches, Originals
 from fedsim.data.table import Data
 from fedsim.errors import InputError, few
 from fedsim.problems.networks.classes import Classes, Predict, classes_of
@@ -92,6 +92,8 @@ class CustomForm(Form):
         super().__init__(model, data, precision)
         self._collate = custom.collate
         self.task = DECLARED[custom.task]
+        if not isinstance(data.features, Originals):
+            self.notes += _renumbering_notes(data)
         places = torch.arange(4) % len(data)
         self._create_lazy_layers(model, lambda: self.step(model, custom.step)(*self.feed(data, CPU)(places)))
 
@@ -133,12 +135,14 @@ class ShortForm(Form):
         self._places = torch.arange(4) % len(data)
         self._create_lazy_layers(model, lambda: self._reader(model)(self.feed(data, CPU)(self._places)[0]))
         if data.label_values is not None:
-            self._choose_numbers(model, data.label_values, renumbers)
+            self._choose_numbers(model, data.label_values.astype(np.int64), renumbers)
         output, labels = self._settle(model, function)
         self.task = self._task_of(output, labels, predict, type(model).__name__)
         # The trial's copy of the loss could keep its copy of the model in memory.
         self._loss = self._loss.like(function, data)
         self.notes += self._omissions(model)
+        if self._loss.is_of_user or not renumbers:
+            self.notes += _renumbering_notes(data)
         # A loss that reads the model, such as an activation that it has stored, needs the pass of the same records.
         is_separate = isinstance(function, torch.nn.Module) and model not in function.modules()
         is_separate = is_separate or copied(model, function, share_frozen=True)[1] is function
@@ -180,7 +184,7 @@ class ShortForm(Form):
         if not renumbers or self._loss.function is mean_square:
             self.notes.append(
                 f"the labels {few(map(str, counted))} count as classes, so the loss gets the numbers 0 to "
-                f"{len(counted) - 1} in their place. To keep them, use step, or make them floats"
+                f"{len(counted) - 1} in their place. To keep them, use step"
             )
 
     def _exceeds_outputs(self, model: torch.nn.Module, labels: Any) -> bool:
@@ -259,6 +263,22 @@ class ShortForm(Form):
             yield "the model returns an aux_loss, which the loss leaves out. To add it, use step"
         if lost := [key for key in self._data.left_out if key in accepted_by(model).names]:
             yield f"the model accepts {few(lost)}, which the data leave out. Pass these keys to as_data as `accepted`"
+
+
+def _renumbering_notes(data: Data) -> list[str]:
+    """Return a note if the labels of a file are numbers, and the user's code gets other ones."""
+    if data.label_values is not None or not data.label:
+        return []
+    try:
+        values = [float(name) for name in data.classes]
+    except ValueError:
+        return []
+    if values == list(range(len(values))):
+        return []
+    return [
+        f"the labels {few(data.classes)} count as classes, so the loss gets the numbers 0 to {len(values) - 1} in "
+        "their place. To keep them, set data.task: regression"
+    ]
 
 
 def _broadcasts(step: Step, feed: Feed) -> bool:

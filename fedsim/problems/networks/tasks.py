@@ -81,7 +81,8 @@ def _one_for_each(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, t
 
 def _of_binary(outputs: Any, labels: Any) -> Pair:
     outputs, labels = _one_for_each("binary", outputs, labels)
-    if not ((labels == 0) | (labels == 1) | (labels.double() == IGNORED)).all():
+    labels = labels.double().nan_to_num(IGNORED)
+    if not ((labels == 0) | (labels == 1) | (labels == IGNORED)).all():
         raise _misfit("binary", outputs, labels, "Return the labels 0 and 1, and -100 for those that do not count")
     return outputs, labels.long()
 

@@ -81,13 +81,24 @@ def _auc(p: Predictions) -> float:
     return float(np.mean(values)) if values else math.nan
 
 
+def _targets(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """Return the labels and the outputs of each target that has a label. A missing label is nan."""
+    labels, outputs = (v.reshape(len(v), -1).double() for v in (p.labels, _outputs(name, p)))
+    if not labels.isnan().any():
+        return [(labels, outputs)]
+    columns = zip(labels.T, outputs.T, ~labels.T.isnan(), strict=True)
+    return [(label[counts], output[counts]) for label, output, counts in columns if counts.any()]
+
+
 def _of_numbers(name: str, p: Predictions) -> float:
-    return _of_sklearn(name, *(v.reshape(len(v), -1).double() for v in (p.labels, _outputs(name, p))))
+    values = [_of_sklearn(name, *pair) for pair in _targets(name, p)]
+    return float(np.mean(values)) if values else math.nan
 
 
 def _r2(p: Predictions) -> float:
     """Return the coefficient of determination, or nan if a target is constant, and thus has no variance."""
-    return math.nan if (p.labels == p.labels[0]).all(dim=0).any() else _of_numbers("r2_score", p)
+    is_constant = any((labels == labels[0]).all(dim=0).any() for labels, _ in _targets("r2", p))
+    return math.nan if is_constant else _of_numbers("r2_score", p)
 
 
 def _outputs(name: str, p: Predictions) -> torch.Tensor:
@@ -162,11 +173,12 @@ class Scores:
         self.custom = tuple(custom)
         self._needs_outputs = False
         self._undefined: dict[str, str] = {}
+        self._definitions: dict[str, str] = {}
 
     @property
     def notes(self) -> list[str]:
-        """Notes on guessed directions, and on the scores that were undefined at the last observation."""
-        return [*self._guesses, *self._undefined.values()]
+        """Notes on guessed directions and definitions, and on the scores that were undefined at the last observation."""
+        return [*self._guesses, *self._definitions.values(), *self._undefined.values()]
 
     def note_guesses(self, deciding: Sequence[str]) -> None:
         """Add a note for each custom score without a direction in these metrics, by which a run decides."""
@@ -303,6 +315,11 @@ class Scores:
             return self._functions[score](p)
         if not (p.labels != IGNORED).any():
             return math.nan
+        if score in ("f1", "auc") and _has_several_labels(p):
+            self._definitions[score] = (
+                f"{score} is a mean over the columns of the labels, each of which is a separate question. If they are "
+                "the positions of a sequence, flatten outputs and labels in step"
+            )
         # Masked classes have infinite outputs, but a finite loss.
         is_infinite = p.outputs is not None and not p.outputs.isfinite().all() and not p.losses.isfinite().all()
         if p.losses.isnan().any() or is_infinite or (p.outputs is not None and p.outputs.isnan().any()):

@@ -1,0 +1,123 @@
+"""State outside a model that the user's code reaches: global and enclosing variables, and attributes of classes.
+
+Nodes cannot have copies of it, because a script may want to read it afterwards. A run names the parts that change.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from itertools import starmap
+from types import FunctionType, MethodType
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedsim.system.attributes import GENERATORS, Attributes
+from fedsim.system.modules import ATOMS, CONTAINERS, content_of, globals_of
+
+LARGEST = 1 << 24  # bytes of an array above which it is not watched, because that needs a copy
+
+Variable = tuple[str, Any, str]  # a name for the user, and the scope and key under which the value is stored
+
+
+class SharedState:
+    """Watches the variables that some functions and objects can reach through the user's code.
+
+    Args:
+        own: the objects of which every node has separate values, by their paths.
+        functions: further functions, or None in their place.
+        datasets: Datasets. They may keep caches, so only their random generators count.
+    """
+
+    def __init__(self, own: Mapping[str, Any], functions: Iterable[Any], datasets: Iterable[Any]) -> None:
+        self._iterators = [path for path, value in own.items() if isinstance(value, Iterator)]
+        self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
+        reached = [*own.values(), *functions, *self._datasets.objects.values()]
+        self._variables = [(variable, _value(*variable[1:])) for variable in _variables_of(reached)]
+        known = set(map(id, own.values()))
+        outer = [(name, value) for (name, *_), value in self._variables if id(value) not in known]
+        self._outer = [(name, value) for name, value in outer if not isinstance(value, (*ATOMS, FunctionType))]
+        roots = {str(number): _with_parameters(value) for number, (_, value) in enumerate(self._outer)}
+        self._contents = Attributes(roots, largest_array=LARGEST)
+
+    def notes(self) -> list[str]:
+        """Return a note for each variable that has changed so far."""
+        names = [name for (name, scope, key), value in self._variables if _value(scope, key) is not value]
+        generators = ["a Dataset" for path in self._datasets.changed() if _is_generator(self._datasets, path)]
+        for path in self._contents.changed():
+            name, value = self._outer[int(re.split(r"\D", path)[0])]
+            if _is_generator(self._contents, path):
+                generators.append(name)
+            elif isinstance(value, (*CONTAINERS, torch.nn.Module, torch.Tensor, np.ndarray)) or _is_custom(type(value)):
+                names.append(name)
+        notes = [
+            f"all nodes of a process share {name}, and trials and metrics may change it, too. If it affects the loss, "
+            "make it a number or tensor among the model's attributes"
+            for name in (*self._iterators, *names)
+        ]
+        notes += [
+            f"the random numbers of {name} do not follow the seed, so this run cannot be repeated. Use the global "
+            "generators of torch, NumPy or Python"
+            for name in generators
+        ]
+        return list(dict.fromkeys(notes))
+
+
+def _is_generator(attributes: Attributes, path: str) -> bool:
+    return isinstance(attributes.objects.get(path), GENERATORS)
+
+
+def _with_parameters(value: Any) -> Any:
+    """Return a module together with its parameters, whose values `Attributes` would leave out."""
+    if not isinstance(value, torch.nn.Module):
+        return value
+    return value, [p.detach() for p in value.parameters() if not torch.nn.parameter.is_lazy(p)]
+
+
+def _value(scope: Any, key: str) -> Any:
+    return scope.get(key) if isinstance(scope, Mapping) else content_of(scope)
+
+
+def _is_custom(code: type | FunctionType) -> bool:
+    """Return whether a class or a function belongs neither to Python, to fedsim, nor to an installed library."""
+    module = str(code.__module__)
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    return module.partition(".")[0] not in (*sys.stdlib_module_names, "fedsim") and "site-packages" not in file
+
+
+def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:
+    """Yield the outer variables of the user's functions and classes among some values, and of those that they name."""
+    pending = list(values)
+    seen: dict[int, Any] = {}
+    while pending:
+        value = pending.pop()
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        variables: list[Variable] = []
+        if isinstance(value, MethodType):
+            pending += [value.__func__, value.__self__]
+        elif isinstance(value, partial):
+            variables = [(name, value.keywords, name) for name in value.keywords]
+            pending += [value.func, *value.args]
+        elif not isinstance(value, type | FunctionType):
+            pending += type(value).__mro__
+        elif _is_custom(value):
+            variables = _of_class(value) if isinstance(value, type) else _of_function(value)
+        pending += starmap(_value, (variable[1:] for variable in variables))
+        yield from variables
+
+
+def _of_class(kind: type) -> list[Variable]:
+    names = [name for name, value in vars(kind).items() if isinstance(value, FunctionType) or name[:1] != "_"]
+    return [(f"{kind.__name__}.{name}", vars(kind), name) for name in names]
+
+
+def _of_function(function: FunctionType) -> list[Variable]:
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    enclosing = [(name, cell, "") for name, cell in cells]
+    return [*enclosing, *((name, function.__globals__, name) for name in sorted(globals_of(function)))]
