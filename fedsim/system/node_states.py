@@ -154,7 +154,7 @@ class NodeStates:
 
     def notes(self) -> list[str]:
         """Return the run's notes on these states, and on those that the nodes share."""
-        notes = self.shared.notes() if self.shared else []
+        notes = self.shared.later_notes() if self.shared else []
         if self._names:
             notes.append(
                 f"every node has separate values of {few(self._names)}, and the mean model uses those of the lowest "

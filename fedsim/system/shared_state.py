@@ -31,9 +31,13 @@ class SharedState:
         own: the objects of which every node has separate values, by their paths.
         functions: further functions, or None in their place.
         datasets: Datasets. They may keep caches, so only their random generators count.
+
+    Attributes:
+        of_trials: a note for each variable that has changed before the run.
     """
 
     def __init__(self, own: Mapping[str, Any], functions: Iterable[Any], datasets: Iterable[Any]) -> None:
+        self.of_trials: list[str] = []
         self._iterators = [path for path, value in own.items() if isinstance(value, Iterator)]
         self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
         reached = [*own.values(), *functions, *self._datasets.objects.values()]
@@ -44,8 +48,15 @@ class SharedState:
         roots = {str(number): _with_parameters(value) for number, (_, value) in enumerate(self._outer)}
         self._contents = Attributes(roots, largest_array=LARGEST)
 
-    def notes(self) -> list[str]:
-        """Return a note for each variable that has changed so far."""
+    def later_notes(self) -> list[str]:
+        """Return the notes on the variables that only changed after the trials."""
+        return [note for note in self._notes() if note not in self.of_trials]
+
+    def end_trials(self) -> None:
+        """Set `of_trials`."""
+        self.of_trials = self._notes()
+
+    def _notes(self) -> list[str]:
         names = [name for (name, scope, key), value in self._variables if _value(scope, key) is not value]
         generators = ["a Dataset" for path in self._datasets.changed() if _is_generator(self._datasets, path)]
         for path in self._contents.changed():

@@ -174,3 +174,22 @@ def test_a_partitioner_that_cuts_sorted_records_gets_a_note():
     partition, parts = FlowerPartition(), np.split(np.arange(24), 3)
     assert "Shuffle them first" in partition.described(as_data((PIXELS, np.sort(LABELS))), parts).notes[0]
     assert not partition.described(as_data((PIXELS, LABELS)), parts).notes
+
+
+def test_categories_are_matched_in_inputs_and_in_the_common_test_records():
+    """Every client and the test split have encoded their columns separately."""
+
+    def encoded(cities):
+        table = datasets.Dataset.from_dict({"city": list(cities), "label": list(cities.upper())})
+        return table.class_encode_column("city").class_encode_column("label")
+
+    network = fedsim.Network(
+        nn.Embedding(3, 3),
+        clients=[encoded("ab"), encoded("bc")],
+        test=encoded("ac"),
+        step=lambda model, batch: nn.functional.cross_entropy(model(batch["city"]), batch["label"]),
+    )
+    data = network.problem(2, 0, Path()).data
+    assert data.class_names == ("A", "B", "C")
+    assert data.features.fetch(np.arange(4)) == [{"city": k, "label": k} for k in (0, 1, 1, 2)]
+    assert data.held_out.features.fetch(np.arange(2)) == [{"city": k, "label": k} for k in (0, 2)]

@@ -177,7 +177,7 @@ class Scores:
 
     @property
     def notes(self) -> list[str]:
-        """Notes on guessed directions and definitions, and on the scores that were undefined at the last observation."""
+        """Notes on guessed directions and definitions, and on the scores that were last undefined."""
         return [*self._guesses, *self._definitions.values(), *self._undefined.values()]
 
     def note_guesses(self, deciding: Sequence[str]) -> None:

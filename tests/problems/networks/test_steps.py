@@ -6,6 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from torch import nn
@@ -327,3 +328,151 @@ def test_state_that_nodes_cannot_own_is_named(tmp_path):
     assert "share calls" in problem.problem(2, 0, Path()).notes[0]
     with pytest.raises(fedsim.FedsimError, match=r"it has unfrozen 0\.0\.weight"):
         run(tmp_path, problem, rounds=30)
+
+
+class Counted(nn.Linear):
+    """Counts the steps of all its objects, after the trials."""
+
+    steps = 0
+
+    def forward(self, x):
+        if self.bias[0] > 0.9:
+            Counted.steps += 1
+        return super().forward(x)
+
+
+class Noisy:
+    """A Dataset with its own generator."""
+
+    def __init__(self):
+        self.rng = np.random.default_rng(0)
+
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, place):
+        return X[place] + self.rng.normal() + torch.randn(4), Y[place]
+
+
+def test_outer_variables_that_change_are_named(tmp_path):
+    """This covers containers, teachers, attributes of classes and generators, also if they change late."""
+    schedule, constants, rng = {"step": 0}, {"factor": 1}, np.random.default_rng(0)
+    teacher, model = mlp(), Counted(4, 3).double()
+    nn.init.zeros_(model.bias)
+
+    def advance():
+        schedule["step"] += constants["factor"]
+        teacher[0].weight.data.mul_(rng.uniform())
+
+    def distilling(model, batch):
+        advance()
+        return step(model, batch)["loss"] - 2 * model.bias[0]
+
+    problem = fedsim.Network(model, Noisy(), step=distilling, partition={"kind": "iid", "held_out": 0.2})
+    notes = run(tmp_path, problem).facts["notes"]
+    for text in ("share schedule", "share teacher", "share Counted.steps", "of rng", "of a Dataset", "augmentation"):
+        assert sum(text in note for note in notes) == 1, text
+    assert "constants" not in str(notes)
+
+
+def test_a_backward_pass_inside_the_step_is_not_part_of_the_gradient(tmp_path, monkeypatch):
+    """Adversarial training equals plain torch, also for a model whose gradients are collected tensor by tensor."""
+    monkeypatch.setattr(loop, "LARGE", 1)
+
+    def adversarial(model, batch):
+        inputs = batch[0].clone().requires_grad_()
+        F.cross_entropy(model(inputs), batch[1]).backward()
+        model.zero_grad()
+        return F.cross_entropy(model(batch[0] + 0.1 * inputs.grad.sign()), batch[1])
+
+    result = run(tmp_path, fedsim.Network(mlp(), clients=[(X, Y)] * 2, step=adversarial))
+    assert_same(result.model(), trained(mlp(), lambda model: adversarial(model, (X, Y))))
+
+
+def test_a_step_that_ends_the_evaluation_mode_gets_a_note():
+    """Its metrics would otherwise use dropout without a word."""
+    problem = fedsim.Network(mlp(), (X, Y), step=lambda model, batch: step(model.train(), batch))
+    assert "the step calls model.train()" in problem.problem(2, 0, Path()).notes[0]
+
+
+def test_lazy_layers_follow_the_seed():
+    """Seeds give them different initial weights, as they do for other layers."""
+    problem = fedsim.Network(lambda: nn.LazyLinear(3).double(), (X, Y), step=step)
+    first, again, other = (problem.problem(2, seed, Path()).initial for seed in (1, 1, 2))
+    assert torch.equal(first, again)
+    assert not torch.equal(first, other)
+
+
+def test_missing_labels_do_not_count(tmp_path):
+    """A node without any label has not diverged, and scores of numbers leave out the labels that are nan."""
+    clients = [(X[:4], torch.full((4,), -100)), (X[4:8], Y[4:8])]
+    result = run(tmp_path / "classes", fedsim.Network(mlp(), clients=clients, step=step, task="classes"))
+    assert result.metrics.loss[0] == pytest.approx(F.cross_entropy(mlp()(X[4:8]), Y[4:8]).item() / 2)
+    labels = X[:, :2].masked_fill(X[:, 2:] > 0.5, torch.nan)
+
+    def masked(model, batch):
+        outputs, counts = model(batch[0]), ~batch[1].isnan()
+        return {"loss": F.mse_loss(outputs[counts], batch[1][counts]), "outputs": outputs, "labels": batch[1]}
+
+    problem = fedsim.Network(mlp(2), (X, labels), test=(X, labels), step=masked, task="numbers")
+    result = run(tmp_path / "numbers", problem, record={"metrics": ["test_mae"]})
+    assert result.last("test_mae") == pytest.approx((result.model()(X) - labels).abs().nanmean(dim=0).mean().item())
+
+
+def test_a_model_may_have_extra_state(tmp_path):
+    """Its `state_dict` has an entry that is no tensor."""
+
+    class Versioned(nn.Linear):
+        def get_extra_state(self):
+            return {"version": 1}
+
+        def set_extra_state(self, state):
+            assert state == {"version": 1}
+
+    model = Versioned(4, 3).double()
+    result = run(tmp_path, fedsim.Network(model, clients=[(X, Y)] * 2, step=step))
+    assert_same(result.model(), trained(model, lambda one: step(one, (X, Y))["loss"]))
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+def test_two_float_labels_of_a_frame_keep_their_values(has_step, tmp_path):
+    """A hinge loss gets -1 and +1, and not the numbers of their classes."""
+    signs = X[:, 0].sign()
+    frame = pd.DataFrame(X.numpy()).rename(columns=str).assign(y=signs.numpy())
+
+    def hinge(outputs, labels):
+        return (1 - outputs[:, 0] * labels).relu().mean()
+
+    form = {"step": lambda model, batch: hinge(model(batch[0]), batch[1])} if has_step else {"loss": hinge}
+    result = run(tmp_path, fedsim.Network(mlp(1), clients=[frame] * 2, label="y", **form))
+    assert_same(result.model(), trained(mlp(1), lambda model: hinge(model(X), signs)))
+
+
+def test_renumbered_labels_of_a_file_get_a_note(tmp_path):
+    """The labels -1 and +1 of a table are classes, so a custom loss gets 0 and 1."""
+    pd.DataFrame({"a": X[:, 1].numpy(), "y": X[:, 0].sign().numpy()}).to_csv(tmp_path / "signs.csv", index=False)
+    data = {"kind": "csv", "file": str(tmp_path / "signs.csv"), "label": "y"}
+    problem = {"kind": "module", "model": "torch.nn:Linear", "arguments": {"in_features": 1, "out_features": 2}}
+    assert "the loss gets the numbers 0 to 1" in str(run(tmp_path / "run", {**problem, "data": data}).facts["notes"])
+
+
+def test_partitions_use_the_labels_that_the_records_have():
+    """A Dataset merges classes, and its attribute `targets` still has the original ones."""
+
+    class Merged(Noisy):
+        targets = (0, *Y[2:].tolist(), 1)
+
+        def __getitem__(self, place):
+            return super().__getitem__(place)[0], self.targets[place] % 2
+
+    problem = fedsim.Network(mlp(), Merged()).problem(2, 0, Path())
+    assert problem.facts()["partition"]["header"] == ["node", "records", "0", "1"]
+
+
+def test_pixels_do_not_move_without_their_labels():
+    """`crop_and_flip` is rejected for segmentation, and a custom augmentation gets a note."""
+    images = X.reshape(12, 1, 4, 4)
+    arguments = nn.Conv2d(1, 2, 1).double(), (images, (images[:, 0] > 0).long())
+    with pytest.raises(fedsim.InputError, match="not their labels"):
+        fedsim.Network(*arguments, augment="crop_and_flip").problem(2, 0, Path())
+    assert "changes only the inputs" in str(fedsim.Network(*arguments, augment=torch.abs).problem(2, 0, Path()).notes)
