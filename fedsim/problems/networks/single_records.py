@@ -18,6 +18,7 @@ from fedsim.errors import Unsupported
 from fedsim.problems.networks.comparison import STEP, close
 from fedsim.problems.networks.loop import Loop
 from fedsim.problems.networks.losses import FAILURES
+from fedsim.problems.networks.node_records import NodeRecords
 from fedsim.system.generators import seeded, states
 
 APART = 0.1  # noise on the initial parameters, because layers that start at 0 would hide the layers before them
@@ -28,18 +29,18 @@ class PlainRecords:
 
     Args:
         loop: the gradients of the network.
-        places: record numbers of each node, `[n, longest]`.
+        table: record numbers of each node.
     """
 
-    def __init__(self, loop: Loop, places: torch.Tensor) -> None:
+    def __init__(self, loop: Loop, table: NodeRecords) -> None:
         self.loop = loop
-        self._places = places
+        self.table = table
         self.chunk = max(1, CHUNK_BYTES // loop.layout.initial.nbytes)
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Explicit:
         """Return the gradients of these records."""
         with _without_random_numbers():
-            return Explicit(self._gradients(self._places[node, records], x), self.loop.layout.layer_sizes)
+            return Explicit(self._gradients(self.table.of(node)[records], x), self.loop.layout.layer_sizes)
 
     def _gradients(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
         gradients = x.new_empty(len(places), len(x))
@@ -127,7 +128,7 @@ def first_that_agrees(
             with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
                 if isinstance(shortcut, MappedRecords):
                     # If this fails, every call would waste an attempt.
-                    shortcut.mapped(plain._places[0, chosen], start)
+                    shortcut.mapped(plain.table.of(0)[chosen], start)
                 actual = [summary(shortcut.at(0, chosen, x)) for x in points]
         except FAILURES:
             continue

@@ -1,0 +1,60 @@
+"""The training records of the nodes of a network, as the rows that its gradients and losses read.
+
+Rows are padded to the largest node, so that the result of a node does not depend on the other rows of a call. They are
+only created for the nodes of a call, because a table of all nodes can be larger than the data.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.problem import Minibatch, Nodes
+from fedsim.data.record_lists import Parts, RecordLists
+
+
+class NodeRecords:
+    """The record numbers of each node, and their weights in its loss.
+
+    Args:
+        parts: record numbers of each node.
+        shares: the labels of each record of the table, in units of a record. With None, records have equal weights.
+    """
+
+    def __init__(self, parts: Parts, shares: NDArray[np.float64] | None = None) -> None:
+        self.lists = RecordLists.of(parts)
+        self.shares = shares
+        self._sizes = self.lists.sizes
+        self._columns = np.arange(self._sizes.max())
+
+    def of(self, node: int) -> torch.Tensor:
+        """Return the record numbers of a node."""
+        return torch.from_numpy(self.lists[node].copy())
+
+    def rows(
+        self, nodes: Nodes, batch: Minibatch | None, by_labels: bool = True
+    ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
+        """Return the record numbers and weights `[rows, width]` of a minibatch, or of all records of these nodes.
+
+        The padding of a row repeats its first record, with the weight 0.
+        """
+        nodes = np.asarray(nodes)
+        sizes = self._sizes[nodes, None]
+        indices = self._columns if batch is None else batch.indices
+        exists = indices < sizes
+        places = self.lists.records[self.lists.ends[nodes, None] + indices * exists]
+        weights = exists / sizes if batch is None else batch.weights
+        if self.shares is None or not by_labels:
+            return places, weights
+        return places, _by_labels(weights, self.shares[places])
+
+
+def _by_labels(weights: NDArray[np.float64], shares: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return weights `[rows, width]` of records that give all positions with a label the same weight.
+
+    Records without any label keep their weight. Their loss is 0, but models that use batch statistics need them.
+    """
+    by_label = weights * shares
+    factors = weights.sum(axis=1) / np.maximum(by_label.sum(axis=1), np.finfo(np.float64).tiny)
+    return np.where(shares > 0, by_label * factors[:, None], weights)

@@ -1,0 +1,49 @@
+"""Networks on many small and unequal nodes."""
+
+import tracemalloc
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from fedsim.data.record_lists import RecordLists
+from fedsim.data.table import Data
+from fedsim.problems.networks import common_passes
+from fedsim.problems.networks.module import ModuleProblem
+
+
+def problem_of(sizes):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 3)).double()
+    generator = np.random.default_rng(0)
+    features = generator.normal(size=(sizes.sum(), 3))
+    data = Data(features, features.argmax(1), {}, "many", "multiclass", ("a", "b", "c"), ())
+    return model, ModuleProblem(model, data, RecordLists(generator.permutation(len(data)), sizes), "cross_entropy")
+
+
+def test_loss_and_accuracy_of_a_common_model_equal_those_of_torch(monkeypatch):
+    """Both come from shared passes, in any order of the calls, and a new model gets new passes."""
+    monkeypatch.setattr(common_passes, "RECORDS", 64)
+    model, problem = problem_of(np.array([200, *range(1, 6)] * 20))
+    inputs, labels = torch.from_numpy(problem.data.features), torch.from_numpy(problem.data.labels)
+    for factor in (1, -2):
+        x = factor * problem.initial[None]
+        nn.utils.vector_to_parameters(x[0], model.parameters())
+        outputs = model(inputs).detach()
+        expected = [nn.functional.cross_entropy(outputs[part], labels[part]).item() for part in problem.parts]
+        some = problem.loss(x, np.array([77, 6]))
+        assert problem.metrics()["accuracy"](x) == (outputs.argmax(1) == labels).double().mean()
+        losses = problem.loss(x, np.arange(problem.n))
+        assert losses.tolist() == pytest.approx(expected, rel=1e-12)
+        assert torch.equal(some, losses[[77, 6]])
+
+
+def test_a_large_node_does_not_pad_all_others():
+    """A table of 5,000 nodes with 5,000 places would take 200 MB."""
+    problem_of(np.array([2, 2]))
+    tracemalloc.start()
+    problem_of(np.array([5000] + [1] * 5000))
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 20e6
