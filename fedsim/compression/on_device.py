@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import cached_property
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property, partial
 from itertools import groupby
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.compression.packets import Body, Ints
+from fedsim.compression.packets import (
+    LEAST_EXPONENT,
+    NO_NUMBER,
+    BlockPacket,
+    Body,
+    Ints,
+    LevelsPacket,
+    PowersPacket,
+    SignPacket,
+    of_powers,
+)
 
 
 class DevicePacket(Body):
@@ -72,3 +83,95 @@ def support_lengths(places: torch.Tensor, dim: int) -> Ints:
     gaps = places.diff(dim=1, prepend=places.new_full((len(places), 1), -1)) - 1
     further_bytes = torch.stack([(gaps >= 1 << bits).sum(dim=1) for bits in (7, 14, 21, 28, 35)]).sum(dim=0)
     return (places.shape[1] + further_bytes).clamp(max=-(-dim // 8)).cpu().numpy()
+
+
+def levels_packet(
+    v: torch.Tensor, drawn: torch.Tensor, blocks: tuple[int, ...], s: int, factor: float, by_largest: bool
+) -> Body:
+    """Return `floor(s |v| / norm + drawn)` with the signs of v. The norm of a block is its largest magnitude or l2."""
+    magnitude = v.double().abs()
+    if by_largest:
+        norms = _rounded_up([part.amax(dim=2) for part in _alike_blocks(magnitude, blocks)])
+    else:
+        norms = _rounded_up([part.square().sum(dim=2).sqrt() for part in _alike_blocks(magnitude, blocks)])
+    steps = _in_steps(magnitude, norms, blocks, s).add_(drawn).floor_().clamp_(max=s).int()
+    levels = torch.where(v < 0, -steps, steps)
+    dense = _of_levels(levels, norms, blocks, s, factor).to(v.dtype)
+    return _packet(partial(LevelsPacket, s=s, sizes=blocks, factor=factor), dense, levels=levels, norms=norms)
+
+
+def few_bits_packet(v: torch.Tensor, kept: tuple[tuple[int, int], ...], s: int) -> Body:
+    """Return the largest entries of every block `(size, k)`, rounded to the nearest of the levels -s..s."""
+    places = largest_places(v, kept)
+    chosen = v.gather(1, places).double()
+    counts = [k for _, k in kept]
+    norms = _rounded_up([part.abs().amax(dim=2) for part in _alike_blocks(chosen, counts)])
+    levels = _in_steps(chosen, norms, counts, s).round_().int()
+    dense = torch.zeros_like(v).scatter_(1, places, _of_levels(levels, norms, counts, s, 1.0).to(v.dtype))
+    return _packet(partial(BlockPacket, s=s, kept=kept), dense, places=places, levels=levels, norms=norms)
+
+
+def powers_packet(v: torch.Tensor, drawn: torch.Tensor) -> Body:
+    """Return v rounded to powers of two. `2^e (1 + m)` is rounded up if its random number is below m."""
+    magnitude = v.double().abs()
+    mantissa, exponent = torch.frexp(magnitude)
+    codes = (exponent - 1 + (drawn < 2.0 * mantissa - 1.0)).clamp_(max=127) + 127
+    least = 2.0**LEAST_EXPONENT
+    codes = torch.where(magnitude < least, drawn * least < magnitude, codes).masked_fill_(~v.isfinite(), NO_NUMBER)
+    powers = torch.from_numpy(of_powers(np.arange(256, dtype=np.uint8), np.zeros(256, bool))).to(v)[codes]
+    negative = v < 0
+    dense = torch.where(negative & (codes > 0), -powers, powers)
+    return _packet(PowersPacket, dense, codes=codes.to(torch.uint8), negative=negative)
+
+
+def sign_packet(v: torch.Tensor, sizes: tuple[int, ...]) -> Body:
+    """Return the signs of v, and the mean magnitude of each block."""
+    scales = torch.cat([part.abs().mean(dim=2, dtype=torch.float64) for part in _alike_blocks(v, sizes)], dim=1).float()
+    magnitude = _spread(scales.to(v.dtype), sizes)
+    negative = v < 0
+    dense = torch.where(negative, -magnitude, magnitude)
+    return _packet(partial(SignPacket, sizes=sizes), dense, negative=negative, scales=scales)
+
+
+def _packet(kind: Callable[..., Body], dense: torch.Tensor, **fields: torch.Tensor) -> DevicePacket:
+    """Return a packet whose arrays `[rows, ...]` stay on the device. Its lengths must only depend on their shapes."""
+
+    def of_row(row: int) -> Body:
+        return kind(blank_row(dense), **{name: rows[row : row + 1].numpy(force=True) for name, rows in fields.items()})
+
+    return DevicePacket(dense, kind(dense, **fields).lengths(), of_row)
+
+
+def _alike_blocks(v: torch.Tensor, sizes: Sequence[int]) -> Iterator[torch.Tensor]:
+    """Yield consecutive blocks of equal size together, `[rows, blocks, size]`, because each call launches a kernel."""
+    begin = 0
+    for size, alike in groupby(sizes):
+        count = len(list(alike))
+        yield v[:, begin : begin + size * count].reshape(len(v), count, size)
+        begin += size * count
+
+
+def _spread(values: torch.Tensor, sizes: Sequence[int]) -> torch.Tensor:
+    """Return the value of each block `[rows, blocks]` for each of its entries, or one column for a single block."""
+    if len(sizes) == 1:
+        return values
+    return values.repeat_interleave(torch.tensor(sizes).to(values.device), dim=1, output_size=sum(sizes))
+
+
+def _rounded_up(parts: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return the norms of all blocks as float32, rounded up, so that no level exceeds s."""
+    norms = torch.cat(list(parts), dim=1)
+    short = norms.float()
+    return torch.where(short < norms, short.nextafter(torch.full_like(short, torch.inf)), short)
+
+
+def _in_steps(v: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int) -> torch.Tensor:
+    """Return `s v / norm`, or 0 in blocks whose norm is 0 or not finite."""
+    # A number divided by a tensor would be rounded twice.
+    ratios = torch.full_like(norms, s, dtype=torch.float64) / norms
+    return (v * _spread(ratios, sizes)).nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
+
+
+def _of_levels(levels: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int, factor: float) -> torch.Tensor:
+    """Return `factor * norm * level / s` in float64, or nan if the norm is not finite."""
+    return levels * _spread(factor * norms.double() / torch.full_like(norms, s), sizes)

@@ -134,6 +134,11 @@ class ByteLanguage(Problem):
             return torch.float32
         return torch.float64
 
+    def use(self, device: str) -> None:
+        """Keep the text on this device, and evaluate models there."""
+        self.text = self.text.to(device)
+        self.held_out = self.held_out.to(device)
+
     def start(self, nodes: Nodes) -> torch.Tensor:
         return self.initial.expand(len(nodes), -1).clone()
 
@@ -144,13 +149,14 @@ class ByteLanguage(Problem):
 
     def sequences(self, node: int, places: torch.Tensor) -> torch.Tensor:
         """Return a host's sequences `[count, sequence + 1]`, which start at `places` in its part of the text."""
-        return self.text[(places + int(self.parts[node, 0]))[:, None] + torch.arange(self.p.sequence + 1)]
+        steps = torch.arange(self.p.sequence + 1, device=places.device)
+        return self.text[(places + int(self.parts[node, 0]))[:, None] + steps]
 
     def evaluate(self, weights: torch.Tensor, bias: NDArray[np.float64], rule: str) -> dict[str, Any]:
         """Return `loss` (nats per byte) and `loads [layers, E]` on the validation text, with constant biases."""
         key = weights.numpy().tobytes() + bias.tobytes() + rule.encode()
         if self._evaluated is None or self._evaluated[0] != key:
-            common, experts = self.taken_apart(weights.to(self.dtype))
+            common, experts = self.taken_apart(weights.to(self.text.device, self.dtype))
             with torch.no_grad():
                 loss, loads = model.dense_loss(self.shape, common, experts, bias, self.held_out, rule)
             self._evaluated = key, {"loss": float(loss), "loads": loads}
@@ -177,9 +183,9 @@ class ByteLanguage(Problem):
     def facts(self) -> dict[str, Any]:
         """Return the corpus, its hash (Python's own text differs between versions), and the sizes."""
         sizes = {"parameters": self.dim, "experts": self.shape.experts, "top_k": self.shape.top_k}
-        text = hashlib.sha256(self.text.to(torch.uint8).numpy().tobytes()).hexdigest()
+        text = hashlib.sha256(self.text.to(torch.uint8).numpy(force=True).tobytes()).hexdigest()
         names = {"corpus": self.p.corpus, "bytes": len(self.text), "sha256": text}
-        return {**names, "layers": self.shape.layers, **sizes}
+        return {**names, "layers": self.shape.layers, **sizes, "device": str(self.text.device)}
 
     def _refuse(self, text: NDArray[np.uint8]) -> None:
         p = self.p

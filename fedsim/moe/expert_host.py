@@ -123,7 +123,7 @@ class Host:
         gradients = [sent, _gradient(cut.x_leaf), _gradient(cut.gates_leaf)]
         if bool(aux.any()):
             outputs = [*outputs, cut.gating.mean]
-            gradients = [*gradients, aux.to(cut.gating.mean.dtype)]
+            gradients = [*gradients, aux.to(cut.gating.mean)]
         own = losses.of(self.shape, cut.gating, self.weights[f"{layer + 1}.router"], len(self._targets))
         if own is not None:
             outputs = [*outputs, own]
@@ -139,7 +139,7 @@ class Host:
         """
         leaf = received.detach().clone().requires_grad_()
         own = np.tile(np.arange(counts.shape[1]), len(counts)).repeat(counts.ravel())
-        order = torch.from_numpy(np.argsort(own, kind="stable"))
+        order = torch.from_numpy(np.argsort(own, kind="stable")).to(leaf.device)
         parts = leaf[order].split(counts.sum(axis=0).tolist())
         made = [model.feed_forward(w, part) for w, part in zip(self.experts[layer], parts, strict=True)]
         results = torch.empty_like(leaf).index_copy(0, order, torch.cat(made))
@@ -153,21 +153,15 @@ class Host:
 
     def _order(self, gating: Gating) -> tuple[torch.Tensor, NDArray[np.int64]]:
         """Return the slots to send, ordered by expert, and their number for each expert."""
-        flat = gating.experts.reshape(-1)
-        order = torch.argsort(flat, stable=True)
         if self._capacity is None:
-            return order, gating.loads
-        fits = torch.from_numpy(
-            kept(gating.experts.numpy(), _by_expert(gating, self.shape), self._capacity, self._policy)
-        )
-        order = order[fits.reshape(-1)[order]]
-        return order, np.bincount(flat[order].numpy(), minlength=self.shape.experts)
-
-
-def _by_expert(gating: Gating, shape: Shape) -> NDArray:
-    """Return the gates of the selected experts as a table `[T, E]`."""
-    table = torch.zeros(len(gating.experts), shape.experts, dtype=gating.gates.dtype)
-    return table.scatter(1, gating.experts, gating.gates.detach()).numpy()
+            return torch.argsort(gating.experts.reshape(-1), stable=True), gating.loads
+        experts = gating.experts.numpy(force=True)
+        gates = np.zeros((len(experts), self.shape.experts))
+        np.put_along_axis(gates, experts, gating.gates.numpy(force=True), axis=1)
+        slots = np.flatnonzero(kept(experts, gates, self._capacity, self._policy))
+        chosen = experts.ravel()[slots]
+        order = torch.from_numpy(slots[np.argsort(chosen, kind="stable")]).to(gating.experts.device)
+        return order, np.bincount(chosen, minlength=self.shape.experts)
 
 
 def _gradient(leaf: torch.Tensor) -> torch.Tensor:

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from fedsim.moe.model import Gating, Shape
-from fedsim.moe.selection import select
+from fedsim.moe.on_device import selected
 
 
 @dataclass(frozen=True)
@@ -47,8 +47,8 @@ def sequence_loss(shape: Shape, scores: torch.Tensor, sequences: int) -> torch.T
     `[sequences S, E]`.
     """
     plain = np.zeros(shape.experts)
-    chosen = select(scores.detach().numpy(), plain, shape.top_k).experts  # from all experts, without group limits
-    counts = torch.zeros(scores.shape, dtype=scores.dtype).scatter(1, torch.from_numpy(chosen), 1.0)
+    chosen, _ = selected(scores, plain, shape.top_k)  # from all experts, without group limits
+    counts = torch.zeros_like(scores).scatter(1, chosen, 1.0)
     share = counts.view(sequences, -1, shape.experts).mean(dim=1) * (shape.experts / shape.top_k)
     mean = (scores / scores.sum(dim=1, keepdim=True)).view(sequences, -1, shape.experts).mean(dim=1)
     return (share * mean).sum(dim=1).mean()
@@ -70,4 +70,4 @@ def similarity_loss(router: torch.Tensor) -> torch.Tensor:
     The loss is from SimBal (arXiv 2506.14038). This loss does not depend on the loads: similar tokens continue to
     select the same experts.
     """
-    return (router.T @ router - torch.eye(router.shape[1], dtype=router.dtype)).abs().sum()
+    return (router.T @ router - torch.eye(router.shape[1], dtype=router.dtype, device=router.device)).abs().sum()

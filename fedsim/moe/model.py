@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.moe.selection import select
+from fedsim.moe.on_device import selected
 
 VOCABULARY = 256
 Weights = dict[str, torch.Tensor]
@@ -119,10 +119,10 @@ def initial(sizes: Sizes, generator: np.random.Generator) -> NDArray[np.float64]
     return np.concatenate(parts)
 
 
-def decayed(sizes: Sizes) -> torch.Tensor:
+def decayed(sizes: Sizes, device: torch.device | None = None) -> torch.Tensor:
     """Return 1 for weights with weight decay (matrices), and 0 for the others (norms, embeddings)."""
     keep = {n: float(len(s) > 1 and n not in ("embedding", "position")) for n, s in sizes.items()}
-    return torch.cat([torch.full((math.prod(s),), keep[n]) for n, s in sizes.items()])
+    return torch.cat([torch.full((math.prod(s),), keep[n], device=device) for n, s in sizes.items()])
 
 
 def embed(w: Weights, tokens: torch.Tensor) -> torch.Tensor:
@@ -136,7 +136,7 @@ def attend(shape: Shape, w: Weights, block: int, x: torch.Tensor) -> torch.Tenso
     h = normalised(x, w[f"{block}.norm1"]) @ w[f"{block}.qkv"]
     q, k, v = h.view(batch, length, 3, shape.heads, d // shape.heads).permute(2, 0, 3, 1, 4)
     weights = q @ k.transpose(-1, -2) / math.sqrt(d // shape.heads)
-    mask = torch.ones(length, length, dtype=torch.bool).triu(1)
+    mask = torch.ones(length, length, dtype=torch.bool, device=x.device).triu(1)
     mixed = weights.masked_fill(mask, -torch.inf).softmax(dim=-1) @ v
     return x + mixed.transpose(1, 2).reshape(batch, length, d) @ w[f"{block}.out"]
 
@@ -163,12 +163,11 @@ def gate(shape: Shape, w: Weights, block: int, h: torch.Tensor, bias: NDArray[np
     """Select experts by biased scores, and compute gates from unbiased scores, for `h [T, d]`."""
     logits = h @ w[f"{block}.router"]
     scores = scores_of(logits, shape.score_func)
-    chosen = select(scores.detach().numpy(), bias, shape.top_k, shape.groups, shape.limited, rule == "mult")
-    experts = torch.from_numpy(chosen.experts)
+    experts, loads = selected(scores, bias, shape.top_k, shape.groups, shape.limited, rule == "mult")
     gates = gates_of(scores.gather(1, experts), shape.route_norm, shape.route_scale)
     mean = (scores / scores.sum(dim=1, keepdim=True)).mean(dim=0)
     z = logits.logsumexp(dim=1).square().mean()
-    return Gating(experts, gates, chosen.loads, mean, z, scores)
+    return Gating(experts, gates, loads, mean, z, scores)
 
 
 def gates_of(scores: torch.Tensor, normalise: bool, scale: float) -> torch.Tensor:

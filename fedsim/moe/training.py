@@ -27,6 +27,8 @@ from fedsim.moe.training_metrics import Step, TrainingView
 class TrainingState:
     """Weights with the state of the optimiser, and every host's copy of the biases.
 
+    Weights and moments are on the device of the run, and the other fields on the CPU.
+
     Attributes:
         weights, m, v: common weights and their moments, `[1, common]`, equal on all hosts.
         experts, m_experts, v_experts: weights of the hosts' experts and their moments, `[rows, per_host]`.
@@ -166,8 +168,8 @@ class MoETraining(Step, SyncAlgorithm):
         p: ByteLanguage = self._problem
         rows = len(f.nodes)
         s = p.shape
-        weights = p.initial[None, : p.common].clone()
-        experts = p.initial[p.common :].view(p.n, -1)[f.nodes].clone()
+        weights = p.initial[None, : p.common].to(x0.device, copy=True)
+        experts = p.initial[p.common :].view(p.n, -1)[f.nodes].to(x0.device)
         bias = torch.zeros(rows, s.layers, s.experts, dtype=torch.float64)
         counts = torch.zeros(rows, self.bias_delay + 1, s.layers, s.experts, dtype=torch.int64)
         zero = torch.zeros_like(weights)
@@ -193,7 +195,7 @@ class MoETraining(Step, SyncAlgorithm):
         weights = self._adamw(s.weights, s.m, s.v, common * scale, k, p.shape.common())
         own_experts = self._adamw(s.experts, s.m_experts, s.v_experts, experts * scale, k, p.shape.one_expert())
         own = torch.from_numpy(np.stack([host.loads for host in hosts]))
-        loads = (await Sum(own.flatten(1))).reshape(1, *own.shape[1:])
+        loads = await self._total_loads(own)
         if self.bias_sync == "local":
             newest = own
         else:
@@ -212,13 +214,14 @@ class MoETraining(Step, SyncAlgorithm):
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
         """Return for each host the common weights, and its experts, biases and loads at its position."""
         rows = len(s.experts)
-        n = f.n
+        device = s.experts.device
         parts = [s.weights.expand(rows, -1).double()]
-        for value in (s.experts.double(), s.bias.flatten(1), s.own.flatten(1).double(), s.sent.flatten(1).double()):
-            placed = torch.zeros(rows, n, value.shape[1], dtype=torch.float64)
-            placed[torch.arange(rows), torch.from_numpy(f.nodes)] = value * n
+        for value in (s.experts, s.bias, s.own, s.sent):
+            own = value.flatten(1).to(device, torch.float64)
+            placed = own.new_zeros(rows, f.n, own.shape[1])
+            placed[torch.arange(rows), torch.from_numpy(f.nodes)] = own * f.n
             parts.append(placed.flatten(1))
-        return torch.cat([*parts, s.loss], dim=1)
+        return torch.cat([*parts, s.loss.to(device)], dim=1)
 
     def metrics(self, setting: Setting) -> Mapping[str, Callable[[torch.Tensor], float | None]]:
         shape = self._problem.shape
@@ -273,12 +276,12 @@ class MoETraining(Step, SyncAlgorithm):
         sends = [host.dispatch(layer) for host in hosts]
         row = np.arange(len(hosts))
         table = torch.from_numpy(np.concatenate([counts.reshape(n, each) for _, counts in sends]))
-        told = await Route(table, np.tile(np.arange(n), len(hosts)), row.repeat(n))
+        told = await Route(table.to(self._problem.text.device), np.tile(np.arange(n), len(hosts)), row.repeat(n))
         per_host = np.stack([counts.reshape(n, each).sum(axis=1) for _, counts in sends])
         there = np.tile(np.arange(n), len(hosts)).repeat(per_host.ravel()), row.repeat(per_host.sum(axis=1))
         arrived = await Route(torch.cat([rows for rows, _ in sends]), *there)
         made = [
-            host.play_experts(layer, rows, counts.numpy())
+            host.play_experts(layer, rows, counts.numpy(force=True))
             for host, rows, counts in zip(hosts, arrived.by_row(), told.by_row(), strict=True)
         ]
         back = arrived.source, row.repeat(np.diff(arrived.offsets))
@@ -287,6 +290,11 @@ class MoETraining(Step, SyncAlgorithm):
             host.combine(part)
         return there, back
 
+    async def _total_loads(self, own: torch.Tensor) -> torch.Tensor:
+        """Return the sum `[1, layers, E]` of the hosts' loads. Messages start on the device of the run."""
+        total = await Sum(own.flatten(1).to(self._problem.text.device))
+        return total.cpu().reshape(1, *own.shape[1:])
+
     async def _aux_gradients(self, hosts: list[Host]) -> torch.Tensor:
         """Return the gradient `alpha E f_k` of the auxiliary loss for the mean scores, `[rows, layers, E]`."""
         loads = torch.from_numpy(np.stack([host.micro_loads for host in hosts])).double()
@@ -294,7 +302,7 @@ class MoETraining(Step, SyncAlgorithm):
             return torch.zeros_like(loads)
         if self.aux_loss_scope == "global_batch":
             own = torch.from_numpy(np.stack([host.loads for host in hosts]))
-            loads = (await Sum(own.flatten(1))).reshape(1, *own.shape[1:]).double().expand_as(loads)
+            loads = (await self._total_loads(own)).double().expand_as(loads)
         share = loads / loads.sum(dim=-1, keepdim=True)
         return self.aux_loss_coeff / self.accumulation * loads.shape[-1] * share
 
@@ -331,7 +339,7 @@ class MoETraining(Step, SyncAlgorithm):
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Return the weights and moments after step k (Loshchilov & Hutter, 2019). Weight decay applies to matrices."""
         rate = self.rate_of_learning(k)
-        keep = model.decayed(sizes).to(x.dtype)
+        keep = model.decayed(sizes, x.device).to(x.dtype)
         keep = keep.repeat(x.shape[1] // len(keep))
         m = self.beta1 * m + (1 - self.beta1) * g
         v = self.beta2 * v + (1 - self.beta2) * g * g

@@ -1,0 +1,37 @@
+"""Selection of experts for scores on any device. Only the loads leave an accelerator."""
+
+from __future__ import annotations
+
+import torch
+
+from fedsim.moe.selection import Floats, Ints, select
+
+
+def selected(
+    scores: torch.Tensor, bias: Floats, top_k: int, groups: int = 1, limited: int = 1, multiply: bool = False
+) -> tuple[torch.Tensor, Ints]:
+    """Return the experts `[T, K]` of `selection.select` on the device of the scores, and their loads `[E]`."""
+    if scores.is_cpu:
+        chosen = select(scores.detach().numpy(), bias, top_k, groups, limited, multiply)
+        return torch.from_numpy(chosen.experts), chosen.loads
+    experts = by_sorting(scores.detach(), torch.from_numpy(bias).to(scores.device), top_k, groups, limited, multiply)
+    slots = experts.flatten()
+    return experts, slots.new_zeros(len(bias)).index_add_(0, slots, torch.ones_like(slots)).numpy(force=True)
+
+
+def by_sorting(
+    scores: torch.Tensor, bias: torch.Tensor, top_k: int, groups: int, limited: int, multiply: bool
+) -> torch.Tensor:
+    """Return the selected experts `[T, K]`, computed by torch."""
+    biased = scores.double() * (1.0 + bias) if multiply else scores.double() + bias
+    if groups > limited:
+        grouped = biased.view(len(biased), groups, -1)
+        totals = grouped.topk(min(2, grouped.shape[2]), dim=2).values.sum(dim=2)
+        is_closed = torch.ones_like(totals, dtype=torch.bool).scatter_(1, _largest(totals, limited), False)
+        biased = grouped.masked_fill(is_closed[..., None], -torch.inf).flatten(1)
+    return _largest(biased, top_k)
+
+
+def _largest(values: torch.Tensor, count: int) -> torch.Tensor:
+    """Return the places of the largest values of each row. Unlike `topk`, this prefers the first of equal ones."""
+    return values.argsort(dim=1, descending=True, stable=True)[:, :count].contiguous()
