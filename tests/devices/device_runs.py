@@ -5,7 +5,6 @@
 In one process, the run on the device is interrupted and resumed. Under torchrun, every process has a device.
 """
 
-import contextlib
 import json
 import os
 import sys
@@ -14,51 +13,21 @@ import traceback
 from pathlib import Path
 
 import far
-import numpy as np
 
 far.install()
 
 from device_cases import CASES  # noqa: E402
 
 import fedsim  # noqa: E402
-
-MEASURED = "dsgd-measured"
-
-
-def interrupt(_run, now, _horizon, _row):
-    if now >= 2:
-        raise InterruptedError
-
-
-def run(name, device, folder):
-    sections = {"schedule": {"horizon": 2}, "record": {"every": 1}, "checkpoint": {"every": 1}, **CASES[name]}
-    sections["engine"] = {**sections.get("engine", {}), "device": device}
-
-    def objects():
-        """A problem stays on its device, so every run gets a new one."""
-        problem = {"problem": sections["problem"]()} if callable(sections["problem"]) else {}
-        return problem | ({"algorithm": sections["algorithm"]} if name == "own_client" else {})
-
-    if device == "cpu" or "RANK" in os.environ:
-        return fedsim.run(**sections | objects(), folder=folder)
-    with contextlib.suppress(InterruptedError):
-        fedsim.run(**sections | objects(), folder=folder, progress=interrupt)
-    return fedsim.resume(folder, **objects())
+from fedsim.testing import devices  # noqa: E402
 
 
 def differences(name, folder):
-    """Return the columns that differ, or the error of a run."""
+    """Return the columns that differ, or the error of a run. This device has the random numbers of the CPU."""
     try:
-        here, there = (run(name, device, folder / f"{name} {device}") for device in ("cpu", "cuda"))
+        return devices.differences(CASES[name], folder / name, relative=1e-9)
     except Exception:
         return traceback.format_exc()
-    if here is None:
-        return ""
-    assert there.facts["problem"]["device"] == far.NAME
-    columns = [c for c in here.metrics.select_dtypes("number") if c != "wall_seconds"]
-    columns = [c for c in columns if name != MEASURED or "seconds" not in c]
-    same = lambda c: np.allclose(here.metrics[c], there.metrics[c], 1e-9, 1e-20, equal_nan=True)
-    return "".join(f"{c}: {here.metrics[c].tolist()}, {there.metrics[c].tolist()}\n" for c in columns if not same(c))
 
 
 def slow_process(folder):

@@ -11,9 +11,20 @@ from devices.device_cases import CASES, WITHOUT_NETWORKS
 from devices.far import SETUP
 
 from fedsim.components.registry import kinds
+from fedsim.testing import device_cases
 
 HERE = Path(__file__).parent
-IN_THREE_PROCESSES = ("fedavg", "fedavg-median", "scaffold-1", "diloco-top-k", "fedbn", "dsgd-norm", "top-k", "slow")
+IN_THREE_PROCESSES = (
+    "fedavg",
+    "fedavg-median",
+    "scaffold-1",
+    "diloco-top-k",
+    "fedbn",
+    "dsgd-norm",
+    "top-k",
+    "moe-capacity",
+    "slow",
+)
 needs_far = pytest.mark.skipif(SETUP is None, reason="torch can imitate a device since version 2.9")
 
 
@@ -30,8 +41,8 @@ def differences(folder, *launcher, names=()):
 
 
 def test_every_method_has_a_case():
-    """A new method runs on the device, unless it cannot train networks."""
-    tested = {case["algorithm"]["kind"] for case in CASES.values()}
+    """A new method runs on the device and in `fedsim doctor --gpu`, unless it cannot train networks."""
+    tested = {case["algorithm"]["kind"] for case in device_cases.CASES.values()}
     assert set(kinds("algorithm")) - tested - WITHOUT_NETWORKS == set()
 
 

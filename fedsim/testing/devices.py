@@ -1,0 +1,101 @@
+"""Compares small runs on a GPU with the same runs on the CPU, for `fedsim doctor --gpu`.
+
+In one process, the run on the GPU is interrupted and resumed. In a job of several processes, each one uses its GPU, and
+all of them need the same temporary folder, so they must run on one host.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedsim.errors import InputError
+from fedsim.parallel import machine
+from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.study.run import resume, run
+from fedsim.testing.device_cases import CASES, NODES, WITH_DROPOUT, Case
+
+RELATIVE = 1e-7  # largest difference of a metric; all cases compute in float64
+ABSOLUTE = 1e-20  # A consensus error of equal models consists of rounding errors.
+
+
+def compare_devices(show: Callable[[str], None], cases: Mapping[str, Case] = CASES) -> dict[str, Any]:
+    """Return the names of the compared cases, and a problem for each one that fails or differs.
+
+    Args:
+        show: called with each line of the report as soon as it is known.
+
+    Raises:
+        InputError: there is no GPU, or the job has too many processes.
+    """
+    job = connected()
+    if job.size > NODES:
+        raise InputError(f"--gpu: got {job.size} processes, but the cases have {NODES} nodes. Use at most {NODES}")
+    device = machine.usable("cuda", job).name
+    show(f"comparing {len(cases)} small runs on {device} with the CPU, in {job.size} process(es)")
+    folder = Path(compute_on_root(lambda: {"name": tempfile.mkdtemp(prefix="fedsim-gpu-")}, job)["name"])
+    problems = []
+    try:
+        for name, case in cases.items():
+            try:
+                problem = differences(case, folder / name, only_counts=name in WITH_DROPOUT)
+            # A report of all cases is worth more than the first traceback.
+            except Exception as error:
+                problem = f"{type(error).__name__}: {error}"
+            show(f"  {name:<24} {problem or 'agrees'}")
+            problems += [f"{name}: {problem}"] if problem else []
+        job.gather_objects(None)  # The others may still read their results.
+    finally:
+        if job.rank == 0:
+            shutil.rmtree(folder, ignore_errors=True)
+    show(f"{len(problems)} of {len(cases)} cases fail or differ" if problems else "no problems found")
+    return {"device": device, "processes": job.size, "cases": list(cases), "problems": problems}
+
+
+def differences(case: Case, folder: Path, only_counts: bool = False, relative: float = RELATIVE) -> str:
+    """Return the columns in which the runs of a case on the CPU and on the GPU differ, or an empty text."""
+    on_cpu = _result(case, "cpu", folder / "cpu")
+    on_gpu = _result(case, "cuda", folder / "cuda")
+    if on_cpu is None or on_gpu is None:
+        return ""
+    if on_gpu.facts["problem"]["device"] == "cpu":
+        return "the problem has stayed on the CPU"
+    expected = on_cpu.metrics.select_dtypes("integer" if only_counts else "number")
+    is_measured = case.get("cluster", {}).get("compute", {}).get("gradient_seconds") == "measured"
+    real_times = "seconds" if is_measured else "wall_seconds"
+    lines = [
+        f"{name} is {on_gpu.metrics[name].tolist()} instead of {values.tolist()}"
+        for name, values in expected.items()
+        if real_times not in str(name) and not np.allclose(on_gpu.metrics[name], values, relative, ABSOLUTE, True)
+    ]
+    return "; ".join(lines)
+
+
+def _result(case: Case, device: str, folder: Path) -> Any:
+    """Return the result of a case on a device, or None on the other ranks of a job."""
+    sections = {"schedule": {"horizon": 2}, "record": {"every": 1}, "checkpoint": {"every": 1}, **case}
+    sections["engine"] = {**case.get("engine", {}), "device": device}
+    if device == "cpu" or connected().size > 1:
+        return run(**sections | _objects(case), folder=folder)
+    with suppress(InterruptedError):
+        run(**sections | _objects(case), folder=folder, progress=_interrupt)
+    return resume(folder, **_objects(case))
+
+
+def _objects(case: Case) -> dict[str, Any]:
+    """Return the Python objects of a case. A problem stays on its device, so every run gets a new one."""
+    objects = {"problem": case["problem"]()} if callable(case["problem"]) else {}
+    if any(map(callable, case["algorithm"].values())):
+        objects["algorithm"] = case["algorithm"]
+    return objects
+
+
+def _interrupt(_name: str, now: float, _horizon: float, _row: Mapping[str, Any]) -> None:
+    if now >= 2:
+        raise InterruptedError
