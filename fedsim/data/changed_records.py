@@ -62,6 +62,11 @@ def changing(changes: Changes | None) -> Iterator[None]:
         raise InputError(f"{key}: the problem does not get its records from fedsim. Use one with data, or remove this")
 
 
+def has_changes() -> bool:
+    """Return whether `changing` asks for changes of the records."""
+    return _ASKED.get() is not None
+
+
 def with_changes(data: Data, parts: Parts, seed: int) -> Data:
     """Return the data with the changes that `changing` asks for. `parts` are the training records of the nodes."""
     changes = _ASKED.get()

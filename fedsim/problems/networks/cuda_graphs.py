@@ -69,7 +69,10 @@ class Recorded:
         own = [argument.clone() for argument in arguments]
         self._pool = self._pool or torch.cuda.graph_pool_handle()
         graph = torch.cuda.CUDAGraph()
-        with torch.cuda.graph(graph, pool=self._pool, capture_error_mode="thread_local"):  # others may use the device
+        # Other threads may use the device.
+        capture = torch.cuda.graph(graph, pool=self._pool, capture_error_mode="thread_local")
+        # After a failed capture, torch stays on its side stream. The outer context returns to the current one.
+        with torch.cuda.stream(torch.cuda.current_stream()), capture:
             value = self._function(*own)
 
         def play(*arguments: torch.Tensor) -> torch.Tensor:

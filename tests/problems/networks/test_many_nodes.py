@@ -11,6 +11,7 @@ from fedsim.data.record_lists import RecordLists
 from fedsim.data.table import Data
 from fedsim.problems.networks import common_passes
 from fedsim.problems.networks.module import ModuleProblem
+from fedsim.problems.networks.row_gradients import RowGradients
 
 
 def problem_of(sizes):
@@ -47,3 +48,16 @@ def test_a_large_node_does_not_pad_all_others():
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < 20e6
+
+
+def test_lack_of_memory_is_no_failure_of_a_shortcut(monkeypatch):
+    """If several rows do not fit, they are computed one by one. If a single one does not, the run reports this."""
+
+    def exhausted(*_):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    monkeypatch.setattr(RowGradients, "_gradient", exhausted)
+    assert "exceed the memory" in problem_of(np.array([4, 4]))[1].facts()["rows"]
+    monkeypatch.setattr(RowGradients, "terms", exhausted)
+    with pytest.raises(torch.OutOfMemoryError):
+        problem_of(np.array([4, 4]))
