@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from fedsim.columns import Counts
     from fedsim.engine.client_rows import Kept
+    from fedsim.engine.row_blocks import Models, RowBlocks
 
 
 class Runner(Protocol):
@@ -69,6 +70,10 @@ class Runner(Protocol):
         """Return the same for one of the algorithm's further models (`Algorithm.models`)."""
         raise Unsupported(f"algorithm.models: only methods with rounds on all nodes have models such as {name!r}")
 
+    def models(self, name: str | None = None) -> Models:
+        """Return `outputs` or `named_outputs`. Large models and those on a device may stay in their blocks."""
+        return self.outputs() if name is None else self.named_outputs(name)
+
     @abstractmethod
     def state_metrics(self) -> Mapping[str, float | None]:
         """Return further columns for the table of metrics."""
@@ -92,6 +97,10 @@ class Runner(Protocol):
     def fields(self) -> Mapping[str, np.ndarray | Kept]:
         """Return the same, but without the rows of clients that never participated."""
         return self.final()
+
+    def hashed_fields(self) -> Mapping[str, np.ndarray | Kept | RowBlocks]:
+        """Return `fields`, of which large ones may stay in their blocks."""
+        return self.fields()
 
     def open(
         self, folder: Path, again: bool, saved: Mapping[str, np.ndarray], observed: Callable[[str], float]

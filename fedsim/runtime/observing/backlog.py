@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from fedsim.api.rows import alike, repeated
+from fedsim.engine.row_blocks import Models, as_tensor
 
 if TYPE_CHECKING:
     from fedsim.runtime.observing.framing import Frame
@@ -27,7 +28,7 @@ class Observation(NamedTuple):
 
     target: float
     row: dict[str, Any]
-    models: torch.Tensor
+    models: Models
     frame: Frame | None
 
 
@@ -50,7 +51,7 @@ class Backlog:
 
     def add(self, observation: Observation, skipped: Collection[str]) -> None:
         """Keep an observation with a copy of its models, which later rounds may overwrite."""
-        target, row, models, frame = observation
+        models = as_tensor(observation.models)
         if alike(models):
             copy = repeated(models[:1].clone(), len(models))
         else:
@@ -59,7 +60,7 @@ class Backlog:
             names = [name for name in self.names if name not in skipped]
         else:
             names = self.names
-        self._waiting.append((Observation(target, row, copy, frame), names))
+        self._waiting.append((observation._replace(models=copy), names))
 
     @property
     def is_due(self) -> bool:
@@ -72,7 +73,7 @@ class Backlog:
         self._waiting = []
         if not waiting:
             return []
-        for (_, names), similar in groupby(waiting, lambda pair: (alike(pair[0].models), pair[1])):
+        for (_, names), similar in groupby(waiting, lambda pair: (alike(as_tensor(pair[0].models)), pair[1])):
             _, rows, models, _ = zip(*(observation for observation, _ in similar), strict=True)
             for row, metrics in zip(rows, self._observer.of_group(models, names), strict=True):
                 row |= metrics

@@ -14,15 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.api.rows import alike
 from fedsim.columns import column_of
 from fedsim.components.registry import comes_with_fedsim
+from fedsim.engine.row_blocks import Models, in_blocks
 from fedsim.errors import InputError
 from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
-    import torch
-
     from fedsim.runtime.prepared import Prepared
 
 GROWN = 10  # A metric has grown if it is this many times its lowest value, and above its first one.
@@ -47,7 +45,7 @@ class Growth:
         self._last_at = 0.0
         self._place = ""
 
-    def observed(self, x: torch.Tensor, row: Mapping[str, Any]) -> None:
+    def observed(self, x: Models, row: Mapping[str, Any]) -> None:
         """Take note of an observation, and of the place of the growth if this is its first clear sign."""
         value = row.get(self._metric)
         if value is None:
@@ -62,17 +60,18 @@ class Growth:
         elif not self._place and not value <= max(self._first, self._lowest + (GROWN - 1) * abs(self._lowest)):
             self._place = self._locate(x, value)
 
-    def _locate(self, x: torch.Tensor, value: float) -> str:
+    def _locate(self, x: Models, value: float) -> str:
         p = self._p
         words = f"At {self._p.kind.clock} {self._last_at:g}, it was {value:.3g}"
         # The guarantee of a private run does not cover single nodes.
         if p.setting.privacy is not None or not p.kind.has_models or not math.isfinite(value):
             return f"{words}."
-        models = (x[:1] if alike(x) else x)[:, : p.problem.dim]
-        sizes = models.abs().amax(dim=1).double().nan_to_num(math.inf, math.inf).numpy()
+        dim = p.problem.dim
+        sizes = in_blocks(x).of_each_row(lambda rows: rows[:, :dim].abs().amax(dim=1).double().numpy(force=True))
+        sizes[np.isnan(sizes)] = math.inf
         largest = np.flatnonzero(sizes == sizes.max())
         row = int(largest[p.layout.nodes[largest].argmin()])
-        mine = np.array([sizes[row], -p.layout.nodes[row], int(models[row].abs().argmax())], float)
+        mine = np.array([sizes[row], -p.layout.nodes[row], int(x[row][:dim].abs().argmax())], float)
         _, node, index = max(tuple(part.view(np.float64)) for part in p.layout.transport.all_gather(as_bytes(mine)))
         layers = [one["name"] for one in p.problem.tensors()[0] if one.get("begin", 0) <= index < one.get("end", 0)]
         places = [f"in {name}" for name in layers[:1]]

@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-import torch
-
 from fedsim.api.problem import goal_of
 from fedsim.compression import Compressor
 from fedsim.errors import Diverged
@@ -38,7 +36,7 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     # A higher loss only means failure if the method minimises it.
     if goal_of(p.problem) != "minimum":
         return []
-    x = runner.outputs()
+    x = runner.models()
     mean = observer.mean_of(x)
     apart = observer.mean_square(x, mean)
     size = float((mean[:, : p.problem.dim] ** 2).sum())
@@ -48,9 +46,8 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     before = observer.mean_square(first, observer.mean_of(first))
     if apart <= before:
         return []
-    start = torch.cat([first, x[:, p.problem.dim :]], dim=1)
     own = observer.own_loss(x)
-    at_start = observer.own_loss(start)
+    at_start = observer.own_loss(x, first)
     if math.isfinite(own) and own <= at_start + (WORSE - 1) * abs(at_start):
         return []
     return [
@@ -74,7 +71,7 @@ def _infeasible_note(p: Prepared, runner: Runner, observer: Observer) -> list[st
     """Return a note if a black box has no value at the final point. It is only evaluated if evaluations have failed."""
     if not reduce_counts({"failures": runner.counts.failures}, p.layout)["failures"]:
         return []
-    if not math.isnan(observer.objective(observer.mean_of(runner.outputs()))):
+    if not math.isnan(observer.objective(observer.mean_of(runner.models()))):
         return []
     return [
         "the final point is infeasible: the function of a client fails there. Failed evaluations do not keep a method "

@@ -15,9 +15,9 @@ from fedsim.parallel.transport import as_bytes
 from fedsim.results.frames import Frames, read_frames
 
 if TYPE_CHECKING:
-    import torch
     from numpy.typing import NDArray
 
+    from fedsim.engine.row_blocks import Models
     from fedsim.engine.runner import Runner
     from fedsim.runtime.observing.metrics import Observer
     from fedsim.runtime.prepared import Prepared
@@ -88,7 +88,7 @@ class Framer:
                 frames = zip(saved.clock, saved.log_error, saved.bytes, strict=True)
                 self._frames = {int(row): frame for row, frame in zip(saved.rows, frames, strict=True) if row < done}
 
-    def take(self, x: torch.Tensor, clock: float) -> Frame | None:
+    def take(self, x: Models, clock: float) -> Frame | None:
         """Return a frame of the models of an observation on rank 0, if one is due."""
         # If a budget allows no further step, the last observation is repeated, but not recorded again.
         if clock == self._clock:
@@ -116,7 +116,7 @@ class Framer:
     def ended(self) -> None:
         """Add the frame of the last observation, if it is missing."""
         if self._most and (self._count - 1) % self._stride:
-            self.keep(self._frame_of(self._runner.outputs()))
+            self.keep(self._frame_of(self._runner.models()))
 
     def saved(self) -> dict[str, NDArray[Any]]:
         """Write the frames, and return what a checkpoint needs to continue them."""
@@ -129,7 +129,7 @@ class Framer:
         parts = self._p.layout.transport.all_gather(as_bytes(self._runner.traffic()))
         return sum((part.view(np.float64) for part in parts), self._offset)
 
-    def _frame_of(self, x: torch.Tensor) -> Frame | None:
+    def _frame_of(self, x: Models) -> Frame | None:
         errors = gather_rows(self._observer.errors(x), self._p.layout)
         traffic = self._traffic()
         if errors is None:

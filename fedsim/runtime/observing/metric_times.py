@@ -55,7 +55,8 @@ class MetricTimes:
     def advise(self, computing: float) -> None:
         """Say once how to save time, if the metrics have taken longer than these seconds of optimisation."""
         observing = sum(self.seconds.values())
-        if observing < max(computing, NOTICEABLE) or MetricTimes.has_advised:
+        # Before the first round, the share of the metrics is not known yet.
+        if not computing or observing < max(computing, NOTICEABLE) or MetricTimes.has_advised:
             return
         MetricTimes.has_advised = True
         slow = [name for name, seconds in self.seconds.items() if seconds >= max(self.seconds.values()) / 4]

@@ -29,9 +29,10 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.problem import goal_of, private_dim, refuse_step
-from fedsim.api.rows import alike, repeated, squared_distances, squares
+from fedsim.api.rows import alike, parts, repeated, squared_distances, squares
 from fedsim.columns import OVER_NODES, TABLE, column_of, direction_note, on_test_records, score_in
 from fedsim.components.registry import comes_with_fedsim
+from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor, in_blocks
 from fedsim.engine.sums import total, total_of_array, total_of_equal
 from fedsim.errors import InputError, did_you_mean, few
 from fedsim.problems.black_boxes.base import BlackBox
@@ -76,7 +77,7 @@ class Evaluation(NamedTuple):
 class _Models(NamedTuple):
     """The models of this rank's nodes, the common one, and their predictions so far."""
 
-    rows: torch.Tensor
+    rows: Models
     common: torch.Tensor
     predictions: Cache
 
@@ -118,17 +119,11 @@ class Observer:
                 "one under this name from the method `models`"
             )
         self._scores = scores or Scores(problem, layout, {}, Path())
-        self.named: Callable[[str], torch.Tensor] | None = None
+        self.named: Callable[[str], Models] | None = None
         self._problem = problem
         self._layout = layout
         self._is_builtin = comes_with_fedsim(problem)
-        # The optimum of a large problem can take longer than the run. Frames also work without it.
-        needs_optimum = names is None or any(name.rpartition(".")[2] in OF_OPTIMUM for name in (*names, tuned_on))
-        is_small = problem.dim * int(problem.records.sum()) <= SMALL
-        self.optimum = problem.optimum() if is_small else None
-        if needs_optimum and not is_small:
-            with explained("the optimum, for the metric distance", "set record.metrics: [loss, consensus]"):
-                self.optimum = problem.optimum()
+        self.optimum = _optimum_for(problem, None if names is None else (*names, tuned_on))
         self._count = layout.n
         self._bad = None
         self._goal = goal_of(problem)
@@ -157,21 +152,11 @@ class Observer:
             name for name, metric in {**extra, **self._local, **kept}.items() if isinstance(metric, TestScore)
         }
         self._local |= {name: partial(_of_nodes, metric, layout.nodes) for name, metric in kept.items()}
-        if self.optimum is None:
-            default = ["consensus"]
-        else:
-            default = ["distance", "consensus"]
-        if not problem.only_ranks:
-            default += ["stationarity" if self._goal == "equilibrium" else "loss"]
-        default = default if own is None else []
-        default += [f"{name}{of}" for name in kept for of in ("", *(f".{of}" for of in OVER_NODES))]
-        families = [name for name in extra if "." not in name]  # Metrics such as `load.3` are only recorded on request.
-        possible = [*extra, *(f"{name}.{node}" for name in self._local for node in range(layout.n))]
-        families += self._default_scores() if own is None else []
         if names is None:
-            chosen = (*default, *families)
+            chosen = self._default_names()
         else:
-            chosen = tuple(_expanded(names, possible))
+            of_nodes = (f"{name}.{node}" for name in self._local for node in range(layout.n))
+            chosen = _expanded(names, [*extra, *of_nodes])
         self.names = tuple(dict.fromkeys((*chosen, *self._needed_for(tuned_on, with_worst=names is None))))
         recorded = {score["score"] for score in map(score_in, self.names) if score}
         self._notes += [
@@ -179,19 +164,33 @@ class Observer:
             for name in self._scores.custom
             if name not in recorded
         ]
-        needs_step = any(self._split(name)[1] == "stationarity" for name in self.names)
+        self._step = self._checked_step(step)
+        self._least: float | None = None  # objective at the optimum
+        self._refuse_unknown()
+        self._refuse_undefined()
+        self.times = MetricTimes(self.names, {}, 1.0)
+
+    def _checked_step(self, step: float | None) -> float | None:
+        """Return the step size of `stationarity`, or None if no metric needs one."""
         if step is not None and "stationarity" not in self.names:
             raise InputError(
                 "record.step: only the metric stationarity uses it. Add stationarity to record.metrics, "
                 "or remove the step"
             )
-        if step is None and needs_step:
-            self._step = _default_step(problem)
-        else:
-            self._step = step
-        self._least: float | None = None  # objective at the optimum
-        self._refuse_unknown()
-        self.times = MetricTimes(self.names, {}, 1.0)
+        if step is None and any(self._split(name)[1] == "stationarity" for name in self.names):
+            return _default_step(self._problem)
+        return step
+
+    def _default_names(self) -> list[str]:
+        """Return the metrics of a run that names none. Those such as `load.3` are only recorded on request."""
+        families = [name for name in self._extra if "." not in name]
+        if self._has_own_metrics:
+            return families
+        names = ["consensus"] if self.optimum is None else ["distance", "consensus"]
+        if not self._problem.only_ranks:
+            names += ["stationarity" if self._goal == "equilibrium" else "loss"]
+        names += [f"{name}{of}" for name in self.client_metrics for of in ("", *(f".{of}" for of in OVER_NODES))]
+        return [*names, *families, *self._default_scores()]
 
     def _default_scores(self) -> list[str]:
         """Return the scores that are recorded by default if the run has their records."""
@@ -244,7 +243,7 @@ class Observer:
             facts["stationarity_step"] = self._step
         return facts
 
-    def __call__(self, x: torch.Tensor, skipped: Collection[str] = ()) -> dict[str, float | None]:
+    def __call__(self, x: Models, skipped: Collection[str] = ()) -> dict[str, float | None]:
         """Return the metrics by name, in the requested order. A metric without a value, or a skipped one, is None.
 
         If all nodes have the server's model, x is one expanded row, which is evaluated only once.
@@ -256,7 +255,7 @@ class Observer:
             values |= self._values(names, x, self.common(x))
         return values
 
-    def _values(self, names: Sequence[str], x: torch.Tensor, common: torch.Tensor) -> dict[str, float | None]:
+    def _values(self, names: Sequence[str], x: Models, common: torch.Tensor) -> dict[str, float | None]:
         models = {"": _Models(x, common, self._new_cache())}
         with self._repeatable():
             return {name: self.times.timed(name, self._of_model, name, models) for name in names}
@@ -304,11 +303,11 @@ class Observer:
             rows = [row | self._values(others, x, mean[None]) for row, x, mean in zip(rows, xs, means, strict=True)]
         return rows
 
-    def common(self, x: torch.Tensor) -> torch.Tensor:
+    def common(self, x: Models) -> torch.Tensor:
         """Return the server's model if the algorithm names one, and otherwise the mean of x, `[1, dim + buffers]`."""
         return self.mean_of(self._rows_of("server") if "server" in self._models else x)
 
-    def _rows_of(self, model: str) -> torch.Tensor:
+    def _rows_of(self, model: str) -> Models:
         assert self.named is not None
         return self.named(model)
 
@@ -346,14 +345,16 @@ class Observer:
             return False
         return name in BUILT_IN or name in self._extra or name in self._local or self._is_of_a_node(name)
 
-    def of_clients(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
+    def of_clients(self, x: Models) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name."""
         own = self._new_cache()
         values = {}
         with self._repeatable():
             for name, metric in self.client_metrics.items():
                 is_score = name in self._scored
-                values[name] = self._scores.of_nodes(name, x, own) if is_score else metric(x, self._layout.nodes)
+                values[name] = (
+                    self._scores.of_nodes(name, x, own) if is_score else metric(as_tensor(x), self._layout.nodes)
+                )
         models: dict[str, _Models] = {}
         for name in self.names:
             model, metric = self._split(name)
@@ -370,7 +371,7 @@ class Observer:
         """Return a context with a fixed seed, because custom problems may use random numbers for a metric."""
         return nullcontext() if self._is_builtin else seeded(0)
 
-    def _metric(self, name: str, x: torch.Tensor, mean: torch.Tensor) -> float | None:
+    def _metric(self, name: str, x: Models, mean: torch.Tensor) -> float | None:
         built_in = column_of(name).of
         if built_in is not None:
             value = built_in(self, x, self._with_private(mean, x))
@@ -382,15 +383,16 @@ class Observer:
         value = self._extra[name](mean)
         return None if value is None else float(value)
 
-    def _with_private(self, mean: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+    def _with_private(self, mean: torch.Tensor, rows: Models) -> torch.Tensor:
         """Return the mean `[1, dim]`, or, if nodes have private variables, the mean with those of each row."""
         if not self._private:
             return mean
-        return torch.cat([mean[:, : -self._private].expand(len(rows), -1), rows[:, -self._private :]], dim=1)
+        private = as_tensor(rows)[:, -self._private :]
+        return torch.cat([mean[:, : -self._private].expand(len(rows), -1), private], dim=1)
 
-    def _local_metric(self, name: str, node: str, x: torch.Tensor) -> float | None:
+    def _local_metric(self, name: str, node: str, x: Models) -> float | None:
         """Return the mean over nodes of a metric of their own models, that of one node, or one of `OVER_NODES`."""
-        values = self._local[name](x).double()
+        values = self._local[name](as_tensor(x)).double()
         if node in OVER_NODES:
             return self._scores.summary(f"{name}.{node}", node, values, ~self._left_out)
         if node:
@@ -423,9 +425,18 @@ class Observer:
             return smooth
         return smooth + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
 
-    def own_loss(self, x: torch.Tensor) -> float:
-        """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data."""
-        return float(self.mean_of(self._problem.loss(x, self._layout.nodes)[:, None])[0, 0])
+    def own_loss(self, x: Models, parameters: torch.Tensor | None = None) -> float:
+        """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data.
+
+        Args:
+            parameters: `[rows, dim]`, which replace those in x. The buffers stay.
+        """
+        losses = []
+        for rows, models in in_blocks(x).pieces():
+            if parameters is not None:
+                models = torch.cat([parameters[rows].to(models.device), models[:, self._problem.dim :]], dim=1)
+            losses.append(self._problem.loss(models.cpu(), self._layout.nodes[rows]))
+        return float(self.mean_of(torch.cat(losses)[:, None])[0, 0])
 
     def suboptimality(self, mean: torch.Tensor) -> float:
         """Return the objective at one point minus its minimum. A negative rounding error becomes 0."""
@@ -441,7 +452,7 @@ class Observer:
         ]
         return gap
 
-    def relative_error(self, x: torch.Tensor) -> float:
+    def relative_error(self, x: Models) -> float:
         """Return `sqrt(sum_i ||x_i - x*||^2 / (n ||x*||^2))`."""
         assert self.optimum is not None
         return (self.mean_square(x, self.optimum) / float((self.optimum**2).sum())) ** 0.5
@@ -455,8 +466,11 @@ class Observer:
         mapping = (mean - self._problem.prox(mean - self._step * g, self._step)) / self._step
         return float(self.mean_of(squares(mapping)[:, None]) if self._private else (mapping**2).sum())
 
-    def mean_of(self, values: torch.Tensor) -> torch.Tensor:
+    def mean_of(self, values: Models) -> torch.Tensor:
         """Return the mean over honest nodes `[1, d]`."""
+        if isinstance(values, RowBlocks):
+            honest = values if self._bad is None else values.without(self._bad.numpy()[:, 0])
+            return torch.from_numpy(honest.total(self._layout)[None] / self._count)
         if alike(values):
             return (total_of_equal(values[0], self._count) / self._count)[None]
         return torch.from_numpy(self._mean_row(values.numpy(force=True))[None])
@@ -469,11 +483,10 @@ class Observer:
             honest = np.where(self._bad.numpy(), values.dtype.type(0), values)
         return total_of_array(honest, self._layout) / self._count
 
-    def mean_square(self, x: torch.Tensor, point: torch.Tensor) -> float:
+    def mean_square(self, x: Models, point: torch.Tensor) -> float:
         """Return `(1/n) sum_i ||x_i - point||^2`, buffers of models aside."""
-        dim = self._problem.dim
-        if self._private:
-            return float(self.mean_of(squares(x[:, :dim] - point[..., :dim])[:, None]))
+        if self._private or isinstance(x, RowBlocks):
+            return float(self._mean_row(self._squares(x, point)[:, None])[0])
         return float(self._mean_squares(x[:, None], point)[0])
 
     def _mean_squares(self, stack: torch.Tensor, points: torch.Tensor) -> NDArray[np.float64]:
@@ -485,16 +498,22 @@ class Observer:
             return squared_distances(rows[0], centres)
         return self._mean_row(squared_distances(rows.reshape(-1, width), centres).reshape(len(rows), -1))
 
-    def errors(self, x: torch.Tensor) -> NDArray[np.float64]:
+    def errors(self, x: Models) -> NDArray[np.float64]:
         """Return the terms of `distance` for each row, or without an optimum those of `consensus`."""
         if self.optimum is None:
             point = self._with_private(self.mean_of(x), x)
         else:
             point = self.optimum
-        points = point.numpy(force=True).reshape(-1, point.shape[-1])[:, : self._problem.dim]
+        return self._squares(x, point)
+
+    def _squares(self, x: Models, point: torch.Tensor) -> NDArray[np.float64]:
+        """Return the squared distance of each row from a point, or with private variables from its own one."""
+        dim = self._problem.dim
+        points = point.detach().reshape(-1, point.shape[-1])[:, :dim]
         if self._private:
-            return squares(x[:, : self._problem.dim] - torch.from_numpy(points)).numpy(force=True)
-        return squared_distances(x.numpy(force=True), points)
+            return squares(as_tensor(x)[:, :dim] - points).numpy(force=True)
+        blocks = in_blocks(x)
+        return blocks.of_each_row(partial(_squares_from, points.to(blocks.blocks[0].device, torch.float64)))
 
     def _is_of_a_node(self, name: str) -> bool:
         family, _, node = name.partition(".")
@@ -524,16 +543,12 @@ class Observer:
                     f" {few(allowed)}"
                 )
             if name not in allowed and not self._is_of_a_node(name):
-                hint = did_you_mean(name, allowed)
-                if "test_" in name:
-                    if name.startswith("own_"):
-                        needs = "partition.held_out"
-                    else:
-                        needs = "data.held_out or partition.held_out"
-                    hint = (
-                        f" (metrics of held-out records need {needs}, and accuracy needs classes, as does perplexity)"
-                    )
+                hint = _hint_for(name, allowed)
                 raise InputError(f"record.metrics: {name!r} is unknown{hint}. This problem has {', '.join(allowed)}")
+
+    def _refuse_undefined(self) -> None:
+        """Raise an error if a metric needs an optimum or a step size that this run does not have."""
+        metrics = [self._split(name)[1] for name in self.names]
         lacking = [name for name in OF_OPTIMUM if name in metrics]
         if lacking and self.optimum is None:
             kind = self._problem.kind
@@ -547,6 +562,33 @@ class Observer:
             raise InputError("record.metrics: 'stationarity' needs record.step, because L is unknown for this problem")
         if "stationarity" in metrics and self._step is not None:
             refuse_step(self._problem, self._step, "record.step")
+
+
+def _optimum_for(problem: Problem, names: Sequence[str] | None) -> torch.Tensor | None:
+    """Return the optimum. That of a large problem can take longer than the run, so one of the metrics must need it."""
+    if problem.dim * int(problem.records.sum()) <= SMALL:
+        return problem.optimum()
+    if names is not None and not any(name.rpartition(".")[2] in OF_OPTIMUM for name in names):
+        return None
+    with explained("the optimum, for the metric distance", "set record.metrics: [loss, consensus]"):
+        return problem.optimum()
+
+
+def _hint_for(name: str, allowed: Sequence[str]) -> str:
+    """Return the likely reason why a metric is unknown."""
+    if "test_" not in name:
+        return did_you_mean(name, allowed)
+    needs = "partition.held_out" if name.startswith("own_") else "data.held_out or partition.held_out"
+    return f" (metrics of held-out records need {needs}, and accuracy needs classes, as does perplexity)"
+
+
+def _squares_from(point: torch.Tensor, rows: torch.Tensor) -> NDArray[np.float64]:
+    """Return the squared distances of rows from `point [1, dim]` on their device, without their further columns."""
+    if rows.is_cpu:
+        return squared_distances(rows.numpy(force=True), point.numpy())
+    parameters = rows[:, : point.shape[1]]
+    sums = [(parameters[:, part] - point[:, part]).square().sum(dim=1) for part in parts(parameters)]
+    return torch.stack(sums).sum(dim=0).numpy(force=True)
 
 
 def _perplexity(loss: float | None) -> float | None:

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from fedsim.api.problem import private_dim
 from fedsim.api.rows import alike
 from fedsim.columns import column_of
+from fedsim.engine.row_blocks import Models, as_tensor, in_blocks
 from fedsim.parallel.collectives import broadcast_scalar, gather_rows
 from fedsim.results.client_metrics import write_clients
 from fedsim.results.models import BEST, NODES, remember, write_mean, write_points, write_rows
@@ -57,7 +58,7 @@ class Keeper:
         # All ranks compute the mean of a better model together.
         self._best = broadcast_scalar(best, prepared.layout)
 
-    def observed(self, x: torch.Tensor, row: dict[str, Any]) -> None:
+    def observed(self, x: Models, row: dict[str, Any]) -> None:
         """Save the mean of the models x if the metric in their row is the best so far."""
         value = None if self._metric is None else row.get(self._metric)
         if value is None or self._sign * value <= self._best:
@@ -72,7 +73,7 @@ class Keeper:
         if not self._prepared.kind.has_models:
             return
         p = self._prepared
-        models = runner.outputs()
+        models = runner.models()
         mean = self._observer.common(models)[0].numpy()
         are_equal = self._are_equal(models)
         tensors, fixed = p.problem.tensors()
@@ -85,7 +86,7 @@ class Keeper:
             (p.topology.is_server or has_personal_models(p)) and not p.scenario.is_tuning
         )
         if is_wanted and not are_equal and p.layout.n * mean.nbytes <= LARGE:
-            rows = gather_rows(models.numpy(), p.layout)
+            rows = gather_rows(as_tensor(models).numpy(), p.layout)
             if rows is not None:
                 write_rows(self._folder / NODES, rows, p.topology.position)
         del models
@@ -93,18 +94,18 @@ class Keeper:
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)
 
-    def _are_equal(self, models: torch.Tensor) -> bool:
+    def _are_equal(self, models: Models) -> bool:
         """Return whether all nodes of all ranks use the server's model, or the same model if there is no such name."""
         p = self._prepared
         named = self._observer.named
         if not p.topology.is_server or private_dim(p.problem):
             return False
         if named is None or "server" not in p.algorithm.models():
-            first = models[:1]
+            first = models[0].cpu()
         else:
-            first = named("server")[:1]
-        rows = models[:1] if alike(models) else models
-        is_equal = torch.equal(rows, first.expand_as(rows))
+            first = named("server")[0].cpu()
+        distinct = (block[:1] if alike(block) else block for block in in_blocks(models).blocks)
+        is_equal = all(torch.equal(rows, first.to(rows.device).expand_as(rows)) for rows in distinct)
         if is_equal:
             mark = hashlib.sha256(first.contiguous().numpy().data).digest()
         else:
@@ -123,7 +124,7 @@ class Keeper:
             return  # The user keeps these metrics out of the results, because the guarantee does not cover them.
         if not self._observer.client_metrics and not p.problem.has_records("validation", own=True):
             return
-        values = self._observer.of_clients(runner.outputs())
+        values = self._observer.of_clients(runner.models())
         if not values:
             return
         columns = np.stack([column.double().numpy() for column in values.values()], axis=1)

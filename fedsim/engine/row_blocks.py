@@ -1,0 +1,120 @@
+"""Rows of all nodes that stay in their blocks, because one tensor of them would be a copy of every model.
+
+A block may be on a device, and it may be one expanded row, such as that of clients that have never taken part. Sums
+follow the tree of `sums.py`, so on the CPU they have the bits that one tensor of all rows would give.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.rows import alike, joined, repeated, separate
+from fedsim.engine.sums import finish, intervals, over_ranks, total_of_equal, tree_sum
+
+if TYPE_CHECKING:
+    from fedsim.parallel.layout import Layout
+
+LONG_ROW = 1 << 14  # bytes of a row from which on a call for each block costs less than a copy
+LARGE = 1 << 22  # bytes of all rows from which on their copy matters
+
+
+def are_large(rows: int, row_bytes: int) -> bool:
+    """Return whether rows of this number and size should stay in their blocks."""
+    return row_bytes >= LONG_ROW and rows * row_bytes >= LARGE
+
+
+class RowBlocks:
+    """The rows of this rank's nodes in position order, to be read until the next round.
+
+    Args:
+        blocks: consecutive rows, `[rows, ...]` each.
+    """
+
+    def __init__(self, blocks: Sequence[torch.Tensor]) -> None:
+        self.blocks = [block for block in blocks if len(block)]
+        self.ends = [0, *accumulate(map(len, self.blocks))]
+
+    def __len__(self) -> int:
+        return self.ends[-1]
+
+    def __getitem__(self, row: int) -> torch.Tensor:
+        return self.between(row, row + 1)[0]
+
+    def between(self, begin: int, end: int) -> torch.Tensor:
+        """Return a range of rows. It is a view if they lie in one block."""
+        numbers = range(bisect_right(self.ends, begin) - 1, bisect_right(self.ends, end - 1))
+        parts = [self.blocks[k][max(begin - self.ends[k], 0) : end - self.ends[k]] for k in numbers]
+        return parts[0] if len(parts) == 1 else torch.cat(parts)
+
+    def pieces(self) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Yield each block with the range of its rows."""
+        return zip((slice(*ends) for ends in pairwise(self.ends)), self.blocks, strict=True)
+
+    def of_each_row(self, function: Callable[[torch.Tensor], NDArray]) -> NDArray:
+        """Return the results `[rows, ...]` of a function of blocks. A row that many nodes share is computed once."""
+        of_shared: dict[int, NDArray] = {}
+        results = []
+        for block in self.blocks:
+            if not alike(block):
+                results.append(function(block))
+                continue
+            if block.data_ptr() not in of_shared:
+                of_shared[block.data_ptr()] = function(block[:1])
+            results.append(of_shared[block.data_ptr()].repeat(len(block), axis=0))
+        return np.concatenate(results)
+
+    def without(self, is_left_out: NDArray[np.bool_]) -> RowBlocks:
+        """Return these rows with zeros for those in the mask `[rows]`."""
+        zeros = torch.zeros_like(self.blocks[0][:1])
+        ends = np.union1d(self.ends, np.flatnonzero(np.diff(is_left_out)) + 1).tolist()
+        return RowBlocks([repeated(zeros, b - a) if is_left_out[a] else self.between(a, b) for a, b in pairwise(ends)])
+
+    def total(self, layout: Layout) -> NDArray:
+        """Return the sum over the nodes of all ranks, `[d]`. Only sums of intervals leave a device."""
+        tiles = [intervals(lo, hi, layout.n) for lo, hi in pairwise(layout.ranges)]
+        begins = [(index << height) - layout.lo for height, index in tiles[layout.rank]]
+        of_shared: dict[tuple[int, int], torch.Tensor] = {}
+        sums = np.stack([self._sum(*ends, of_shared).numpy(force=True) for ends in pairwise([*begins, len(self)])])
+        add = partial(finish, [tile for of_rank in tiles for tile in of_rank], n=layout.n)
+        if layout.size == 1:
+            return add(sums)
+        return over_ranks(sums, [len(of_rank) for of_rank in tiles], add, layout.transport)
+
+    def _sum(self, begin: int, end: int, of_shared: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
+        """Return the sum of an interval of the tree. `of_shared` keeps the multiples of shared rows."""
+        if bisect_right(self.ends, begin) != bisect_right(self.ends, end - 1):
+            middle = begin + (1 << (end - begin - 1).bit_length() - 1)
+            return self._sum(begin, middle, of_shared) + self._sum(middle, end, of_shared)
+        rows = self.between(begin, end)
+        if len(rows) == 1:
+            return rows[0]
+        if not alike(rows):
+            return tree_sum(rows) if rows.is_cpu else rows.sum(dim=0)
+        key = rows.data_ptr(), len(rows)
+        if key not in of_shared:
+            of_shared[key] = total_of_equal(rows[0], len(rows))
+        return of_shared[key]
+
+
+Models = torch.Tensor | RowBlocks
+"""The models of this rank's nodes. A tensor is on the CPU, and is one expanded row only if all ranks have this row."""
+
+
+def in_blocks(models: Models) -> RowBlocks:
+    """Return the models as blocks, without a copy."""
+    return models if isinstance(models, RowBlocks) else RowBlocks([models])
+
+
+def as_tensor(models: Models) -> torch.Tensor:
+    """Return the models as one tensor on the CPU, which may need a copy of all of them."""
+    if isinstance(models, RowBlocks):
+        return separate(joined([block.cpu() for block in models.blocks]))
+    return models
