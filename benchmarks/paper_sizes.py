@@ -1,152 +1,181 @@
 """Time and memory at the sizes of papers: `python -m benchmarks.paper_sizes [PATTERN ...]`. This needs Linux.
 
-Each case is a whole command with default settings. Its baseline is a script of `plain_scripts.py` with the same
-metrics. The data are generated once, in runs/paper-sizes. Memory is the peak beyond that of the imports.
+Each case is a whole command with default settings, at a tenth of its size and at the full size. Its baseline is a
+script of `plain_scripts.py` with the same metrics. Memory is the peak beyond that of the modules that a process imports.
+The data and the profiles (see `probe.py`) stay in runs/paper-sizes.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-import numpy as np
-from scipy import sparse
-from sklearn.datasets import dump_svmlight_file
+from benchmarks.paper_data import CLIENTS, TABLES
 
+HERE = Path(__file__).parent
 FOLDER = Path("runs/paper-sizes").resolve()
-# Records, features, and non-zero features of a record (0: dense).
-SHAPES = {
-    "rcv1": (20_242, 47_236, 74),
-    "real-sim": (72_309, 20_958, 51),
-    "news20": (19_996, 1_355_191, 455),
-    "covtype": (581_012, 54, 0),
-    "gisette": (6_000, 5_000, 0),
-}
-ROUNDS = {"rcv1": 500, "real-sim": 500, "news20": 15, "covtype": 100, "gisette": 200}
+Scenario = dict[str, Any]
+
+# With these numbers of rounds, the baselines take at least ten seconds.
+ROUNDS = {"rcv1": 400, "real-sim": 300, "news20": 10, "covtype": 120, "gisette": 200}
 TOP = {"kind": "top_k", "ratio": 0.01}
 METHODS = {
     "gradient_tracking": {"eta": 0.3},
     "choco_sgd": {"eta": 0.3, "gamma": 0.1, "compress": TOP},
     "ef21": {"eta": 0.3, "compress": TOP},
+    "nids": {"eta": 0.3},
+    "dp_sgd": {"eta": 0.1, "clip_grad": 1.0, "batch_rate": 0.05},
 }
 LOCAL = {"participants": 50, "local_steps": 2, "batch": {"size": 10}, "lr": 0.05}
+ACCOUNTING = "privacy/ledger.py", "privacy/noise_multipliers.py"  # files through which all accounting passes
+COMPILING = "numba/core/compiler.py:compile_extra"
 
 
 class Costs(NamedTuple):
-    """CPU seconds and peak megabytes of a process."""
+    """The CPU seconds of a process, its peak megabytes beyond its imports, and its profile."""
 
     seconds: float
     megabytes: float
+    profile: dict[str, Any]
 
 
-def costs(*arguments: str | Path) -> Costs:
-    """Return the costs of a Python program."""
+def usage_of(*arguments: str | Path) -> tuple[float, float]:
+    """Return the CPU seconds and the peak megabytes of a Python program.
+
+    A process inherits the peak of its parent, so this one must stay small.
+    """
     environment = os.environ | {"OMP_NUM_THREADS": "1", "FEDSIM_CORES": "1"}
     process = subprocess.Popen([sys.executable, *arguments], env=environment, stdout=subprocess.DEVNULL)
-    _, status, usage = os.wait4(process.pid, 0)
-    process.returncode = status
-    if status:
+    _, process.returncode, usage = os.wait4(process.pid, 0)
+    if process.returncode:
         sys.exit(f"{arguments}: failed")
-    return Costs(usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 1024)
+    return usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6
 
 
-def table(name: str) -> Path:
-    """Return a file with records of norm 1 in a shape of `SHAPES`, and labels -1 and 1."""
-    records, width, entries = SHAPES[name]
-    file = FOLDER / f"{name}.{'svm' if entries else 'npz'}"
-    if file.exists():
-        return file
-    generator = np.random.default_rng(0)
-    decay = 1 / np.arange(1, width + 1) ** 0.8
-    features: Any
-    if entries:
-        places = np.arange(records).repeat(entries), generator.choice(width, records * entries, p=decay / decay.sum())
-        features = sparse.csr_matrix((generator.random(records * entries), places), (records, width))
-        features = sparse.diags(1 / np.sqrt(features.multiply(features).sum(1).A1)) @ features
-        features.data = features.data.round(6)
-    else:
-        features = generator.normal(size=(records, width)) * decay**0.5
-        features /= np.linalg.norm(features, axis=1, keepdims=True)
-    labels = np.sign(features @ generator.normal(size=width) + 0.1 * generator.normal(size=records))
-    if entries:
-        dump_svmlight_file(features, labels, str(file), zero_based=False)
-    else:
-        np.savez(file, X=features, y=labels)
-    return file
+_imports: dict[frozenset[str], float] = {}
 
 
-def convex(name: str, loss: str, method: str) -> dict[str, Any]:
-    """Return the scenario of a linear model on 16 nodes."""
-    data = {"kind": "libsvm" if SHAPES[name][2] else "npz", "file": str(table(name))}
-    data["task"] = "regression" if loss == "ridge" else "classification"
+def costs_of(file: Path, *command: str | Path) -> Costs:
+    """Return the costs of a program, and keep its profile in a file."""
+    seconds, peak = usage_of(HERE / "probe.py", file, *command)
+    profile = json.loads(file.read_text())
+    modules = frozenset(profile["modules"])
+    if modules not in _imports:
+        _imports[modules] = usage_of(HERE / "probe.py", file)[1]
+    return Costs(seconds, peak - _imports[modules], profile)
+
+
+def data_of(shape: str, scale: float) -> dict[str, Any]:
+    """Return the section of a data file, which is generated once."""
+    is_sparse = shape in TABLES and TABLES[shape][2] > 0
+    file = FOLDER / f"{shape}-{scale:g}.{'svm' if is_sparse else 'npz'}"
+    if not file.exists():
+        usage_of(HERE / "paper_data.py", file, shape, str(scale))
+    return {"kind": "libsvm" if is_sparse else "npz", "file": str(file), "task": "classification"}
+
+
+def convex(shape: str, loss: str, method: str, rounds: int, scale: float, **keys: Any) -> Scenario:
+    """Return the scenario of a linear model on 16 nodes, with further keys of the problem."""
+    data = data_of(shape, scale) | ({"task": "regression"} if loss == "ridge" else {})
     return {
-        "topology": {"kind": "server" if method == "ef21" else "ring", "n": 16},
-        "problem": {"kind": loss, "l2": 1e-4, "data": data},
-        "algorithm": {"kind": method, **METHODS[method]},
-        "schedule": {"horizon": ROUNDS[name]},
+        "topology": {"kind": "server" if method in ("ef21", "dp_sgd") else "ring", "n": 16},
+        "problem": {"kind": loss, "l2": 1e-4, "data": data, **keys},
+        "algorithm": {"kind": method, **METHODS.get(method, {})},
+        "schedule": {"horizon": rounds},
     }
 
 
-def networks(clients: int, topology: str, algorithm: dict[str, Any], rounds: int) -> dict[str, Any]:
-    """Return the scenario of a network with a million parameters, on clients with log-normal numbers of records."""
-    file = FOLDER / f"clients-{clients}.npz"
-    if not file.exists():
-        generator = np.random.default_rng(0)
-        sizes = np.maximum(2, generator.lognormal(1.8, 1, clients)).astype(int)
-        features = generator.standard_normal((sizes.sum(), 100), dtype=np.float32)
-        np.savez(file, X=features, y=features[:, :10].argmax(1), client=np.arange(clients).repeat(sizes))
-    data = {"kind": "npz", "file": str(file), "task": "classification"}
-    partition = {"kind": "column", "column": "client"}
+def private(scale: float) -> Scenario:
+    """Return the scenario of DP-SGD on a small problem, which records each of 10,000 rounds."""
+    privacy = {"epsilon": 3, "delta": 1e-5, "unit": "record", "relation": "zero_out"}
+    return convex("private", "logistic", "dp_sgd", round(10_000 * scale), 1.0) | {"privacy": privacy}
+
+
+def network(shape: str, hidden: int, algorithm: dict[str, Any], rounds: int, scale: float) -> Scenario:
+    """Return the scenario of a network with 111 parameters for each hidden unit, with metrics at both ends."""
+    problem = {"kind": "module", "hidden": [hidden], "dtype": "float32", "data": data_of(shape, scale)}
     return {
-        "topology": {"kind": topology, "n": clients},
-        "problem": {"kind": "module", "hidden": [9000], "dtype": "float32", "data": data, "partition": partition},
+        "topology": {"kind": "ring" if shape == "nodes" else "server", "n": round(CLIENTS[shape] * scale)},
+        "problem": {**problem, "partition": {"kind": "column", "column": "client"}},
         "algorithm": algorithm,
         "schedule": {"horizon": rounds},
         "record": {"every": rounds},
     }
 
 
-def cases() -> dict[str, tuple[Any, ...]]:
-    """Return the function and the arguments of each case's scenario."""
-    found: dict[str, tuple[Any, ...]] = {}
-    for name, (_, _, entries) in SHAPES.items():
+def cases() -> dict[str, Callable[[float], Scenario]]:
+    """Return the function from the scale to the scenario of each case."""
+    scenarios: dict[str, Callable[[float], Scenario]] = {}
+    for shape, rounds in ROUNDS.items():
+        methods = ["gradient_tracking", "choco_sgd", "ef21"] if TABLES[shape][2] else ["gradient_tracking"]
         for loss in ("logistic", "ridge"):
-            for method in METHODS if entries else ["gradient_tracking"]:
-                found[f"{name}/{loss}/{method}"] = convex, name, loss, method
+            for method in methods:
+                scenarios[f"{shape}/{loss}/{method}"] = partial(convex, shape, loss, method, rounds)
+    scenarios["rcv1/logistic/dadao"] = partial(convex, "rcv1", "logistic", "dadao", 200)
+    scenarios["rcv1/l1/nids"] = partial(
+        convex, "rcv1", "logistic", "nids", 300, composite={"kind": "l1", "weight": 1e-5}
+    )
     for method in ("fedavg", "scaffold", "ditto"):
-        found[f"clients/{method}"] = networks, 3400, "server", {"kind": method, **LOCAL}, 10
+        scenarios[f"clients/{method}"] = partial(network, "clients", 9000, {"kind": method, **LOCAL}, 10)
+    scenarios["many-clients/fedavg"] = partial(network, "many-clients", 90, {"kind": "fedavg", **LOCAL}, 100)
     for method in ("decentralized_sgd", "gradient_tracking", "choco_sgd"):
         algorithm = {"kind": method, **METHODS.get(method, {}), "eta": 0.05, "batch": {"size": 10}}
-        found[f"nodes/{method}"] = networks, 100, "ring", algorithm, 8
-    return found
+        scenarios[f"nodes/{method}"] = partial(network, "nodes", 9000, algorithm, 6)
+    scenarios["private/dp_sgd"] = private
+    return scenarios
+
+
+def measure(name: str, scenario: Scenario) -> tuple[Costs, Costs | None]:
+    """Return the costs of fedsim, and those of the script if there is one."""
+    profile = FOLDER / f"{name.replace('/', '-')}.json"
+    with TemporaryDirectory(dir=FOLDER) as folder:
+        file = Path(folder, "case.yaml")
+        file.write_text(json.dumps(scenario))
+        own = costs_of(profile, "-m", "fedsim", "run", file, "--folder", Path(folder, "run"))
+        # Only the first run on a machine compiles.
+        if COMPILING in own.profile["seconds"]:
+            own = costs_of(profile, "-m", "fedsim", "run", file, "--folder", Path(folder, "again"))
+        if "privacy" in scenario:
+            return own, None
+        return own, costs_of(Path(folder, "script.json"), HERE / "plain_scripts.py", file)
+
+
+def cells(own: Costs, plain: Costs | None) -> list[str]:
+    """Return the figures of one size for the table."""
+    first = f"{own.profile['observations'][0]:.1f}"
+    if plain is None:
+        accounting = sum(own.profile["seconds"].get(file, 0) for file in ACCOUNTING)
+        return [f"{own.seconds:.1f}", f"accounting {accounting / own.seconds:.0%}", first, f"{own.megabytes:.0f}"]
+    return [
+        f"{own.seconds:.1f} / {plain.seconds:.1f}",
+        f"{own.seconds / plain.seconds:.2f}",
+        first,
+        f"{own.megabytes:.0f} / {plain.megabytes:.0f}",
+    ]
 
 
 def main() -> None:
     """Print the table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("patterns", nargs="*", default=["*"], help="names of cases, such as 'rcv1/*'")
+    parser.add_argument("--scales", nargs="+", type=float, default=[0.1, 1.0])
+    options = parser.parse_args()
     FOLDER.mkdir(parents=True, exist_ok=True)
-    imports = costs("-c", "import torch, numba, pandas, pyarrow, sklearn.datasets, matplotlib.figure").megabytes
-    script = Path(__file__).with_name("plain_scripts.py")
-    imports_of_script = costs(script).megabytes
-    print("| case | CPU s | of the script | ratio | MB | of the script |\n|---|---|---|---|---|---|", flush=True)
-    for name, (scenario, *arguments) in cases().items():
-        if not any(fnmatch(name, pattern) for pattern in sys.argv[1:] or ["*"]):
-            continue
-        with TemporaryDirectory(dir=FOLDER) as folder:
-            file = Path(folder, "case.yaml")
-            file.write_text(json.dumps(scenario(*arguments)))
-            own = costs("-m", "fedsim", "run", file, "--folder", Path(folder, "run"))
-            plain = costs(script, file)
-        times = f"{own.seconds:.1f} | {plain.seconds:.1f} | {own.seconds / plain.seconds:.2f}"
-        print(
-            f"| {name} | {times} | {own.megabytes - imports:.0f} | {plain.megabytes - imports_of_script:.0f} |",
-            flush=True,
-        )
+    print("| case | scale | CPU s | ratio | first row, s | MB |\n|---|---|---|---|---|---|")
+    for name, scenario_at in cases().items():
+        if any(fnmatch(name, pattern) for pattern in options.patterns):
+            for scale in options.scales:
+                figures = cells(*measure(f"{name}-{scale:g}", scenario_at(scale)))
+                print("|", " | ".join([name, f"{scale:g}", *figures]), "|", flush=True)
 
 
 if __name__ == "__main__":

@@ -4,62 +4,171 @@ from __future__ import annotations
 
 import json
 import sys
-from itertools import pairwise
+from collections.abc import Collection, Iterator
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from scipy import optimize, special
+from scipy import linalg, optimize, special
+from scipy.sparse.linalg import svds
 from sklearn.datasets import load_svmlight_file
 
 
-def convex(scenario: dict[str, Any]) -> None:
-    """Train a linear model, with the distance to the optimum, the consensus and the loss after every round."""
-    problem = scenario["problem"]
-    method = scenario["algorithm"]
-    n = scenario["topology"]["n"]
-    file = problem["data"]["file"]
-    a, y = load_svmlight_file(file) if file.endswith(".svm") else np.load(file).values()
-    is_ridge = problem["kind"] == "ridge"
-    parts = [(a[begin:end], y[begin:end]) for begin, end in pairwise(np.linspace(0, len(y), n + 1).astype(int))]
+class Linear:
+    """A linear model on the nodes of a ring, and its optimum."""
 
-    def loss(x: np.ndarray) -> float:
-        terms = (a @ x - y) ** 2 if is_ridge else np.logaddexp(0, -y * (a @ x))
-        return terms.mean() + problem["l2"] / 2 * x @ x
+    def __init__(self, scenario: dict[str, Any]) -> None:
+        problem = scenario["problem"]
+        file = problem["data"]["file"]
+        self.n = scenario["topology"]["n"]
+        self.a, self.y = load_svmlight_file(file) if file.endswith(".svm") else np.load(file).values()
+        self.is_ridge = problem["kind"] == "ridge"
+        self.l2 = problem["l2"]
+        self.l1 = problem.get("composite", {}).get("weight", 0.0)
+        ends = np.linspace(0, len(self.y), self.n + 1).astype(int)
+        self.parts = [(self.a[begin:end], self.y[begin:end]) for begin, end in pairwise(ends)]
+        self.ring = sum(np.roll(np.eye(self.n), shift, 0) for shift in (-1, 0, 1)) / 3
+        self.optimum = self.proximal_optimum() if self.l1 else self.smooth_optimum()
 
-    def gradient(x: np.ndarray, a: Any = a, y: Any = y) -> np.ndarray:
-        slopes = 2 * (a @ x - y) if is_ridge else -y * special.expit(-y * (a @ x))
-        return a.T @ slopes / len(y) + problem["l2"] * x
+    def loss(self, x: np.ndarray) -> float:
+        """Return the objective."""
+        terms = (self.a @ x - self.y) ** 2 if self.is_ridge else np.logaddexp(0, -self.y * (self.a @ x))
+        return terms.mean() + self.l2 / 2 * x @ x + (self.l1 and self.l1 * np.abs(x).sum())
 
-    def gradients(x: np.ndarray) -> np.ndarray:
-        return np.stack([gradient(row, *part) for row, part in zip(x, parts, strict=True)])
+    def gradient(self, x: np.ndarray, node: int | None = None) -> np.ndarray:
+        """Return the gradient of a node, or of all records."""
+        a, y = (self.a, self.y) if node is None else self.parts[node]
+        slopes = 2 * (a @ x - y) if self.is_ridge else -y * special.expit(-y * (a @ x))
+        return a.T @ slopes / len(y) + self.l2 * x
 
-    def top(v: np.ndarray) -> np.ndarray:
-        places = np.argpartition(-np.abs(v), v.shape[1] // 100)[:, : v.shape[1] // 100]
-        kept = np.zeros_like(v)
-        np.put_along_axis(kept, places, np.take_along_axis(v, places, 1), 1)
-        return kept
+    def gradients(self, x: np.ndarray) -> np.ndarray:
+        """Return the gradient of each node at its row."""
+        return np.stack([self.gradient(row, node) for node, row in enumerate(x)])
 
-    x = np.zeros((n, a.shape[1]))
-    optimum = optimize.minimize(loss, x[0], jac=gradient, method="L-BFGS-B", options={"ftol": 0, "gtol": 1e-12}).x
-    ring = (np.eye(n) + np.roll(np.eye(n), 1, 0) + np.roll(np.eye(n), -1, 0)) / 3
-    last = memory = np.zeros_like(x) if method["kind"] == "choco_sgd" else gradients(x)
-    for _ in range(scenario["schedule"]["horizon"]):
-        if method["kind"] == "gradient_tracking":
-            x = ring @ (x - method["eta"] * memory)
-            new = gradients(x)
-            memory = ring @ (memory + new - last)
-            last = new
-        elif method["kind"] == "choco_sgd":
-            x = x - method["eta"] * gradients(x)
-            memory += top(x - memory)
-            x += method["gamma"] * (ring @ memory - memory)
-        else:
-            x = np.broadcast_to(x[0] - method["eta"] * memory.mean(0), x.shape)
-            memory = memory + top(gradients(x) - memory)
+    def prox(self, v: np.ndarray, step: float) -> np.ndarray:
+        """Return the proximal point of the l1 term."""
+        return v - v.clip(-step * self.l1, step * self.l1)
+
+    def smooth_optimum(self) -> np.ndarray:
+        """Return the optimum by L-BFGS."""
+        start = np.zeros(self.a.shape[1])
+        options = {"ftol": 0, "gtol": 1e-12}
+        return optimize.minimize(self.loss, start, jac=self.gradient, method="L-BFGS-B", options=options).x
+
+    def proximal_optimum(self) -> np.ndarray:
+        """Return the optimum of logistic regression by accelerated proximal steps."""
+        L = svds(self.a, 1, return_singular_vectors=False)[0] ** 2 / (4 * len(self.y)) + self.l2
+        momentum = (L**0.5 - self.l2**0.5) / (L**0.5 + self.l2**0.5)
+        x = ahead = np.zeros(self.a.shape[1])
+        while True:
+            new = self.prox(ahead - self.gradient(ahead) / L, 1 / L)
+            if L * np.linalg.norm(new - ahead) < 1e-12:
+                return new
+            ahead = new + momentum * (new - x)
+            x = new
+
+    def observe(self, x: np.ndarray) -> None:
+        """Print the distance to the optimum, the consensus and the loss."""
         mean = x.mean(0)
-        print(((x - optimum) ** 2).sum() / n, ((x - mean) ** 2).sum() / n, loss(mean))
+        print(((x - self.optimum) ** 2).sum() / self.n, ((x - mean) ** 2).sum() / self.n, self.loss(mean))
+
+
+def top(v: np.ndarray) -> np.ndarray:
+    """Return the largest hundredth of each row."""
+    places = np.argpartition(-np.abs(v), v.shape[1] // 100)[:, : v.shape[1] // 100]
+    kept = np.zeros_like(v)
+    np.put_along_axis(kept, places, np.take_along_axis(v, places, 1), 1)
+    return kept
+
+
+def gradient_tracking(f: Linear, x: np.ndarray, eta: float) -> Iterator[np.ndarray]:
+    """Yield the models of gradient tracking."""
+    tracker = last = f.gradients(x)
+    while True:
+        yield x
+        x = f.ring @ (x - eta * tracker)
+        new = f.gradients(x)
+        tracker = f.ring @ (tracker + new - last)
+        last = new
+
+
+def choco_sgd(f: Linear, x: np.ndarray, eta: float, gamma: float, compress: Any) -> Iterator[np.ndarray]:
+    """Yield the models of CHOCO-SGD."""
+    public = np.zeros_like(x)
+    while True:
+        yield x
+        x = x - eta * f.gradients(x)
+        public += top(x - public)
+        x += gamma * (f.ring @ public - public)
+
+
+def ef21(f: Linear, x: np.ndarray, eta: float, compress: Any) -> Iterator[np.ndarray]:
+    """Yield the models of EF21."""
+    estimates = f.gradients(x)
+    while True:
+        yield x
+        x = np.broadcast_to(x[0] - eta * estimates.mean(0), x.shape)
+        estimates += top(f.gradients(x) - estimates)
+
+
+def nids(f: Linear, x: np.ndarray, eta: float) -> Iterator[np.ndarray]:
+    """Yield the models of NIDS with proximal steps."""
+    lazy = (np.eye(f.n) + f.ring) / 2
+    z = last = x - eta * f.gradients(x)
+    while True:
+        yield x
+        x = f.prox(z, eta)
+        new = x - eta * f.gradients(x)
+        z = z - x + lazy @ (x + new - last)
+        last = new
+
+
+def dadao(f: Linear, x: np.ndarray) -> Iterator[np.ndarray]:
+    """Yield the models of DADAO after each unit of time, in which a node has one gradient and three exchanges."""
+    L = max(svds(a, 1, return_singular_vectors=False)[0] ** 2 / (4 * len(y)) for a, y in f.parts) + f.l2
+    nu = f.l2 / 2
+    rate = (nu / L) ** 0.5 / 8
+    exchanges = 3 * f.n
+    chi1 = f.n / exchanges / (2 - 2 * np.cos(2 * np.pi / f.n))
+    flow = np.zeros((6, 6))
+    flow[:2, :2] = [[-rate, rate], [rate, -rate]]
+    flow[2, 2:4] = -2 * rate, 2 * rate
+    flow[3, [1, 2, 4]] = np.array([-nu, -1, -1]) / (16 * rate)
+    flow[4:, 4:] = [[-2 * rate, 2 * rate], [rate, -rate]]
+    state = np.zeros((f.n, 6, x.shape[1]))
+    clocks = np.zeros(f.n)
+    generator = np.random.default_rng(0)
+
+    def at(node: int, now: float) -> np.ndarray:
+        state[node] = linalg.expm((now - clocks[node]) * flow) @ state[node]
+        clocks[node] = now
+        return state[node]
+
+    for end in count():
+        yield np.stack([at(node, end)[0] for node in range(f.n)])
+        for now in end + np.sort(generator.random(generator.poisson(f.n + exchanges))):
+            node = int(generator.integers(f.n))
+            own = at(node, now)
+            if generator.random() < f.n / (f.n + exchanges):
+                g = f.gradient(own[0], node) - nu * own[0] - own[3]
+                own[[0, 1, 3]] += np.outer([-1 / (4 * L), -1 / (4 * (nu * L) ** 0.5), 2 * rate + 1], g)
+            else:
+                other = at((node + 1) % f.n, now)
+                jump = np.outer([0.5, chi1 / (4 * rate)], own[2] + own[4] - other[2] - other[4])
+                own[4:] -= jump
+                other[4:] += jump
+
+
+def convex(scenario: dict[str, Any]) -> None:
+    """Train a linear model, with metrics after every round."""
+    f = Linear(scenario)
+    keys = scenario["algorithm"]
+    methods = {method.__name__: method for method in (gradient_tracking, choco_sgd, ef21, nids, dadao)}
+    models = methods[keys.pop("kind")](f, np.zeros((f.n, f.a.shape[1])), **keys)
+    for _ in range(scenario["schedule"]["horizon"] + 1):
+        f.observe(next(models))
 
 
 class Clients:
@@ -67,10 +176,11 @@ class Clients:
 
     def __init__(self, scenario: dict[str, Any]) -> None:
         arrays = np.load(scenario["problem"]["data"]["file"])
-        self.inputs = torch.tensor(arrays["X"])
-        self.labels = torch.tensor(arrays["y"])
+        self.inputs = torch.from_numpy(arrays["X"])
+        self.labels = torch.from_numpy(arrays["y"])
         self.ends = np.append(0, np.bincount(arrays["client"]).cumsum())
-        self.model = torch.nn.Sequential(torch.nn.Linear(100, 9000), torch.nn.ReLU(), torch.nn.Linear(9000, 10))
+        (hidden,) = scenario["problem"]["hidden"]
+        self.model = torch.nn.Sequential(torch.nn.Linear(100, hidden), torch.nn.ReLU(), torch.nn.Linear(hidden, 10))
         self.start = torch.nn.utils.parameters_to_vector(self.model.parameters()).detach()
         self.generator = np.random.default_rng(0)
 
@@ -87,8 +197,20 @@ class Clients:
 
     @torch.no_grad()
     def observe(self, x: torch.Tensor) -> None:
-        """Print the loss of all records."""
-        print(sum(self.loss(x, batch) * len(batch) for batch in torch.arange(len(self.labels)).split(512)))
+        """Print the loss and the accuracy of all records."""
+        torch.nn.utils.vector_to_parameters(x, self.model.parameters())
+        loss = hits = 0.0
+        for inputs, labels in zip(self.inputs.split(512), self.labels.split(512), strict=True):
+            outputs = self.model(inputs)
+            loss += float(torch.nn.functional.cross_entropy(outputs, labels, reduction="sum"))
+            hits += float((outputs.argmax(1) == labels).sum())
+        print(loss / len(self.labels), hits / len(self.labels))
+
+
+def consensus(models: Collection[torch.Tensor], other: torch.Tensor, n: int) -> float:
+    """Return the mean squared distance of n models from their mean. Those that are not listed equal `other`."""
+    mean = sum(models, (n - len(models)) * other) / n
+    return float(sum((torch.dist(x, mean) ** 2 for x in models), (n - len(models)) * torch.dist(other, mean) ** 2)) / n
 
 
 def with_server(scenario: dict[str, Any]) -> None:
@@ -115,11 +237,13 @@ def with_server(scenario: dict[str, Any]) -> None:
                 next_control += (new - kept.get(client, 0)) / n
                 kept[client] = new
             for _ in range(2 * (kind == "ditto")):
-                own = kept.get(client, server)
+                own = kept.get(client, clients.start)
                 kept[client] = own - step * (clients.gradient(own, client) + 0.1 * (own - server))
         server = total / 50
         control = next_control
     clients.observe(server)
+    if kind == "ditto":
+        print(consensus(kept.values(), clients.start, n))
 
 
 def on_ring(scenario: dict[str, Any]) -> None:
@@ -148,10 +272,10 @@ def on_ring(scenario: dict[str, Any]) -> None:
                 memory[node, places] += change[places]
         x = x.add_(mixed(memory).sub_(memory), alpha=method["gamma"]) if method["kind"] == "choco_sgd" else mixed(x)
     clients.observe(x.mean(0))
-    print(x.var(0).sum())
+    print(consensus(x, clients.start, len(x)))
 
 
-if __name__ == "__main__" and sys.argv[1:]:
+if __name__ == "__main__":
     given = json.loads(Path(sys.argv[1]).read_text())
     if given["problem"]["kind"] != "module":
         convex(given)
