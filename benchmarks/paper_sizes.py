@@ -1,7 +1,7 @@
 """Time and memory at the sizes of papers: `python -m benchmarks.paper_sizes [PATTERN ...]`. This needs Linux.
 
 Each case is a whole command with default settings, at a tenth of its size and at the full size. Its baseline is a
-script of `plain_scripts.py` with the same metrics. Memory is the peak beyond that of the modules that a process imports.
+script of `plain_scripts.py` with the same metrics. Memory is the peak beyond that of the imported modules.
 The data and the profiles (see `probe.py`) stay in runs/paper-sizes.
 """
 

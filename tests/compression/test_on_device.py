@@ -37,7 +37,7 @@ class Seeds:
 )
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_packets_equal_those_of_the_cpu(compressor, dtype):
-    """Values, lengths and bytes agree, also with many equal magnitudes, an infinite one, tiny ones and a block of zeros."""
+    """Values, lengths and bytes agree, also with equal, infinite and tiny magnitudes, and a block of zeros."""
     v = torch.randn(3, 3000, generator=torch.Generator().manual_seed(0)).mul(2).to(dtype)
     v[:2].round_()
     v[0, 2000:] = 0
