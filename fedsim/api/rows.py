@@ -12,6 +12,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.system.kernels import njit
+from fedsim.system.recycling import empty_array
 
 
 def repeated(row: torch.Tensor, count: int) -> torch.Tensor:
@@ -181,7 +182,7 @@ def descended(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool = False
             return torch.sub(x, change, out=change)
         return x - change
     # NumPy asks the system for huge pages, which are much faster to obtain.
-    out = x if reuse else torch.from_numpy(np.empty_like(x.numpy()))
+    out = x if reuse else torch.from_numpy(empty_array(tuple(x.shape), x.numpy().dtype))
     a, b, c = (part.view(-1).numpy() for part in (x, g, out))
     _descend(a, b, a.dtype.type(step), c)
     return out

@@ -8,17 +8,23 @@ from __future__ import annotations
 
 import math
 import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 LARGE = 16 << 20  # bytes from which on the allocator may not reuse a block
-SPARE = 1  # number of unused blocks that are kept
+SPARE = 3  # number of unused blocks that are kept
+
+_ACTIVE: ContextVar[Recycler | None] = ContextVar("recycler", default=None)
 
 
 class Recycler:
-    """A source of uninitialised tensors. A block returns to it when the last view of its tensor has been freed."""
+    """A source of uninitialised arrays. A block returns to it when the last view of its array has been freed."""
 
     def __init__(self) -> None:
         self._spare: list[NDArray[np.uint8]] = []
@@ -28,14 +34,37 @@ class Recycler:
         size = math.prod(shape) * dtype.itemsize
         if size < LARGE or device.type != "cpu":
             return torch.empty(shape, dtype=dtype, device=device)
+        return torch.from_numpy(self.block(size)).view(dtype).view(shape)
+
+    def block(self, size: int) -> NDArray[np.uint8]:
+        """Return this number of bytes."""
         block = self._spare.pop() if self._spare else None
         if block is None or len(block) != size:
             block = np.empty(size, np.uint8)
-        # The storage of the tensor keeps this view alive, and all views of the tensor keep the storage alive.
-        view = block[:]
-        weakref.finalize(view, self._take_back, block).atexit = False
-        return torch.from_numpy(view).view(dtype).view(shape)
+        # Views of a view refer to the owner of the memory. With a buffer in between, they keep this array alive.
+        lent = np.frombuffer(block.data, np.uint8)
+        weakref.finalize(lent, _take_back, weakref.ref(self), block).atexit = False
+        return lent
 
-    def _take_back(self, block: NDArray[np.uint8]) -> None:
-        if len(self._spare) < SPARE:
-            self._spare.append(block)
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        """Return a context in which `empty_array` uses this source, in the current thread."""
+        token = _ACTIVE.set(self)
+        try:
+            yield
+        finally:
+            _ACTIVE.reset(token)
+
+
+def _take_back(owner: weakref.ref[Recycler], block: NDArray[np.uint8]) -> None:
+    recycler = owner()
+    if recycler is not None and len(recycler._spare) < SPARE:
+        recycler._spare.append(block)
+
+
+def empty_array(shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:
+    """Return an array like `np.empty`. A large one has recycled memory if a `Recycler` is serving."""
+    recycler = _ACTIVE.get()
+    if recycler is None or (size := math.prod(shape) * np.dtype(dtype).itemsize) < LARGE:
+        return np.empty(shape, dtype)
+    return recycler.block(size).view(dtype).reshape(shape)

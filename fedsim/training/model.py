@@ -12,14 +12,13 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from fedsim.errors import InputError
 from fedsim.problems.networks.layout import ModelLayout
+from fedsim.system.kernels import njit
 from fedsim.system.recycling import Recycler
 from fedsim.training.job import Job
 from fedsim.training.wrappers import Wrappers
 
 Place = tuple[int, int]
-# Changes through `.data` leave no trace but the values. Comparing these takes a pass through the model, and lets a GPU
-# wait, so it happens in this number of first steps, and then once in this number of steps.
-COMPARED_STEPS = 16
+COMPILED = 1 << 16  # numbers of a tensor from which on a compiled loop compares it
 
 
 class Gradient(NamedTuple):
@@ -48,6 +47,7 @@ class LoopModel:
         places: begin and end in x of each trained parameter.
         dtype: type of the method's numbers. It is float32 for shorter parameters, which would lose small steps.
         device: the device of the parameters.
+        recycler: the memory of gradients, which the method shares.
 
     Raises:
         InputError: the parameters are no ordinary real tensors on one device.
@@ -66,11 +66,9 @@ class LoopModel:
         self.places = list(pairwise(accumulate(self.layout.sizes, initial=0)))
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
         self._point = self.layout.initial
-        self._versions: list[int] = []
-        self._steps = 0
         # While the module has the trained model, these are the running statistics with which the training continues.
         self._set_aside: torch.Tensor | None = None
-        self._gradients = Recycler()
+        self.recycler = Recycler()
         self._wrappers = Wrappers(self.layout.trained)
         weakref.finalize(self, self._wrappers.close).atexit = False
 
@@ -123,7 +121,6 @@ class LoopModel:
             parameter.copy_(point[begin:end].view(parameter.shape))
         self._point = point
         self._set_aside = None
-        self._versions = [parameter._version for parameter in self.layout.trained]
         if statistics is None or not len(statistics):
             return
         tensors = self._statistics
@@ -142,9 +139,10 @@ class LoopModel:
             InputError: the script has changed the model, so that its gradient belongs to another point.
         """
         self._wrappers.silence()
-        self._refuse_changes()
+        self._refuse_other_parameters()
+        self._refuse_changed_values()
         self._point = self.layout.initial
-        values = self._gradients.empty((self.layout.dim,), self.dtype, self.device)
+        values = self.recycler.empty((self.layout.dim,), self.dtype, self.device)
         missing = []
         for parameter, (begin, end) in zip(self.layout.trained, self.places, strict=True):
             part = values[begin:end].view(parameter.shape)
@@ -158,10 +156,8 @@ class LoopModel:
             values /= scale.to(values)
         return Gradient(values, self.statistics(), missing)
 
-    def _refuse_changes(self) -> None:
+    def _refuse_other_parameters(self) -> None:
         layout = self.layout
-        compares_all = self._steps < COMPARED_STEPS or self._steps % COMPARED_STEPS == 0
-        self._steps += 1
         for number, (name, parameter) in enumerate(zip(layout.names, layout.trained, strict=True)):
             is_same_kind = parameter.device == self.device and parameter.shape == layout.shapes[number]
             if layout.tensor(name) is not parameter or not is_same_kind:
@@ -170,21 +166,41 @@ class LoopModel:
                 )
             if not parameter.requires_grad and parameter.grad is None:
                 raise InputError(f"model: {name} was trained, and is now frozen. Create a new optimiser")
-            if compares_all or parameter._version != self._versions[number]:
-                begin, end = self.places[number]
-                if not _is_equal(parameter.detach().reshape(-1), self._point[begin:end].to(parameter)):
-                    raise InputError(
-                        f"model: {name} was changed outside the optimiser, which would overwrite this change. Load"
-                        " weights before you create the optimiser, or continue with optimizer.load_state_dict"
-                    )
         for name, parameter in self._frozen:
             if parameter.requires_grad:
                 raise InputError(f"model: {name} was frozen, and is now trained. Create a new optimiser")
 
+    def _refuse_changed_values(self) -> None:
+        """Compare all parameters with the loaded point, because a change through `.data` leaves no other trace."""
+        pairs = zip(self.layout.trained, self.places, strict=True)
+        differences = [
+            _differ(parameter.detach().reshape(-1), self._point[slice(*place)]) for parameter, place in pairs
+        ]
+        # A single transfer lets a GPU wait only once.
+        are_changed = torch.stack(differences).tolist()
+        if any(are_changed):
+            raise InputError(
+                f"model: {self.layout.names[are_changed.index(True)]} was changed outside the optimiser, which would"
+                " overwrite this change. Load weights before you create the optimiser, or continue with"
+                " optimizer.load_state_dict"
+            )
 
-def _is_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
-    # The method itself reports a point with nan.
-    return torch.equal(first, second) or torch.equal(first.nan_to_num(), second.nan_to_num())
+
+def _differ(parameter: torch.Tensor, loaded: torch.Tensor) -> torch.Tensor:
+    """Return whether two vectors have different numbers, as a tensor. The method itself reports a point with nan."""
+    loaded = loaded.to(parameter)
+    if parameter.is_cpu and parameter.numel() >= COMPILED and parameter.dtype in (torch.float32, torch.float64):
+        return torch.tensor(_count_differences(parameter.numpy(), loaded.contiguous().numpy()) > 0)
+    return ((parameter != loaded) & (loaded == loaded)).any()
+
+
+@njit(cache=True)
+def _count_differences(parameter, loaded):  # pragma: no cover - compiled
+    """Return the number of different entries in a single pass, which `torch.equal` does not vectorise."""
+    count = 0
+    for k in range(len(parameter)):
+        count += (parameter[k] != loaded[k]) & (loaded[k] == loaded[k])
+    return count
 
 
 def _refuse_other_tensors(module: torch.nn.Module) -> None:

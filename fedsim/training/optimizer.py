@@ -112,7 +112,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _driver_of(self, method: Method) -> Driver:
         if isinstance(method.algorithm, SyncAlgorithm):
-            return RoundsDriver(method, self._groups, self._job, self._model.parameters())
+            return RoundsDriver(method, self._groups, self._job, self._model.parameters(), self._model.recycler)
         from fedsim.training.gossip import GossipDriver
 
         return GossipDriver(method, self._groups, self._job, self._model)

@@ -33,6 +33,7 @@ from fedsim.training.suspension import Suspended
 if TYPE_CHECKING:
     from fedsim.engine.cohort import Cohort
     from fedsim.engine.oracle import BlockOracle
+    from fedsim.system.recycling import Recycler
     from fedsim.training.groups import Groups
     from fedsim.training.job import Job
     from fedsim.training.methods import Method
@@ -99,11 +100,13 @@ class RoundsDriver:
 
     Args:
         x0: the initial model, `[dim]`, on the device of the method's state.
+        recycler: the source of memory for the method's large rows.
     """
 
     question: Question
 
-    def __init__(self, method: Method, groups: Groups, job: Job, x0: torch.Tensor) -> None:
+    def __init__(self, method: Method, groups: Groups, job: Job, x0: torch.Tensor, recycler: Recycler) -> None:
+        self._recycler = recycler
         self._method = method
         self._groups = groups
         self._job = job
@@ -144,6 +147,11 @@ class RoundsDriver:
         self.wire_bytes += self._job.transport.moved - sent
 
     def _play(self, saved: dict[str, NDArray] | None) -> None:
+        with self._recycler.serving():
+            self._begin(saved)
+            self._play_rounds()
+
+    def _begin(self, saved: dict[str, NDArray] | None) -> None:
         runner = self._runner
         # The engine loads a checkpoint into the state of the start, whose gradients do not matter.
         self._is_loading = saved is not None
@@ -154,6 +162,9 @@ class RoundsDriver:
             runner.load(saved | {name: np.array(0) for name in ALWAYS_SAVED})
             runner.counts.restore(saved_counts(saved))
             self._start.resumed_step = float(saved["step"]) if "step" in saved else None
+
+    def _play_rounds(self) -> None:
+        runner = self._runner
         idle_rounds = 0
         while idle_rounds < MOST_IDLE:
             gradients = runner.counts.gradients

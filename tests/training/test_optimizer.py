@@ -255,6 +255,8 @@ def clamp(model, optimizer):
 
 
 def clamp_data(model, optimizer):
+    for _ in range(17):
+        step(model, optimizer, BATCHES[0])
     model[2].weight.data.clamp_(-0.1, 0.1)
 
 

@@ -42,6 +42,7 @@ from fedsim.errors import RunError, Unsupported
 from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.layout import Layout
 from fedsim.parallel.transport import as_bytes
+from fedsim.system.recycling import empty_array
 
 if TYPE_CHECKING:
     from fedsim.engine.cohort import Cohort
@@ -180,7 +181,7 @@ class LocalNetwork:
         values = [visible(r).contiguous() for r in requests]
         self._charge_edges(requests, values, plan)
         base, addresses = self._addresses(values)
-        mixed = np.empty((self._layout.rows, *values[0].shape[1:]), NUMPY[values[0].dtype])
+        mixed = empty_array((self._layout.rows, *values[0].shape[1:]), NUMPY[values[0].dtype])
         far = self._send(requests, values, base, addresses, plan)
         if far is None:
             mix_rows(0, offsets, columns, weights, base, addresses, mixed)
@@ -264,7 +265,10 @@ class LocalNetwork:
             mask = None
         else:
             mask = requests[0].rows[self.nodes]
-        total = sum_columns(values, lambda part: self.total(weighted(part, weight, mask)))
+        if weight is None and mask is None and 1 < self._layout.size == self._layout.n and self._sums_in_place(values):
+            total = self.total(values[0])[None]
+        else:
+            total = sum_columns(values, lambda part: self.total(weighted(part, weight, mask)))
         size = total.nbytes
         if mean:
             mass = self._mass(weight, mask, requests[0].rows)
@@ -280,6 +284,10 @@ class LocalNetwork:
         length = requests[0].length
         self._charge_sum(requests, weight, mask, size if length is None else length(total))
         return [total] * len(requests)
+
+    def _sums_in_place(self, values: list[torch.Tensor]) -> bool:
+        """Return whether `total` can read the only row of each rank without a copy. A cohort would overwrite it."""
+        return self._cohort is None and values[0].is_cpu and values[0].ndim == 2
 
     def _collect(self, requests: list[Any], of: Callable[[torch.Tensor], Any]) -> list[torch.Tensor]:
         values = torch.cat([dense(r.v) for r in requests])

@@ -41,6 +41,8 @@ Ints = NDArray[np.int64]
 Csr = tuple[Ints, Ints, NDArray[np.float64]]
 # int64 words at the start of every message: number of the request, hash of its kind, bytes of a row.
 HEADER = 3
+# Bytes of a row from which on a copy takes longer than a second message.
+LONG = 1 << 22
 
 
 @dataclass(frozen=True)
@@ -148,10 +150,12 @@ class Ghosts:
 
         Args:
             places: `[rows]`, the address of each own row. Rows must not change until the ghosts have arrived.
-            like: one row, for its type and shape.
+            like: the first row.
         """
         if self._layout.size == 1:
             return None
+        if like.nbytes >= LONG and self._layout.size == self._layout.n:
+            return self._send_only_row(like)
         head = header(self._layout.transport, like.nbytes)
         messages = self._messages.get(like.nbytes)
         if messages is None:
@@ -168,6 +172,17 @@ class Ghosts:
                 refuse_another(self._layout.transport, peer, message[: HEADER * 8], head)
 
         return Underway(messages.addresses, finish)
+
+    def _send_only_row(self, row: NDArray) -> Underway:
+        """Send the long row of a rank's only node from its own memory, after a separate header."""
+        self.compare(row.nbytes)
+        messages = self._messages.get(row.nbytes)
+        if messages is None:
+            receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._places}
+            messages = Messages({}, receives, np.array([part.ctypes.data for part in receives.values()], np.int64))
+            self._messages = {row.nbytes: messages}
+        wait = self._layout.transport.start(dict.fromkeys(self._to, as_bytes(row)), messages.receives)
+        return Underway(messages.addresses, wait)
 
     def _buffers(self, width: int) -> Messages:
         sends = {peer: np.empty(HEADER * 8 + len(rows) * width, np.uint8) for peer, rows in self._to.items()}
