@@ -78,7 +78,7 @@ class LocalOnly(OnGradients):
 
     async def round(self, s: LocalState, k: int, f: Oracle, rng: Draws) -> LocalState:
         """Take the local steps of one round."""
-        trained = self.train(s.x, k, f, rng, None, Memory(s.moments, s.steps))
+        trained = self.with_loss(s, f).train(s.x, k, f, rng, None, Memory(s.moments, s.steps))
         return LocalState(trained.x, trained.moments, s.steps + trained.steps)
 
 

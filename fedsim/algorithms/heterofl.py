@@ -158,7 +158,7 @@ class HeteroFL(WithEta):
 
         def direction(f: Oracle, x: torch.Tensor) -> torch.Tensor:
             factor = factors[: len(x)]
-            g = f.own(f.gradient(factor * x, self.batch, rng))
+            g = f.own(f.gradient(factor * x, self.batch, rng, **self._loss))
             # The penalty is that of the weights, and not of the scaled ones.
             return self.limited(factor * (g - f.regular_gradient(factor * x)) + f.regular_gradient(x), f)
 

@@ -2,28 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
-from fedsim import InputError, Route, Rows, SyncAlgorithm
-from fedsim.algorithms.federated import WithEta
+from fedsim import InputError, Route, Rows, Shared, SyncAlgorithm
+from fedsim.algorithms.federated import Parts, ServerState, Update, WithEta
+from fedsim.algorithms.participation import drawn
 from fedsim.algorithms.robust import applied
-from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting, checked_members
 from fedsim.api.ranges import Count
-from fedsim.api.requests import Routed
+from fedsim.api.requests import Attacked, Packet, Routed
+from fedsim.compression.packets import Decoded
+
+ROUTES = 4  # in a round: to the edge servers, to the cloud, and both ways back
 
 
 @dataclass
 class State:
-    """The model of each node. With a robust rule, the row of an edge server in `change` has its last result."""
+    """State of hierarchical FedAvg.
+
+    Attributes:
+        x: the model of each node's group.
+        change: with a robust rule, the row of an edge server has its last result.
+        cloud: with `server`, the last model of the cloud.
+        moments: state of the cloud's optimiser.
+    """
 
     x: Rows
     change: Rows | None = None
+    cloud: Shared | None = None
+    moments: Shared | None = None
 
 
 def totals(received: Routed) -> torch.Tensor:
@@ -50,33 +63,29 @@ class HierarchicalFedAvg(WithEta):
         group: number of nodes in a group. The last group may be smaller.
         every: number of rounds from one mean at the cloud to the next.
 
-    Local training, weights and attacks work as in `fedavg`. A robust rule applies at the edge servers, and the servers
-    themselves are honest.
+    The other options work as in `fedavg`. `participants` are sampled among all nodes, and the servers work in every
+    round. `compress` applies to the messages to the edge servers, and `robust` at these servers, which are honest. A
+    group with too few participants keeps its model. `server` is the optimiser of the cloud, which gives each group the
+    weight of all its nodes.
 
     Reference: Liu, Zhang, Song & Letaief, *Client-Edge-Cloud Hierarchical Federated Learning*, ICC 2020.
 
     Checked against an independent NumPy program, and against the authors' code, on a tiny problem with full batches.
-    fedsim has no sampling of clients, and needs a graph.
+    fedsim needs a graph.
     """
 
     kind: ClassVar[str] = "hierarchical_fedavg"
     paper: ClassVar[str] = "Liu et al., ICC 2020"
     provenance: ClassVar[Provenance] = "reconstruction"
     needs: ClassVar[tuple[str, ...]] = ("gradient", "laplacian", "no local layers", "no statistics")
-    lacks: ClassVar[Mapping[str, str]] = {
-        "participants": "its servers are nodes, which must take part in every round",
-        "server": "it has no common model between the rounds of the cloud",
-        "compress": "messages to chosen nodes cannot be packets",
-    }
 
     group: Count
     every: Count = 2
-    participants: None = field(default=None, init=False)
-    server: None = field(default=None, init=False)
-    compress: None = field(default=None, init=False)
+    _scales: Any = field(default=None, init=False, repr=False)
     _masses: Any = field(default=None, init=False, repr=False)
+    _is_client: ClassVar[NDArray[np.bool_] | None] = None  # of all nodes in the current round; None: all take part
 
-    # All nodes take part, and send along the edges of the graph.
+    # The engine runs all nodes, which send along the edges of the graph.
     cohort = SyncAlgorithm.cohort
     notes = SyncAlgorithm.notes
     constants = SyncAlgorithm.constants
@@ -91,37 +100,100 @@ class HierarchicalFedAvg(WithEta):
         if setting.n - firsts[-1] < self.min_clients or self.group < self.min_clients:
             raise InputError(f"algorithm.robust: the rule needs {self.min_clients} nodes in every group. Reduce bad")
         masses = np.add.reduceat(setting.problem.scale, firsts)
-        return super().resolve(setting).derived(_masses=torch.from_numpy(masses))
+        return super().resolve(setting).derived(_scales=setting.problem.scale, _masses=torch.from_numpy(masses))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        return State(x0)
+        """Start every node at its own point, unless an option needs a model that a server and its clients share."""
+        if not (self._sends_changes or self.participants is not None or self.server is not None):
+            return State(x0)
+        x = await self.begin(x0, f)
+        return State(x.expand_as(x0).clone(), None, None if self.server is None else x, self.memory(x))
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        has_cloud = (k + 1) % self.every == 0
-        servers = f.nodes - f.nodes % self.group
-        masses = self._masses[f.nodes // self.group, None].to(s.x)
-        x = self.train_clients(s, k, f, rng).x
-        if self._attacked:
-            x = s.x + await self.attacked(x - s.x, covers=4 if has_cloud else 2)
-        at_edge = await Route(x * f.scale.to(x), servers, np.arange(len(x)))
-        change = None if self.robust is None else self._robust_changes(at_edge, s, rng)
-        sums = totals(at_edge) if change is None else masses * (s.x + change)
-        # A group without any weight keeps its model.
-        means = torch.where(masses > 0, sums / masses, s.x)
-        if has_cloud:
-            rows = np.flatnonzero(f.nodes == servers)
-            at_cloud = await Route(sums[rows], np.zeros_like(rows), rows)
-            means[rows] = await answered(at_cloud, totals(at_cloud) / float(self._masses.sum()))
-        return State(await answered(at_edge, means), change)
+        """Choose the clients, which the engine only does for a single server, and run the common round."""
+        chosen = drawn(self.participants, k, f.n, rng, self._base)
+        is_client = None if chosen is None else np.isin(np.arange(f.n), checked_members(chosen, f.n))
+        return await super(HierarchicalFedAvg, self.derived(_is_client=is_client)).round(s, k, f, rng)
 
-    def _robust_changes(self, received: Routed, s: State, rng: Draws) -> torch.Tensor:
-        """Return the result of the robust rule for every edge server, and 0 for all other nodes."""
+    def _client_rows(self, f: Oracle) -> NDArray[np.int64]:
+        """Return the rows of the participating clients."""
+        return np.arange(len(f.nodes)) if self._is_client is None else np.flatnonzero(self._is_client[f.nodes])
+
+    def train_clients(self, s: State, k: int, f: Oracle, rng: Draws) -> Update:
+        if self._is_client is None:
+            return super().train_clients(s, k, f, rng)
+        rows = self._client_rows(f)
+        x = s.x.clone()
+        x[rows] = self.with_loss(s, f).train_some(rows, s.x, k, f, rng).x
+        return Update(x)
+
+    async def attacked(self, change: torch.Tensor, covers: int = ROUTES) -> torch.Tensor:
+        return await Attacked(change, covers, self._is_client) if self._attacked else change
+
+    async def exchange(self, s: State, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
+        """Return the weighted sum of a group's models and their weight, in the row of its edge server."""
+        rows = self._client_rows(f)
+        sent = await self.sent(message[0], f)
+        at_edge = await Route(_weighted(sent, f, rows), (f.nodes - f.nodes % self.group)[rows], rows)
+        senders = np.split(at_edge.source, at_edge.offsets[1:-1])
+        if self._is_client is None:
+            weights = self._masses[f.nodes // self.group, None].to(s.x)
+        else:
+            weights = s.x.new_tensor([[self._scales[nodes].sum()] for nodes in senders])
+        if self.robust is not None:
+            changes, last = self._robust_changes(at_edge, s, f)
+            return (weights * (s.x + changes), weights), {"change": last}
+        sums = totals(at_edge)
+        return (sums + weights * s.x if self._sends_changes else sums, weights), {}
+
+    def _robust_changes(self, received: Routed, s: State, f: Oracle) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the result of the rule in the rows that have enough clients, and the last result of every row."""
         assert self.robust is not None
         changes = torch.zeros_like(s.x)
-        last = changes if s.change is None else s.change
+        last = torch.zeros_like(s.x) if s.change is None else s.change.clone()
         # Every edge server gets the same random numbers, whatever its block.
-        for row, models in enumerate(received.by_row()):
-            if len(models):
-                change = applied(self.robust, (models - s.x[row]).cpu(), last[row].cpu(), deepcopy(rng))
-                changes[row] = change.to(s.x.device)
-        return changes
+        for row, sent in enumerate(received.by_row()):
+            if len(sent) >= self.min_clients:
+                change = applied(self.robust, sent.cpu(), last[row].cpu(), deepcopy(f.rng))
+                changes[row] = last[row] = change.to(s.x.device)
+        return changes, last
+
+    def target(self, s: State, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
+        """Return the new model of each group, followed by its term in the sum of the cloud, `[rows, 2, dim]`."""
+        sums, weights = received
+        means = torch.where(weights > 0, sums / weights, s.x)
+        if self._is_client is not None:
+            sums = self._masses[f.nodes // self.group, None].to(s.x) * means
+        return torch.stack([means, sums], dim=1), {}
+
+    async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
+        """Send the models of the edge servers to their groups. In every `every`-th round, the cloud averages them."""
+        means = to[:, 0].clone()
+        servers = np.flatnonzero(f.nodes % self.group == 0)
+        has_cloud = (k + 1) % self.every == 0
+        if has_cloud:
+            at_cloud = await Route(to[servers, 1], np.zeros_like(servers), servers)
+            means[servers] = await answered(at_cloud, totals(at_cloud) / float(self._masses.sum()))
+        x = await self._sent_to_groups(means, servers, f)
+        if not has_cloud or s.cloud is None:
+            return {"x": x}
+        # The step has no further input, so it does not matter whether the cloud or its receivers compute it.
+        cloud, moments = await self.advance(ServerState(s.cloud, s.moments), k // self.every, x[:1], f)
+        return {"x": cloud.expand_as(x).clone(), "cloud": cloud, "moments": moments}
+
+    async def _sent_to_groups(self, models: torch.Tensor, servers: NDArray[np.int64], f: Oracle) -> torch.Tensor:
+        """Return the model of each node's edge server. As in FedAvg, only the participants' downloads count."""
+        members = f.nodes[servers, None] + np.arange(self.group)
+        exists = members < f.n
+        rows = np.repeat(servers, exists.sum(axis=1))
+        items: Any = models[rows]
+        if self._is_client is not None:
+            items = Decoded(items, self._is_client[members[exists]] * f.dim * models.element_size())
+        return (await Route(items, members[exists], rows)).values
+
+
+def _weighted(sent: torch.Tensor | Packet, f: Oracle, rows: NDArray[np.int64]) -> torch.Tensor | Packet:
+    """Return the messages of some rows, multiplied by the weights of their nodes."""
+    if isinstance(sent, torch.Tensor):
+        return (sent * f.scale.to(sent))[rows]
+    return Decoded((sent.dense * f.scale.to(sent.dense))[rows], sent.lengths()[rows])

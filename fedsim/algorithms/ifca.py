@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Self
 
 import torch
 
+from fedsim.algorithms.federated import Parts, ServerState, Update
 from fedsim.algorithms.personalised import Personalised
 from fedsim.algorithms.robust import Median, applied
 from fedsim.api.algorithm import Draws, Model, Oracle, Provenance, Setting
@@ -20,11 +21,13 @@ from fedsim.errors import InputError
 class ClusterState:
     """The models of the clusters with their running statistics, `[1, clusters, dim + buffers]`.
 
-    With a robust rule, `change [1, clusters, dim]` has its last results.
+    With a robust rule, `change [1, clusters, dim]` has its last results. `moments [1, clusters, ...]` are the states of
+    the server's optimisers.
     """
 
     models: Shared
     change: Shared | None = None
+    moments: Shared | None = None
 
 
 def total_loss(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -46,8 +49,8 @@ class IFCA(Personalised):
         spread: standard deviation of the noise that separates the initial models from the common start.
         starts: the initial models, `[clusters][dim]`, instead of random ones.
 
-    The other options work as in `fedavg`, except for `server` and `safeguard`. A robust rule applies to each
-    cluster that has enough clients for it.
+    The other options work as in `fedavg`, except for `safeguard`. A robust rule applies to each cluster that has
+    enough clients for it. With `server`, each cluster has its own optimiser, which skips rounds without a change.
 
     Reference: Ghosh, Chung, Yin & Ramchandran, *An efficient framework for clustered federated learning*, NeurIPS 2020,
     with model averaging.
@@ -63,16 +66,13 @@ class IFCA(Personalised):
     paper: ClassVar[str] = "Ghosh, Chung, Yin & Ramchandran, NeurIPS 2020"
     provenance: ClassVar[Provenance] = "reconstruction"
     shares_buffers: ClassVar[bool] = False
-    lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
-        ("server", "safeguard"), "its server has several models, and a cluster may have no clients in a round"
-    )
+    lacks: ClassVar[Mapping[str, str]] = {"safeguard": "its server has several models, and each client uses only one"}
     scalars: ClassVar[int] = 1
     scalars_are: ClassVar[str] = "number of the cluster"
 
     clusters: Count = 2
     spread: Positive = 0.1
     starts: list[list[Finite]] | None = None
-    server: None = field(default=None, init=False)
     safeguard: bool = field(default=False, init=False)
 
     def resolve(self, setting: Setting) -> Self:
@@ -89,33 +89,61 @@ class IFCA(Personalised):
             starts = x + noise
         else:
             starts = x.new_tensor(self.starts)
-        return ClusterState(torch.cat([starts, f.initial_buffers.to(x).expand(self.clusters, -1)], dim=1)[None])
+        models = torch.cat([starts, f.initial_buffers.to(x).expand(self.clusters, -1)], dim=1)
+        moments = self.memory(starts)
+        return ClusterState(models[None], moments=None if moments is None else moments[None])
 
     def chosen(self, s: ClusterState, f: Oracle) -> torch.Tensor:
         """Return the cluster of each client, `[rows]`."""
         return torch.stack([f.statistic(total_loss, model[None]) for model in s.models[0]]).argmin(0)
 
-    async def round(self, s: ClusterState, k: int, f: Oracle, rng: Draws) -> ClusterState:
+    def train_clients(self, s: ClusterState, k: int, f: Oracle, rng: Draws) -> Update:
+        """Let every client train the model of its cluster. It also sends its running statistics and this number."""
+        chosen = self.chosen(s, f)
+        x = self.with_loss(s, f).train(s.models[0, chosen], k, f, rng).x
+        return Update(x[:, : f.dim], (x[:, f.dim :], chosen.to(x)))
+
+    def message(self, s: ClusterState, update: Update, f: Oracle) -> Parts:
+        start = s.models[0, update.extra[1].long(), : f.dim]
+        return super().message(ServerState(start), update, f)
+
+    async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
+        """Return the mean model of each cluster."""
         models = s.models[0]
         last = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
 
-        def means(parts: tuple[torch.Tensor, ...]) -> torch.Tensor:
+        def means(parts: Parts) -> Parts:
             sent, statistics, clusters = parts
             new = models.to("cpu", copy=True)
             for number, model in enumerate(new):
                 rows = torch.cat([sent, statistics], dim=1)[clusters == number]
                 if len(rows) >= self.min_clients:
-                    model[:] = self.of_cluster(rows, model[: f.dim], last[number].cpu(), rng)
-            return new
+                    model[:] = self.of_cluster(rows, model[: f.dim], last[number].cpu(), f.rng)
+            return (new,)
 
-        chosen = self.chosen(s, f)
-        x = self.with_loss(s, f).train(models[chosen], k, f, rng).x
-        parameters, statistics = x.split([f.dim, x.shape[1] - f.dim], dim=1)
-        sent = await self.sent(parameters - models[chosen, : f.dim], f) if self._sends_changes else parameters
-        (new,) = await Collect((sent, statistics, chosen.to(x)), lambda parts: (means(parts),))
-        return ClusterState(new, (new - s.models)[..., : f.dim] if self.aggregates_robustly else None)
+        (new,) = await Collect((await self.sent(message[0], f), *message[1:]), means)
+        if not self.aggregates_robustly:
+            return (new,), {}
+        change = (new - s.models)[..., : f.dim]
+        return (new,), {"change": change.where(change.any(dim=2, keepdim=True), last)}
 
-    def of_cluster(self, rows: torch.Tensor, old: torch.Tensor, last: torch.Tensor, rng: Draws) -> torch.Tensor:
+    def target(self, s: ClusterState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
+        return received[0], {}
+
+    async def server_fields(self, s: ClusterState, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
+        """Apply the server's optimiser to the parameters of each cluster that has changed."""
+        if self.server is None:
+            return {"models": to}
+        old = ServerState(s.models[0, :, : f.dim], None if s.moments is None else s.moments[0])
+        means = to[0, :, : f.dim]
+        x, moments = await self.advance(old, k, means, f)
+        has_changed = (means != old.x).any(dim=1, keepdim=True)
+        models = torch.cat([x.where(has_changed, old.x), to[0, :, f.dim :]], dim=1)
+        if moments is not None and old.moments is not None:
+            moments = moments.where(has_changed[..., None], old.moments)[None]
+        return {"models": models[None], "moments": moments}
+
+    def of_cluster(self, rows: torch.Tensor, old: torch.Tensor, last: torch.Tensor, rng: Draws | None) -> torch.Tensor:
         """Return the new model of a cluster, from the messages of its clients with their running statistics."""
         dim = len(old)
         if self.robust is None:

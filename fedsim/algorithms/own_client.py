@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Self
 
@@ -10,10 +10,9 @@ import torch
 from pydantic import Field
 from pydantic.json_schema import SkipJsonSchema
 
-from fedsim.algorithms.federated import Aggregating, WithServer
-from fedsim.algorithms.server_step import ServerOptimiser, moved_towards
+from fedsim.algorithms.federated import CommonRound, Parts, Update, WithServer
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
-from fedsim.api.requests import Mean, Shared
+from fedsim.api.requests import Shared
 from fedsim.components.registry import find
 
 
@@ -35,7 +34,7 @@ class OwnState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class OwnClient(Aggregating, WithServer):
+class OwnClient(CommonRound, WithServer):
     """Federated averaging with a custom function as the client.
 
     Use it for local training that is not one of fedsim's optimisers, such as distillation, boosting, or another
@@ -66,13 +65,13 @@ class OwnClient(Aggregating, WithServer):
     provenance: ClassVar[Provenance] = "reconstruction"
     weighs_samples: ClassVar[bool] = True
     keeps_layers: ClassVar[bool] = True
+    are_changes: ClassVar[Sequence[bool] | None] = (True, False)
     lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("optimiser", "epochs", "local_steps", "clip_grad"), "your function trains the clients"
     )
 
     client: Annotated[str, Field(pattern=r".+:.+")] | SkipJsonSchema[Callable[..., Any]]
     report: list[str] = field(default_factory=list)
-    server: ServerOptimiser | None = None
     _work: Any = field(default=None, init=False, repr=False)
     _samples: ClassVar[torch.Tensor | None] = None  # that the clients of the current round have used
 
@@ -83,24 +82,23 @@ class OwnClient(Aggregating, WithServer):
     def weight(self, f: Oracle) -> torch.Tensor | None:
         return f.weights if self._samples is None else self._samples
 
-    async def plain_mean(self, message: Any, f: Oracle) -> Any:
-        return await Mean(message, self.weight(f), models=(True, False))
-
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> OwnState:
         x = await self.begin(x0, f)
-        return OwnState(x, None if self.server is None else self.server.start(x))
+        return OwnState(x, self.memory(x))
 
-    async def round(self, s: OwnState, k: int, f: Oracle, rng: Draws) -> OwnState:
-        """Call the function for each client, then average the models."""
+    def train_clients(self, s: OwnState, k: int, f: Oracle, rng: Draws) -> Update:
+        """Call the function for each client."""
         done = f.delegate(self._work, s.x, self.report)
-        sent = await self.sent(done.rows - s.x, f) if self._sends_changes else done.rows
-        last = torch.zeros_like(s.x) if s.change is None else s.change
-        mean, metrics = await self.derived(_samples=done.samples).aggregate((sent, done.metrics.to(s.x)), f, last)
-        to = s.x + mean if self._sends_changes else mean
-        moments = s.moments
-        if self.server is not None:
-            to, moments = moved_towards(self.server, s.x, to, moments, k)
-        return OwnState(to, moments, metrics.double(), mean if self.aggregates_robustly else None)
+        return Update(done.rows, (done.metrics.to(s.x), done.samples))
+
+    async def exchange(self, s: OwnState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
+        """Return the means of the models and of the metrics, weighted by the numbers of samples."""
+        *parts, samples = message
+        return await super(OwnClient, self.derived(_samples=samples)).exchange(s, tuple(parts), f)
+
+    def target(self, s: OwnState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
+        to, _ = super().target(s, received, f)
+        return to, {"metrics": received[1].double()}
 
     def state_metrics(self, s: OwnState, f: Oracle) -> Mapping[str, torch.Tensor | None]:
         """Return the metrics that the clients reported in the last round."""

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Literal, Self
 import torch
 from torch.nn.functional import cosine_similarity, one_hot, pad
 
-from fedsim.algorithms.federated import Update
+from fedsim.algorithms.federated import Parts, Update
 from fedsim.algorithms.personalised import Personalised, PersonalState
 from fedsim.api.algorithm import Draws, Model, Oracle, Provenance, Setting
 from fedsim.api.problem import Problem
@@ -136,7 +136,7 @@ class FedProto(OnFeatures):
             and saved models then have a linear head that computes this. With `head`, they use their trained head.
 
     The other options work as in `fedavg`, except for `server`, `safeguard`, `robust` and `compress`. Running
-    statistics stay with the clients.
+    statistics stay with the clients. An attack forges the differences between a client's features and the prototypes.
 
     Reference: Tan et al., *FedProto: Federated prototype learning across heterogeneous clients*, AAAI 2022.
 
@@ -195,17 +195,40 @@ class FedProto(OnFeatures):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> PrototypeState:
         return PrototypeState(x0)
 
-    def given(self, s: PrototypeState, f: Oracle) -> tuple[torch.Tensor, ...]:
+    def with_loss(self, s: PrototypeState, f: Oracle) -> Self:
+        """Return the method that takes the local steps. Before there are prototypes, it has the problem's loss."""
+        return self if s.prototypes is None else super().with_loss(s, f)
+
+    def given(self, s: PrototypeState, f: Oracle) -> Parts:
         assert s.prototypes is not None
         return (s.prototypes,)
 
-    async def round(self, s: PrototypeState, k: int, f: Oracle, rng: Draws) -> PrototypeState:
-        trainer = self if s.prototypes is None else self.with_loss(s, f)
-        own = trainer.train(s.own, k, f, rng).x
-        sums = f.statistic(self.sums, own)
-        total = (await Sum((sums / sums[..., -1:].clamp(min=1)).flatten(1))).reshape(1, *sums.shape[1:])
-        new = total / total[..., -1:].clamp(min=1)
-        return PrototypeState(own, new if s.prototypes is None else new.where(new[..., -1:] > 0, s.prototypes))
+    def train_clients(self, s: PrototypeState, k: int, f: Oracle, rng: Draws) -> Update:
+        own = self.with_loss(s, f).train(s.own, k, f, rng).x
+        return Update(own, kept={"own": own})
+
+    def message(self, s: PrototypeState, update: Update, f: Oracle) -> Parts:
+        """Return the clients' mean features of each class, followed by 1 for the classes that they have."""
+        sums = f.statistic(self.sums, update.x)
+        return (sums / sums[..., -1:].clamp(min=1),)
+
+    async def exchange(self, s: PrototypeState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
+        """Return the sum of the messages. An attack forges features, but not which classes a client has."""
+        (means,) = message
+        if self._attacked:
+            has_class = means[..., -1:]
+            old = 0.0 if s.prototypes is None else s.prototypes[..., :-1]
+            change = has_class * (means[..., :-1] - old)
+            forged = await self.attacked(change.flatten(1))
+            means = torch.cat([has_class * (old + forged.view(change.shape)), has_class], dim=2)
+        return ((await Sum(means.flatten(1))).reshape(1, *means.shape[1:]),), {}
+
+    def target(self, s: PrototypeState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
+        return received[0] / received[0][..., -1:].clamp(min=1), {}
+
+    async def server_fields(self, s: PrototypeState, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
+        """Replace the prototypes of the classes that a participant has."""
+        return {"prototypes": to if s.prototypes is None else to.where(to[..., -1:] > 0, s.prototypes)}
 
     def local_model(self, s: PrototypeState, f: Oracle) -> torch.Tensor:
         """Return the clients' models. `-mean((z - c)^2)` is linear in z, apart from a term that all classes share."""

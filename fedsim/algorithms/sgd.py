@@ -179,6 +179,7 @@ class DecentralizedSGD(WithUpdateRule):
         else:
             x = last.applied(s.x)
         x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last.missing)
+        del g  # before the mixing needs memory
         half = f.prox(x, self.eta)
         return HalfState(half if mix_first else await Mix(half), half, moments)
 

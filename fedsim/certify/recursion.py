@@ -207,7 +207,7 @@ class _Tape:
         self.n = problem.n
         self.has_composite = problem.has_composite
         self.nodes = np.array([node])
-        self.cohort = self.server = None
+        self.cohort = self.server = self.remark = None
         self.trained = ()
         self.share = 1.0
         self.draws = _NoDraws(self)

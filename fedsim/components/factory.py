@@ -18,12 +18,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, fields, is_dataclass, make_dataclass, replace
 from functools import cache, partial
 from inspect import signature
+from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args, get_type_hints
 
@@ -179,20 +180,37 @@ def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()
 
 
 def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
-    """Build the nested components that a Python object contains as dictionaries, and return them by key.
+    """Build the components and schedules that a Python object contains as dictionaries or lists. Return them by key.
 
     Raises:
         InputError: as `build`.
     """
-    given = {name: value for name, value in vars(made).items() if isinstance(value, dict)}
-    if given:
-        hints = get_type_hints(type(made), include_extras=True)
-    else:
-        hints = {}
+    values = {one.name: getattr(made, one.name, None) for one in fields(made)} if is_dataclass(made) else {}
+    built = {}
+    for name, value in values.items():
+        if is_dataclass(value) and not isinstance(value, type) and (inner := described_in(value, (*at, name))):
+            built[name] = copy(value)
+            for key, component in inner.items():
+                object.__setattr__(built[name], key, component)
+    given = {name: value for name, value in values.items() if isinstance(value, dict) or _is_list_of_numbers(value)}
+    hints = _hints_of(made, given)
     keys = [(name, hints[name]) for name in given if _takes_components(hints.get(name))]
     if not keys:
-        return {}
-    return vars(make(make_dataclass("Keys", keys, frozen=True), {name: given[name] for name, _ in keys}, at=at))
+        return built
+    return built | vars(make(make_dataclass("Keys", keys, frozen=True), {name: given[name] for name, _ in keys}, at=at))
+
+
+def _is_list_of_numbers(value: Any) -> bool:
+    if isinstance(value, list | tuple):
+        return bool(value) and all(isinstance(item, Real) for item in value)
+    return getattr(value, "ndim", None) == 1
+
+
+def _hints_of(made: Any, names: Collection[str]) -> dict[str, Any]:
+    """Return the annotations of an object, if any are needed. A class in a function may use unknown names in them."""
+    with suppress(NameError):
+        return get_type_hints(type(made), include_extras=True) if names else {}
+    return {}
 
 
 def _takes_components(hint: Any) -> bool:

@@ -24,7 +24,6 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.engine.sums import combine, intervals, over_ranks
-from fedsim.errors import InputError
 from fedsim.parallel.transport import as_bytes
 from fedsim.system.kernels import njit
 
@@ -76,6 +75,11 @@ class Cohort:
             self.rows = self.rows[self._order]
         self._held = held
         self._played = played
+
+    @property
+    def is_everybody(self) -> bool:
+        """Whether all nodes participate."""
+        return len(self.members) == self._layout.n
 
     def fetched(self, rows: torch.Tensor) -> torch.Tensor:
         """Return the rows of the clients that this rank runs, given those that it holds (`self.rows`)."""
@@ -167,25 +171,6 @@ class Cohort:
     def counts(self) -> list[int]:
         """Return the number of such tiles of each rank."""
         return [sum(b > a for _, a, b in tiles) for tiles in self._tiles]
-
-
-def checked_members(given: NDArray, n: int) -> Ints:
-    """Return the participating clients as ascending node numbers.
-
-    Raises:
-        InputError: `given` is neither a mask `[n]` nor a list of distinct node numbers.
-    """
-    given = np.asarray(given)
-    if given.dtype == np.bool_ and given.shape == (n,):
-        return np.flatnonzero(given)
-    members = np.unique(given)
-    whole = given.ndim == 1 and (given.dtype.kind in "iu" or not len(given))
-    if not whole or len(members) < len(given) or (len(members) and not 0 <= members[0] <= members[-1] < n):
-        raise InputError(
-            f"participants: got an array {given.dtype} {list(given.shape)}. Give a mask over the {n} clients, or"
-            f" different client numbers from 0 to {n - 1}"
-        )
-    return members.astype(np.int64)
 
 
 def _even(positions: Ints, work: Ints, layout: Layout) -> Ints:

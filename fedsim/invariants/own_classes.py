@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -39,11 +42,22 @@ def broken_bits(p: Prepared) -> str | None:
     Only custom problems and algorithms are checked, because the built-in ones have tests.
     """
     with unseen():
-        findings = {"problem": _of_problem(p.problem), "algorithm": _of_algorithm(p.algorithm, p.problem)}
+        findings = {"problem": _of_problem(p.problem), "algorithm": _of_algorithm(_separate(p.algorithm), p.problem)}
     for what, found in findings.items():
         if found is not None:
             return f"the result may depend on engine.block and on the number of processes. Custom {what}: {found}"
     return None
+
+
+def _separate(algorithm: Algorithm) -> Algorithm:
+    """Return a copy with its own containers and arrays, so that the trial leaves nothing in those of the real run."""
+    mutable = list | dict | set | deque | np.ndarray | torch.Tensor
+    copies = {}
+    for name, value in getattr(algorithm, "__dict__", {}).items():
+        # The user's own objects may refuse to be copied.
+        with suppress(Exception):
+            copies |= {name: deepcopy(value)} if isinstance(value, mutable) else {}
+    return algorithm.derived(**copies)
 
 
 def _of_problem(problem: Problem) -> str | None:

@@ -7,6 +7,7 @@ import logging
 import sys
 import threading
 import warnings
+from bdb import BdbQuit
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any
@@ -53,6 +54,17 @@ def before_debugging(prepare: Callable[[], None]) -> Iterator[None]:
 
     with _replaced(pdb.Pdb, "__init__", prepare_and_create):
         yield
+
+
+@contextmanager
+def quitting_interrupts() -> Iterator[None]:
+    """Let the command `quit` of a debugger act like Ctrl-C. As an error, it would only end one attempt of one run."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, BdbQuit) or isinstance(error.__cause__, BdbQuit):
+            raise KeyboardInterrupt from None
+        raise
 
 
 def _nowhere() -> io.TextIOWrapper:

@@ -41,7 +41,35 @@ def network():
     return model
 
 
-METHODS = {  # `fedbn` is `fedper` for batch norm.
+def normed_network():
+    """Return the network with a batch norm on a constant input, whose bias is the personal bias of the outputs."""
+    return Normed(network())
+
+
+class Normed(nn.Module):
+    def __init__(self, layers):
+        super().__init__()
+        self.layers = layers
+        self.norm = nn.BatchNorm1d(3).double()
+        self.norm.weight.requires_grad_(False)
+        self.norm.bias, layers[2].bias = layers[2].bias, None
+
+    def forward(self, inputs):
+        outputs = self.layers(inputs)
+        return outputs + self.norm(outputs.new_zeros(2, 3))[0]
+
+
+def client(model, data, rng):
+    """Take two plain steps, as a function of the user."""
+    optimiser = torch.optim.SGD(model.parameters(), 0.2)
+    for _ in range(2):
+        optimiser.zero_grad()
+        cross_entropy(model(torch.from_numpy(data.features)), torch.from_numpy(data.labels)).backward()
+        optimiser.step()
+    return model, len(data.labels), {"node": data.node}
+
+
+METHODS = {
     "fedavg": {},
     "fedprox": {"gamma": 0.5},
     "scaffold": {},
@@ -52,6 +80,7 @@ METHODS = {  # `fedbn` is `fedper` for batch norm.
     "ditto": {"gamma": 0.5},
     "pfedme": {"gamma": 0.5, "inner_steps": 2, "inner_step": 0.3},
     "fedper": {},
+    "fedbn": {},
     "fedrep": {"personal": 2},
     "moon": {"gamma": 0.5, "head": "2"},
     "fedproto": {"gamma": 0.5, "head": "2"},
@@ -59,6 +88,7 @@ METHODS = {  # `fedbn` is `fedper` for batch norm.
     "fltrust": {},
     "heterofl": {"rates": [1.0, 0.5]},
     "hierarchical_fedavg": {"group": 3},
+    "own_client": {"client": client, "report": ["node"]},
 }
 OPTIONS = {
     "participants": f"{Path(__file__)}:chosen",
@@ -71,12 +101,11 @@ OPTIONS = {
 }
 REJECTED = {
     "fedproto": ("server", "robust", "compress"),
-    "ifca": ("server",),
     "fltrust": ("robust",),
-    "hierarchical_fedavg": ("participants", "server", "compress"),
+    "own_client": ("optimiser", "epochs", "clip_grad"),
     "dp_fedavg": ("participants", "robust", "compress"),
 }
-PERSONAL_HEAD = ("fedper", "fedrep")
+PERSONAL = {"fedper": HEAD, "fedrep": HEAD, "fedbn": torch.arange(DIM) >= 32}
 
 
 @pytest.fixture(scope="module")
@@ -87,23 +116,26 @@ def data(tmp_path_factory):
     return {"kind": "npz", "file": str(file), "features": "x", "label": "y", "task": "classification"}
 
 
-def played(data, kind, options, weights="samples", model=None, **sections):
+def played(data, kind, options, weights="samples", model=None, local=(), **sections):
     """Return the models of the clients after some rounds, or that of the server if `model` says so."""
     records = [part.tolist() for part in np.split(np.arange(sum(SIZES)), np.cumsum(SIZES)[:-1])]
     problem = {"kind": "module", "model": f"{Path(__file__)}:network", "data": data, "weights": weights}
-    problem |= {"partition": {"kind": "listed", "records": records}, "local": ["2"] if kind in PERSONAL_HEAD else []}
+    problem |= {"partition": {"kind": "listed", "records": records}, "local": ["2"] if kind in PERSONAL else [*local]}
+    if kind == "fedbn":
+        problem |= {"model": f"{Path(__file__)}:normed_network", "local": ["BatchNorm*"]}
     steps = {"batch": {"size": 4}} if "epochs" in options else {"local_steps": 2}
+    steps = {} if kind == "own_client" else {"optimiser": {"kind": "sgd", "step": 0.2}, **steps}
     scenario = {
         "topology": {"kind": "complete" if kind == "hierarchical_fedavg" else "server", "n": N},
         "problem": problem,
-        "algorithm": {"kind": kind, "optimiser": {"kind": "sgd", "step": 0.2}, **steps, **options},
+        "algorithm": {"kind": kind, **steps, **options},
         "schedule": {"horizon": ROUNDS},
     }
     prepared = prepare(load_study(scenario | sections).runs[0])
     runner = prepared.runner()
     runner.start()
     runner.advance(ROUNDS)
-    return (runner.named_outputs(model) if model else runner.outputs())[prepared.layout.nodes.argsort()]
+    return (runner.named_outputs(model) if model else runner.outputs())[prepared.layout.nodes.argsort(), :DIM]
 
 
 def forward(x, i):
@@ -132,6 +164,7 @@ class Loop:
         self.own = [0 * START if kind in ("scaffold", "feddyn", "diloco") else START] * N
         self.errors = [0 * START] * N
         self.clusters, self.prototypes = list(CLUSTERS), {}
+        self.velocities = [0 * START] * 2
 
     def steps(self, i, count=None):
         return (count or 1) * math.ceil(SIZES[i] / 4) if "epochs" in self.options else count or 2
@@ -163,12 +196,12 @@ class Loop:
     def change(self, i):
         """Train client i, and return the change of the server's model."""
         x, own, kind = self.x, self.own[i], self.kind
-        if kind in PERSONAL_HEAD:
-            x = torch.where(HEAD, own, x)
+        if kind in PERSONAL:
+            x = torch.where(PERSONAL[kind], own, x)
             if kind == "fedrep":
                 x = self.train(x, i, lambda u: self.gradient(u, i, only=HEAD), 2)
             self.own[i] = self.train(x, i, lambda u: self.gradient(u, i, only=~HEAD if kind == "fedrep" else 1))
-            return ~HEAD * (self.own[i] - x)
+            return ~PERSONAL[kind] * (self.own[i] - x)
         direction, inner, seen = None, [x], []
         if kind in ("fedprox", "feddyn"):
             direction = lambda u: self.gradient(u, i) + 0.5 * (u - x) - (own if kind == "feddyn" else 0)
@@ -240,14 +273,20 @@ class Loop:
         best = {i: int(loss(self.clusters[1], i) < loss(self.clusters[0], i)) for i in clients}
         for number, x in enumerate(self.clusters):
             if sent := {i: self.compressed(self.train(x, i) - x) for i in clients if best[i] == number}:
-                self.clusters[number] = x + self.aggregated(sent)
+                self.velocities[number] = 0.5 * self.velocities[number] + self.aggregated(sent)
+                change = 0.7 * self.velocities[number] if "server" in self.options else self.aggregated(sent)
+                self.clusters[number] = x + change
 
     def hierarchical_fedavg(self, k, clients):
         for group in (range(3), range(3, 6)):
             x = self.own[group[0]]
-            self.own[group[0] : group[0] + 3] = [x + self.aggregated({i: self.train(x, i) - x for i in group})] * 3
+            if sent := {i: self.compressed(self.train(x, i) - x) for i in group if i in clients}:
+                self.own[group[0] : group[0] + 3] = [x + self.aggregated(sent)] * 3
         if k % 2:
-            self.own = [sum(w * x for w, x in zip(self.weights, self.own, strict=True)) / sum(self.weights)] * N
+            mean = sum(w * x for w, x in zip(self.weights, self.own, strict=True)) / sum(self.weights)
+            self.velocity = 0.5 * self.velocity + mean - self.x
+            self.x = self.x + 0.7 * self.velocity if "server" in self.options else mean
+            self.own = [self.x] * N
 
     def fedproto(self, k, clients):
         def near(u, i):
@@ -264,8 +303,8 @@ class Loop:
         """Return the model that client i uses, or the server's one if the client tunes it first."""
         if self.kind == "ifca":
             return min(self.clusters, key=lambda x: loss(x, i))
-        if self.kind in PERSONAL_HEAD:
-            return torch.where(HEAD, self.own[i], self.x)
+        if self.kind in PERSONAL:
+            return torch.where(PERSONAL[self.kind], self.own[i], self.x)
         return self.own[i] if self.kind in ("ditto", "pfedme", "fedproto", "hierarchical_fedavg") else self.x
 
 
@@ -296,9 +335,32 @@ def test_every_method_has_the_common_options(data, kind, names):
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind, names in REJECTED.items() for name in names])
 def test_an_option_without_a_meaning_is_rejected_with_the_reason(data, kind, name):
     """The message names the key and the reason, and does not call the key unknown."""
-    with pytest.raises(InputError, match=rf"algorithm\.{name}: .*\b(its?|messages) ") as error:
+    with pytest.raises(InputError, match=rf"algorithm\.{name}: .*\b(its?|your) ") as error:
         played(data, kind, METHODS.get(kind, {}) | {name: OPTIONS[name]}, "uniform")
     assert "unknown" not in str(error.value)
+
+
+@pytest.mark.parametrize("kind", ["ditto", "pfedme"])
+def test_both_models_of_a_client_have_their_own_personal_layers(data, kind):
+    """The head of the model for the server is never sent, and neither replaces the head of the personal model."""
+    loop = Loop(kind, {"participants": None}, SIZES)
+    heads = [START] * N
+    for k in range(ROUNDS):
+        server = loop.x
+        changes = {}
+        for i in chosen(k, N, None):
+            loop.x = torch.where(HEAD, heads[i], server)
+            changes[i] = loop.change(i)
+            heads[i] = loop.x + changes[i]
+        loop.x = server + loop.aggregated(changes)
+    options = METHODS[kind] | {"participants": OPTIONS["participants"], "tune_steps": 2}
+    expected = {
+        None: loop.own,
+        "server": [torch.where(HEAD, head, loop.x) for head in heads],
+        "tuned": [loop.train(x, i) for i, x in enumerate(loop.own)],
+    }
+    for name, models in expected.items():
+        assert (played(data, kind, options, model=name, local=["2"]) - torch.stack(models)).abs().max() < 1e-12
 
 
 LIKE_FEDAVG = {
@@ -328,6 +390,7 @@ SITUATIONS = {
     **{kind: ({}, "samples", {"kind": kind, "strength": 2}) for kind in ("sign_flip", "alie", "ipm")},
     "flip_labels": ({}, "samples", {"records": {"kind": "flip_labels"}}),
     "weights": ({}, [1.0, 2.0, 0.5, 4.0, 1.0, 3.0], None),
+    "participants": ({"participants": 3, "batch": {"size": 2}}, "samples", {"kind": "alie"}),
     **{kind: ({"robust": {"kind": kind, **keys}}, "uniform", {"kind": "alie"}) for kind, keys in RULES.items()},
     **{kind: ({"compress": {"kind": kind, **keys}}, "samples", {"kind": "ipm"}) for kind, keys in COMPRESSORS.items()},
 }
@@ -343,7 +406,10 @@ def test_methods_that_reduce_to_fedavg_equal_it(data, situation):
     differences = {}
     for kind, own in LIKE_FEDAVG.items():
         # DiLoCo feeds the errors of its compressor back, and IFCA gives all clients the same weight.
-        if "compress" in options and kind in ("diloco", "hierarchical_fedavg"):
+        if "compress" in options and kind == "diloco":
+            continue
+        # HeteroFL samples its clients differently.
+        if "participants" in options and kind == "heterofl":
             continue
         given = (options, "uniform" if kind == "ifca" else weights)
         if kind in ("fedprox", "ifca", "hierarchical_fedavg"):

@@ -23,11 +23,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Attacked, Gather, Mean, Mix, Route, Serve, Sum, WithValues
+from fedsim.api.requests import Attacked, Gather, Mean, Mix, Route, Serve, Sum, ToServer, WithValues
 from fedsim.components import registry
 from fedsim.compression.packets import Decoded
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.engine.network.request_rows import visible
+from fedsim.engine.network.request_rows import dense, visible
 from fedsim.engine.sums import tree_sum
 from fedsim.errors import RunError, Unsupported
 
@@ -58,11 +58,15 @@ class Adversary(Feature):
         self._known: dict[str, torch.Tensor] = {}
         self._seen: dict[str, torch.Tensor] = {}  # the same for the current round
         self._has_statistics = False
+        self._custom_method: str | None = None
+        self._forges_uploads = False
 
     def join(self, run: Run) -> None:
         self._network = run.network
         self._is_bad = self._attack.bad(run.layout.n)
         self._has_statistics = run.problem.buffers > run.problem.local_buffers
+        self._custom_method = None if registry.comes_with_fedsim(run.algorithm) else run.algorithm.called
+        self._dim = run.problem.dim - run.problem.local_dim
 
     def begin_round(self, k: int) -> None:
         self._round = k
@@ -80,9 +84,16 @@ class Adversary(Feature):
         self._known = {place: torch.from_numpy(rows.copy()) for place, rows in ours.items()}
 
     def notes(self) -> Sequence[str]:
-        if not self._has_statistics:
-            return ()
-        return ("adversary: the attack forges parameters, but not the running statistics that are sent with them",)
+        notes = []
+        if self._has_statistics:
+            notes += ["adversary: the attack forges parameters, but not the running statistics that are sent with them"]
+        if self._forges_uploads and self._custom_method:
+            notes += [
+                f"adversary: the attack forges the messages of {self._custom_method} as they are sent. If these are"
+                " models, it is far stronger than in fedavg, where it forges their changes. To declare this, write"
+                " `change = await Attacked(change)` before the request"
+            ]
+        return notes
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Replace the rows of Byzantine nodes in everything that is sent between nodes or to a server."""
@@ -100,6 +111,8 @@ class Adversary(Feature):
             return pass_on(self._routed(requests))
         # A compressed difference updates the copies that neighbours keep, so the attack replaces these.
         values = [visible(request) for request in requests]
+        if isinstance(first, ToServer) and self._round >= 0 and values[0].shape[1] >= self._dim:
+            self._forges_uploads = True
         if isinstance(first, Mix | Gather) and "receiver" in self._wanted:
             return self._by_receiver(first, torch.cat(values), pass_on(requests))
         forged = self.replaced(torch.cat(values), self._network.nodes, self._sending(requests))
@@ -113,7 +126,7 @@ class Adversary(Feature):
         """Return which rows send a message to the server. On a graph, the adversary also knows the others."""
         first = requests[0]
         nodes = self._network.nodes
-        if not isinstance(first, Sum | Mean):
+        if not isinstance(first, Sum | Mean | Attacked):
             return np.ones(len(nodes), bool)
         sends = np.ones(len(nodes), bool) if first.rows is None else first.rows[nodes]
         if first.weight is None:
@@ -237,7 +250,7 @@ class Adversary(Feature):
 
     def _routed(self, requests: list[Any]) -> list[Any]:
         """Replace the items of Byzantine nodes. The honest messages are the items of all other nodes."""
-        items = torch.cat([request.v for request in requests])
+        items = torch.cat([dense(request.v) for request in requests])
         # Integers announce the number of items or address them, and the receiver could not use other ones.
         if not items.is_floating_point():
             return requests
@@ -247,7 +260,9 @@ class Adversary(Feature):
             forged = self.replaced(items.flatten(1), nodes, np.ones(len(nodes), bool))
         else:
             forged = self._forged_items(items.flatten(1), nodes, np.concatenate([request.to for request in requests]))
-        parts = forged.view(items.shape).split([len(request.v) for request in requests])
+        parts: Any = forged.view(items.shape).split([len(request.to) for request in requests])
+        if not isinstance(requests[0].v, torch.Tensor):
+            parts = [Decoded(part, request.v.lengths()) for part, request in zip(parts, requests, strict=True)]
         return [replace(request, v=part) for request, part in zip(requests, parts, strict=True)]
 
     def _forged_items(self, items: torch.Tensor, nodes: Nodes, receivers: Nodes) -> torch.Tensor:

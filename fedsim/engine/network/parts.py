@@ -43,8 +43,6 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
     if first.copies is not None:
         raise RunError("Mix: got copies for a message with several parts. Use one request for each packet")
     if isinstance(first, Gather | Route):
-        if isinstance(first, Route) and not isinstance(requests[0].v, torch.Tensor):
-            raise RunError("Route: got parts of different types. Convert them to the type that is sent")
         return [tuple(replace(one, values=part) for part in _split(one.values, forms)) for one in answer(requests)]
     if not isinstance(first, Sum | Attacked):
         # Averages of integers are real numbers.

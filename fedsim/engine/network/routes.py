@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fedsim.api.requests import Routed
 from fedsim.engine.feature_calls import Called
 from fedsim.engine.network.halo import HEADER, header, refuse_another
+from fedsim.engine.network.request_rows import dense, lengths_of
 from fedsim.engine.network.row_addresses import addresses_of, copy_rows
 from fedsim.errors import RunError
 from fedsim.parallel.transport import as_bytes
@@ -47,13 +48,18 @@ class Routes:
             RunError: a destination or a source does not exist, or ranks make different requests.
         """
         if len(requests) == 1:
-            values = requests[0].v
+            values = dense(requests[0].v)
         else:
-            values = torch.cat([r.v for r in requests])
+            values = torch.cat([dense(r.v) for r in requests])
         values = values.detach().contiguous()
         to, source = self._addresses(requests, len(values))
         order, table = sorted_items(to, source, self._layout.n, self._layout.rows)
-        self._charge(table, values, listeners)
+        if isinstance(requests[0].v, torch.Tensor):
+            sizes = table * _width(values)
+        else:
+            sizes = np.zeros_like(table)
+            np.add.at(sizes, (to, source), np.concatenate([lengths_of(r.v) for r in requests]))
+        self._charge(sizes, listeners)
         if self._layout.size > 1:
             return self._blockwise(*self._across(values, order, table))
         ordered = values if order is None else self._taken(values, order)
@@ -130,18 +136,19 @@ class Routes:
             answers.append(Routed(values[begin:end], offsets[rows.start : rows.stop + 1] - begin, source[begin:end]))
         return answers
 
-    def _charge(self, table: Ints, values: torch.Tensor, listeners: Called) -> None:
+    def _charge(self, sizes: Ints, listeners: Called) -> None:
+        """Count the messages, given their bytes `[destinations, sources]`."""
         own = np.sort(self._layout.nodes)
-        others = table.copy()
+        others = sizes.copy()
         others[self._layout.topology.position[own], np.arange(len(own))] = 0
         pairs = int(np.count_nonzero(others))
         self._counts.messages += pairs
         self._counts.communications += pairs
-        self._counts.bytes += int(others.sum()) * _width(values)
+        self._counts.bytes += int(others.sum())
         for note in listeners:
             target, source = np.nonzero(others)
             ends = own[source], self._layout.topology.order[target]
-            note(ends, others[target, source] * _width(values))
+            note(ends, others[target, source])
         # Counts are summed over ranks.
         if self._layout.rank == 0:
             self._counts.exchanges += 1
@@ -152,8 +159,6 @@ def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: L
     topology = layout.topology
     n = layout.n
     for request, rows in zip(requests, blocks, strict=True):
-        if not isinstance(request.v, torch.Tensor):
-            raise RunError(f"Route got {type(request.v).__name__}. Give it a tensor, in the type that is sent")
         to = np.asarray(request.to, np.int64)
         source = np.asarray(request.source, np.int64)
         if len(to) != len(source):

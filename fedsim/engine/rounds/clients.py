@@ -15,10 +15,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.api.algorithm import checked_members
 from fedsim.api.rows import alike
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.bounds import TooFewClients
-from fedsim.engine.cohort import Cohort, checked_members
+from fedsim.engine.cohort import Cohort
 from fedsim.engine.rounds.coroutines import Begin, Player, drive_one
 from fedsim.engine.states import blocks_of, copies, merged, share, shared_fields, taken
 from fedsim.engine.streams import RoundDraws, Streams

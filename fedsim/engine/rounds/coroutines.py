@@ -71,7 +71,7 @@ class Player:
         """Check at the end of a run that its rounds have applied all options. All ranks call this."""
 
     def compare_processes(self, state: Any) -> None:
-        """Check the shared fields of a state on all ranks, which all call this."""
+        """Combine the findings of all ranks, which all call this."""
 
     def notes(self) -> list[str]:
         """Return notes for readers of the result."""

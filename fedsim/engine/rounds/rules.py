@@ -7,8 +7,9 @@ code says, its result gets a note. Changes in place are found by the version tha
 from __future__ import annotations
 
 import json
-import math
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ from numpy.typing import NDArray
 from fedsim.api.requests import Attacked, Collect, Gathered, Routed, Serve
 from fedsim.api.rows import alike
 from fedsim.engine.rounds.coroutines import Begin, Player
+from fedsim.engine.rounds.downloads import Downloads
 from fedsim.engine.states import parts_of
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.errors import BrokenRule, InputError, RunError
@@ -65,6 +67,7 @@ class CheckedPlayer(Player):
         self._options = dict(run.algorithm.options_to_apply)
         self._read: set[str] = set()
         self._has_played = False
+        self._downloads: Downloads | None = None
 
     def for_round(self, k: int) -> SyncAlgorithm:
         algorithm = super().for_round(k)
@@ -91,8 +94,12 @@ class CheckedPlayer(Player):
         self._when = "at the start" if step == START else f"in round {step}"
         self._watched = []
         self._watch_given(given)
+        for f in oracles:
+            f.remark = self._note
+        self._downloads = self._downloads_of(given[0], oracles[0])
         try:
-            states = super().play(step, begin, given, oracles)
+            with self._downloads.watching() if self._downloads else nullcontext():
+                states = super().play(step, begin, given, oracles)
         except RuntimeError as error:
             causes = [note for key, note in self.violations.items() if key.startswith("type of field")]
             if not causes:
@@ -100,7 +107,9 @@ class CheckedPlayer(Player):
             raise RunError(f"algorithm: {causes[0]}. It has failed {self._when}: {error}") from error
         self._look_for_changes()
         self._watched = []
-        self._check_fields(states, step == START)
+        self._check_fields(states, oracles, step == START)
+        self._check_downloads(states[0])
+        self._compare_shared_fields(states[0])
         self._has_played = step != START
         return states
 
@@ -110,13 +119,40 @@ class CheckedPlayer(Player):
         calls_server = isinstance(first, Serve | Collect)
         if calls_server:
             self._look_for_changes()
-        answers = super().answer(requests)
+        answers = self._answer_with_downloads(requests)
         if calls_server:
             self._look_for_changes(by_server=True)
         self._check_message(what, getattr(first, "v", None))
         if not isinstance(first, Attacked):
             self._watch(f"the answer to {what}", [list(_tensors(answer)) for answer in answers])
         return answers
+
+    def _downloads_of(self, state: Any, f: BlockOracle) -> Downloads | None:
+        """Return the record of a round that some clients skip, and None for other rounds."""
+        if f.cohort is None or "unsent fields" in self.violations:
+            return None
+        problem = self._run.problem
+        # The common round passes the last result of a robust rule on to the server's function.
+        of_server = ("change",) if self._run.algorithm.aggregates_robustly else ()
+        return Downloads(state, problem.dim - problem.local_dim, of_server)
+
+    def _answer_with_downloads(self, requests: list[Any]) -> list[Any]:
+        first = requests[0]
+        if self._downloads is None or isinstance(first, Attacked):
+            return super().answer(requests)
+        with self._downloads.answering(is_upload=getattr(first, "v", None) is not None):
+            answers = super().answer(requests)
+        self._downloads.receive(answers[0][0] if isinstance(first, Serve) else answers[0])
+        return answers
+
+    def _check_downloads(self, state: Any) -> None:
+        if self._downloads is not None and (names := self._downloads.unsent(state)):
+            fields = " and ".join(f"{type(state).__name__}.{name}" for name in names)
+            self._note(
+                "unsent fields",
+                f"sampled clients read {fields} {self._when}, which is more than they receive. If they need all of it,"
+                f" bytes_down is too small: send a field by `await Serve(None, lambda _, nodes: (s.{names[0]}, None))`",
+            )
 
     def _draws(self, nodes: NDArray[np.int64], step: int) -> RoundDraws:
         draws = super()._draws(nodes, step)
@@ -189,7 +225,7 @@ class CheckedPlayer(Player):
                 advice = "These bytes are counted. Convert the message with .to(s.x)"
                 self._note(f"type of {what}", f"{what} has sent {self._types(part)}. {advice}")
 
-    def _check_fields(self, states: Sequence[Any], is_start: bool) -> None:
+    def _check_fields(self, states: Sequence[Any], oracles: Sequence[BlockOracle], is_start: bool) -> None:
         for name, value, is_rows in parts_of(states[0]):
             field = f"{type(states[0]).__name__}.{name}"
             if self._is_other_type(value):
@@ -201,9 +237,13 @@ class CheckedPlayer(Player):
                 if not is_start:
                     raise BrokenRule(f"algorithm: {field} differs between blocks of nodes {self._when}. {self._advice}")
                 self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
-            if name == "x" and isinstance(value, torch.Tensor) and value.dim() and len(value) > 1 and not alike(value):
+            # Other fields may be tables of the server. In several blocks, the rows of nodes would have differed.
+            may_have_rows = name == "x" or (
+                len(states) == 1 and _rows_in(value) == len(oracles[0].nodes) < oracles[0].n
+            )
+            if may_have_rows and _rows_in(value) > 1:
                 text = f"{field} has {len(value)} rows {self._when}, which only works with a single block of nodes"
-                self._note("rows of x", f"{text}. {self._advice}")
+                self._note(f"rows of {name}", f"{text}. {self._advice}")
 
     @property
     def _advice(self) -> str:
@@ -212,20 +252,30 @@ class CheckedPlayer(Player):
             return f"{advice}: with problem.local, a mean has the personal layers of each node"
         return advice
 
-    def compare_processes(self, state: Any) -> None:
-        """Raise an error if a shared field has different sums on different ranks. All ranks call this."""
-        layout = self._run.layout
-        if layout.size == 1:
-            return
+    def _compare_shared_fields(self, state: Any) -> None:
+        """Raise an error if a shared field differs between ranks. Only fields with different bits are sent."""
+        transport = self._run.layout.transport
         shared = {name: value for name, value, is_rows in parts_of(state) if not is_rows}
-        own = np.array([_checksum(value) for value in shared.values()], np.float64)
-        sums = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(own))]
-        for name, by_rank in zip(shared, np.array(sums).T, strict=True):
-            if not np.allclose(by_rank, by_rank[0], rtol=1e-6, atol=0, equal_nan=True):
-                field = f"{type(state).__name__}.{name}"
-                error = BrokenRule(f"algorithm: {field} differs between processes {self._when}. {self._advice}")
-                error.on_all_ranks = True
-                raise error
+        if self._run.layout.size == 1 or not shared:
+            return
+        own = np.array([_checksum(value) for value in shared.values()], np.int64)
+        checksums = np.array([part.view(np.int64) for part in transport.all_gather(as_bytes(own))])
+        for (name, value), by_rank in zip(shared.items(), checksums.T, strict=True):
+            if (by_rank != by_rank[0]).any():
+                first, *others = transport.gather_objects(_one_row(value))
+                if not all(_is_same(first, other) for other in others):
+                    field = f"{type(state).__name__}.{name}"
+                    error = BrokenRule(f"algorithm: {field} differs between processes {self._when}. {self._advice}")
+                    error.on_all_ranks = True
+                    raise error
+
+    def compare_processes(self, state: Any) -> None:
+        """Let every rank know the violations that the others have found. All ranks call this."""
+        if self._run.layout.size > 1:
+            by_rank = self._run.layout.transport.gather_objects(self.violations)
+            self.violations = {}
+            for key, text in (item for violations in by_rank for item in violations.items()):
+                self._note(key, text)
 
     def notes(self) -> list[str]:
         return list(self.violations.values())
@@ -275,8 +325,20 @@ def _is_same(first: Any, other: Any) -> bool:
     return torch.allclose(first, other.to(first), rtol=0, atol=rounding, equal_nan=True)
 
 
-def _checksum(value: Any) -> float:
+def _rows_in(value: Any) -> int:
+    """Return the length of the first axis of a matrix, or 1 if it repeats one row."""
+    return len(value) if isinstance(value, torch.Tensor) and value.dim() > 1 and not alike(value) else 1
+
+
+def _one_row(value: Any) -> Any:
+    """Return a shared value on the CPU, without repetitions of its row."""
+    if not isinstance(value, torch.Tensor):
+        return value
+    return (value[:1] if value.dim() and alike(value) else value).detach().cpu().contiguous()
+
+
+def _checksum(value: Any) -> int:
+    value = _one_row(value)
     if isinstance(value, torch.Tensor):
-        one_row = value[:1] if value.dim() and alike(value) else value
-        return float(one_row.detach().abs().sum(dtype=torch.float64))
-    return float(value) if isinstance(value, int | float) else math.nan
+        return zlib.crc32(value.reshape(-1).view(torch.uint8).numpy().data)
+    return zlib.crc32(repr(value).encode())

@@ -4,18 +4,26 @@ import logging
 import pdb
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+import networkx as nx
 import numpy as np
 import pytest
 import torch
+from threads import in_ranks
 from torch import nn
 
 import fedsim
 from fedsim import Mean, Mix, Route, Rows, Serve, Shared, SyncAlgorithm, testing
+from fedsim.algorithms.fedavg import FedAvg
+from fedsim.algorithms.optimisers import SGD
 from fedsim.compression import QSGD, Packed, compressed, compressed_by_server
+from fedsim.engine.rounds.run import Rounds
+from fedsim.parallel.layout import Layout
 from fedsim.system.debuggers import before_debugging
+from fedsim.testing import default_problem
+from fedsim.topology.topology import Topology
 
 N, LATE = 4, 7
 PLAIN = {"topology": {"kind": "ring", "n": N}, "problem": {"kind": "quadratic", "dim": 3}, "schedule": {"horizon": 9}}
@@ -120,6 +128,142 @@ def test_a_shared_field_must_not_differ_between_blocks():
     """The first block's value would otherwise replace the others."""
     with pytest.raises(fedsim.RunError, match=f"State.common differs between blocks of nodes in round {LATE}"):
         last(Doing(share_a_row), block=2)
+
+
+async def flip_on_second_rank(s, f, rng):
+    return State(s.x, s.m, -s.common if f.nodes.min() > 0 else s.common)
+
+
+async def round_on_second_rank(s, f, rng):
+    return State(s.x, s.m, s.common * (1 + 2**-52) if f.nodes.min() > 0 else s.common)
+
+
+async def halve_on_second_rank(s, f, rng):
+    if f.nodes.min() > 0:
+        s.m.mul_(0.5)
+
+
+def notes_of_two_ranks(what):
+    topology = Topology.from_networkx(nx.path_graph(N)).with_details(order=np.arange(N), position=np.arange(N))
+
+    def play(transport):
+        layout = Layout(topology, transport=transport)
+        runner = Rounds(Doing(what), default_problem(N), layout, {}, torch.zeros(layout.rows, 7).double(), 0)
+        runner.feature("global_generators").is_active = False
+        runner.start()
+        runner.advance(9)
+        runner.state_metrics()
+        return runner.notes()
+
+    return in_ranks(2, play)
+
+
+def test_the_rules_are_checked_across_processes():
+    """A shared field may only differ by rounding, also between two observations. All ranks get the notes of each."""
+    with pytest.raises(fedsim.RunError, match=f"State.common differs between processes in round {LATE}"):
+        notes_of_two_ranks(flip_on_second_rank)
+    assert notes_of_two_ranks(round_on_second_rank) == [[], []]
+    first, second = notes_of_two_ranks(halve_on_second_rank)
+    assert first == second
+    assert first[0].startswith("State.m was changed in place")
+
+
+def test_a_shared_number_keeps_its_value_in_a_checkpoint(tmp_path):
+    """It starts as the integer 0, and becomes a real number."""
+
+    @dataclass(frozen=True)
+    class Growing(Doing):
+        async def start(self, x0, f, rng):
+            return State(x0, x0, 0)
+
+        async def round(self, s, k, f, rng):
+            return State(s.x + s.common, s.m, s.common + 0.1)
+
+    start = {"start": {"kind": "zeros"}}
+    fedsim.run(algorithm=Growing(nothing), checkpoint={"every": 9}, folder=tmp_path, **PLAIN | start)
+    longer = fedsim.resume(tmp_path, overrides={"schedule.horizon": 12}, algorithm=Growing(nothing))
+    assert longer.model(0).tolist() == pytest.approx([0.1 * sum(range(12))] * 3)
+
+
+@dataclass
+class Late:
+    x: Shared
+    memory: Rows | None = None
+
+
+@dataclass(frozen=True)
+class Remembering(SyncAlgorithm):
+    """The clients create their field in the first round. Those with higher numbers have more work, and come first."""
+
+    clients: tuple[int, ...]
+
+    async def cohort(self, k, n, rng):
+        return self.clients
+
+    def work(self, records):
+        return np.arange(len(records))
+
+    async def start(self, x0, f, rng):
+        return Late(x0[:1])
+
+    async def round(self, s, k, f, rng):
+        return Late(s.x, torch.from_numpy(f.nodes)[:, None].double() if s.memory is None else s.memory)
+
+
+def test_a_field_that_starts_as_none_belongs_to_the_right_clients():
+    """If some clients would have no value, this is an error."""
+    assert last(Remembering((0, 1, 2, 3))).state.memory.flatten().tolist() == [0, 1, 2, 3]
+    with pytest.raises(fedsim.RunError, match=r"Late\.memory was None, and gets a value in a round that some nodes"):
+        last(Remembering((1, 3)))
+
+
+def test_rows_of_sampled_clients_in_a_shared_field_get_a_note():
+    """The next clients would get the rows of the last ones."""
+
+    @dataclass(frozen=True)
+    class Sampled(Doing):
+        async def cohort(self, k, n, rng):
+            return [k % n, (k + 1) % n]
+
+    async def share_rows(s, f, rng):
+        return State(s.x, s.m, s.x.clone())
+
+    assert any(f"State.common has 2 rows in round {LATE}" in note for note in last(Sampled(share_rows)).notes)
+
+
+@pytest.mark.parametrize("steps", [[0.5, 0.25], (0.5, 0.25), np.array([0.5, 0.25])], ids=type)
+def test_an_object_takes_a_list_as_its_step_size(steps):
+    """As in a scenario, later rounds use the last value. The same holds inside an optimiser."""
+
+    @dataclass(frozen=True)
+    class Stepping(SyncAlgorithm):
+        eta: fedsim.StepSize
+
+        async def start(self, x0, f, rng):
+            return Models(0 * x0)
+
+        async def round(self, s, k, f, rng):
+            return Models(s.x + self.eta)
+
+    assert last(Stepping(steps)).state.x.unique().tolist() == [2.5]
+    section = {"kind": "fedavg", "local_steps": 1, "optimiser": {"kind": "sgd", "step": [0.5, 0.25]}}
+    assert torch.equal(last(FedAvg(local_steps=1, optimiser=SGD(step=steps))).state.x, last(section).state.x)
+
+
+def test_the_checks_before_a_run_leave_the_object_alone(tmp_path):
+    """A list in the method has the entries of the user's run only."""
+
+    @dataclass(frozen=True)
+    class Logging(Doing):
+        rounds: list = field(default_factory=list)
+
+        async def round(self, s, k, f, rng):
+            self.rounds.append(k)
+            return s
+
+    method = Logging(nothing)
+    fedsim.run(algorithm=method, folder=tmp_path, **PLAIN)
+    assert method.rounds == list(range(9))
 
 
 def test_notes_survive_a_checkpoint(tmp_path):
