@@ -1,6 +1,7 @@
 """Sparse features give the results of the same dense ones."""
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from scipy import sparse
@@ -100,3 +101,34 @@ def test_least_squares_keep_constants_dual_gradients_and_optimum(section, dim):
         lambda p: p.dual_gradient(duals, [0, 1, 2]),
     ):
         np.testing.assert_allclose(problem_of(kept), problem_of(dense), rtol=1e-9, atol=1e-12)
+
+
+def with_gap(features):
+    features = features.copy()
+    features[3, 4] = np.nan
+    return features
+
+
+def one_step(model, data, rng):
+    return model + 0.01 * torch.from_numpy(data.features.T @ data.labels), len(data.labels)
+
+
+SERVER = {"topology": {"kind": "server", "n": 4}, "algorithm": {"kind": "fedavg", "lr": 0.1, "local_steps": 2}}
+OPTIONS = {
+    "torch": (records()[0], lambda features: torch.tensor(features).to_sparse(), {}, {}),
+    "pandas": (records()[0], lambda features: pd.DataFrame(features).astype(pd.SparseDtype(float, 0.0)), {}, {}),
+    "missing": (with_gap(records()[0]), sparse.lil_matrix, {"missing": "mean"}, {}),
+    "attack": (records()[0], sparse.csc_array, {}, {"adversary": {"nodes": [1], "records": {"kind": "flip_labels"}}}),
+    "client": (records()[0], sparse.dok_array, {}, {"algorithm": {"kind": "own_client", "client": one_step}}),
+}
+
+
+@pytest.mark.parametrize("name", OPTIONS)
+def test_other_formats_and_the_options_of_dense_features_work(name, tmp_path):
+    """The digests equal those of an array."""
+    features, convert, keys, sections = OPTIONS[name]
+    digests = set()
+    for folder, matrix in (("dense", features), ("sparse", convert(features))):
+        problem = {"kind": "logistic", "l2": 0.1, "data": (matrix, records()[1], keys)}
+        digests.add(fedsim.run(SERVER | sections, problem=problem, schedule={"horizon": 2}, folder=tmp_path / folder).digest)
+    assert len(digests) == 1
