@@ -1,4 +1,4 @@
-"""A profile of a Python program, from a sample of its stack every 10 ms: `python probe.py OUT.json PROGRAM ...`.
+"""A profile of a Python program, from a sample of its stack every 50 ms: `python probe.py OUT.json PROGRAM ...`.
 
 PROGRAM is a script, or `-m fedsim`. With the single argument OUT.json, this only imports the modules that the program
 had loaded, so that their memory can be measured.
@@ -10,18 +10,16 @@ import importlib
 import json
 import resource
 import runpy
-import signal
 import sys
+import threading
 import time
 import warnings
 from collections import Counter
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
-from typing import Any
 
-INTERVAL = 0.01
+INTERVAL = 0.05
 
 
 class Profile:
@@ -31,10 +29,16 @@ class Profile:
         self.seconds = Counter[str]()
         self.megabytes = Counter[str]()
         self.observations: list[float] = []
+        self.ended = threading.Event()
         self._last = 0.0
         self._peak = 0.0
 
-    def sample(self, _: int, frame: FrameType | None) -> None:
+    def follow(self) -> None:
+        """Sample the main thread until the program has ended."""
+        while not self.ended.wait(INTERVAL):
+            self.sample(sys._current_frames()[threading.main_thread().ident or 0])
+
+    def sample(self, frame: FrameType | None) -> None:
         """Add the costs since the last sample to all functions on the stack. Compiled code delays a sample."""
         names = set()
         while frame is not None:
@@ -62,20 +66,12 @@ class Profile:
         Journal.observe = observe  # pyright: ignore[reportAttributeAccessIssue]
 
 
-def set_profiler(function: Any, original: Callable[[Any], None] = sys.setprofile) -> None:
-    """Take no samples while fedsim watches the calls of a model, because it would take them for the model's code."""
-    signal.setitimer(signal.ITIMER_PROF, 0)
-    original(function)
-    if function is None:
-        signal.setitimer(signal.ITIMER_PROF, INTERVAL, INTERVAL)
-
-
 def run(output: Path, command: list[str]) -> None:
     """Run a program, and write its profile."""
     profile = Profile()
-    signal.signal(signal.SIGPROF, profile.sample)
-    signal.setitimer(signal.ITIMER_PROF, INTERVAL, INTERVAL)
-    sys.setprofile = set_profiler
+    # fedsim would take a signal handler for a part of the model that it traces.
+    sampler = threading.Thread(target=profile.follow)
+    sampler.start()
     try:
         if command[0] == "-m":
             sys.argv = command[1:]
@@ -85,7 +81,8 @@ def run(output: Path, command: list[str]) -> None:
             sys.argv = command
             runpy.run_path(command[0], run_name="__main__")
     finally:
-        signal.setitimer(signal.ITIMER_PROF, 0)
+        profile.ended.set()
+        sampler.join()
         facts = {
             "seconds": dict(profile.seconds.most_common()),
             "megabytes": dict(profile.megabytes.most_common()),
