@@ -290,7 +290,12 @@ class ChocoSGD(Compressed):
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         u, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
         half = f.prox(u, self.eta)
-        x_hat, x_sum = await self._tell(self.compress, half, s.x_hat, rng, "compress x")
+        copy = s.x_hat
+        if type(self).round is ChocoSGD.round:
+            # Large models need this memory for the exchange. A custom subclass may still read the old state.
+            del s.x, s.x_hat, s.half, g, u
+        x_hat, x_sum = await self._tell(self.compress, half, copy, rng, "compress x")
+        del copy
         return ChocoState(half + float(self.gamma) * (x_sum - x_hat), x_hat, half, moments)
 
 

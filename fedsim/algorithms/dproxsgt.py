@@ -161,6 +161,8 @@ class DProxSGT(WithUpdateRule):
         y = await self._mix(h)
         x, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
         half = f.prox(x, self.eta)
+        if type(self).round is DProxSGT.round:
+            del s.x, h, x
         return TrackedState(await self._mix(half), y, g, half, moments, memory)
 
     async def _mix_both(self, x: torch.Tensor, h: torch.Tensor) -> list[torch.Tensor]:

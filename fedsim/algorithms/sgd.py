@@ -181,6 +181,9 @@ class DecentralizedSGD(WithUpdateRule):
         x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last.missing)
         del g  # before the mixing needs memory
         half = f.prox(x, self.eta)
+        if type(self).round is DecentralizedSGD.round:
+            # Large models need this memory for the mixing. A custom subclass may still read the old state.
+            del s.x, s.half, x
         return HalfState(half if mix_first else await Mix(half), half, moments)
 
 

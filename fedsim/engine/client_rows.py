@@ -26,6 +26,7 @@ import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -73,7 +74,7 @@ class ClientRows:
     """One field of the state after a certain round: a row for each of this rank's nodes.
 
     Attributes:
-        latest: the rows that the last round returned, by block.
+        latest: the rows that the last round returned, by block, until they are stored.
     """
 
     def __init__(self, store: Store, version: int, rows: Ints, latest: Sequence[torch.Tensor]) -> None:
@@ -136,6 +137,17 @@ class ClientRows:
             by_row = by_row[np.argsort(self._rows)]
         return Kept(order, by_row, self._store.first_like(by_row))
 
+    def blocks(self) -> list[torch.Tensor]:
+        """Return all rows in their order, without a copy. They are valid until the next round has ended."""
+        if self._is_pending and np.array_equal(self._rows, np.arange(self._store.nodes)):
+            return list(self.latest)
+        return self._settled().blocks()
+
+    @property
+    def row_bytes(self) -> int:
+        """The size of a row."""
+        return self.latest[0][:1].nbytes if self.latest and len(self.latest[0]) else self._store.row_bytes
+
     @property
     def _is_pending(self) -> bool:
         return self._store.version != self._version
@@ -146,6 +158,7 @@ class ClientRows:
             assert store.version == self._version - 1, "a state was read after a later one"
             store.write(self._rows, self.latest)
             store.version = self._version
+            self.latest = ()  # The store has them now.
         return store
 
 
@@ -177,6 +190,11 @@ class Store:
     def nodes(self) -> int:
         """Number of rows."""
         return len(self._written)
+
+    @property
+    def row_bytes(self) -> int:
+        """The size of a row."""
+        return self._first.nbytes
 
     @property
     def is_in_memory(self) -> bool:
@@ -236,6 +254,13 @@ class Store:
         for place, row in enumerate(at):
             rows[place] = array[row]
         return Kept(at, rows, self._first)
+
+    def blocks(self) -> list[torch.Tensor]:
+        """Return views of all rows on the CPU. Consecutive rows that were never written are one expanded row."""
+        first = torch.from_numpy(self._first)
+        rows = torch.from_numpy(self._space.array[(slice(None), *self._inside)])
+        ends = [0, *(np.flatnonzero(np.diff(self._written)) + 1).tolist(), self.nodes]
+        return [rows[a:b] if self._written[a] else repeated(first, b - a) for a, b in pairwise(ends)]
 
     @property
     def _inside(self) -> tuple[slice, ...]:

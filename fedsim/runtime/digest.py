@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.engine.client_rows import Kept
+from fedsim.engine.row_blocks import RowBlocks
 
 
 def digest(state: Mapping[str, NDArray], hashes: Mapping[str, NDArray[np.uint8]], counts: Mapping[str, int]) -> str:
@@ -31,8 +32,10 @@ def digest(state: Mapping[str, NDArray], hashes: Mapping[str, NDArray[np.uint8]]
     return whole.hexdigest()
 
 
-def row_hashes(rows: NDArray | Kept, count: int) -> NDArray[np.uint8]:
+def row_hashes(rows: NDArray | Kept | RowBlocks, count: int) -> NDArray[np.uint8]:
     """Return the SHA-256 of each of `count` rows, `[count, 32]`."""
+    if isinstance(rows, RowBlocks):
+        return rows.of_each_row(lambda block: row_hashes(block.numpy(force=True), len(block)))
     if isinstance(rows, Kept):
         if len(rows.at) == count:
             return row_hashes(rows.rows, count)
@@ -41,6 +44,13 @@ def row_hashes(rows: NDArray | Kept, count: int) -> NDArray[np.uint8]:
         return found
     hashes = b"".join(hashlib.sha256(np.ascontiguousarray(row).data).digest() for row in rows)
     return np.frombuffer(hashes, np.uint8).reshape(count, 32)
+
+
+def sample_of(field: NDArray | Kept | RowBlocks) -> NDArray:
+    """Return a field's array for `digest`. For rows, it only needs their type and shape."""
+    if isinstance(field, RowBlocks):
+        return field.between(0, 1).numpy(force=True)
+    return field.others if isinstance(field, Kept) else field
 
 
 def combined(digests: Iterable[str]) -> str:

@@ -130,5 +130,7 @@ def test_other_formats_and_the_options_of_dense_features_work(name, tmp_path):
     digests = set()
     for folder, matrix in (("dense", features), ("sparse", convert(features))):
         problem = {"kind": "logistic", "l2": 0.1, "data": (matrix, records()[1], keys)}
-        digests.add(fedsim.run(SERVER | sections, problem=problem, schedule={"horizon": 2}, folder=tmp_path / folder).digest)
+        digests.add(
+            fedsim.run(SERVER | sections, problem=problem, schedule={"horizon": 2}, folder=tmp_path / folder).digest
+        )
     assert len(digests) == 1

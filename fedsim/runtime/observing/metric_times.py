@@ -35,6 +35,7 @@ class MetricTimes:
                 raise InputError(f"record.intervals: got {interval:g} for {name}. Use at least record.every, {every:g}")
         self._intervals = {name: intervals[family] for name, family in families.items() if family in intervals}
         self._every = every
+        self._is_first = True
         self.seconds = dict.fromkeys(names, 0.0)
 
     def skipped_at(self, now: float) -> list[str]:
@@ -55,8 +56,10 @@ class MetricTimes:
     def advise(self, computing: float) -> None:
         """Say once how to save time, if the metrics have taken longer than these seconds of optimisation."""
         observing = sum(self.seconds.values())
-        # Before the first round, the share of the metrics is not known yet.
-        if not computing or observing < max(computing, NOTICEABLE) or MetricTimes.has_advised:
+        # The first observation comes before the first round, so it says nothing about the share of the metrics.
+        is_first = self._is_first
+        self._is_first = False
+        if is_first or observing < max(computing, NOTICEABLE) or MetricTimes.has_advised:
             return
         MetricTimes.has_advised = True
         slow = [name for name, seconds in self.seconds.items() if seconds >= max(self.seconds.values()) / 4]

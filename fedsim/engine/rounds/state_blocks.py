@@ -1,0 +1,53 @@
+"""Reads the large fields of a state without a copy of all their rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.rows import moved, repeated
+from fedsim.engine import states
+from fedsim.engine.client_rows import ClientRows, Kept
+from fedsim.engine.row_blocks import RowBlocks, are_large
+
+PIECE = 1 << 26  # bytes of the models of the clients that are computed together in an observation
+
+
+def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Kept | RowBlocks]:
+    """Return the fields of a state with this number of rows, which is given by block. Large ones stay in blocks."""
+    large: dict[str, RowBlocks] = {}
+    for name, value, is_rows in states.parts_of(blocks[0]):
+        if isinstance(value, ClientRows) and are_large(rows, value.row_bytes):
+            large[name] = RowBlocks(value.blocks())
+        elif is_rows and isinstance(value, torch.Tensor) and are_large(rows, value[:1].nbytes):
+            large[name] = RowBlocks([getattr(state, name) for state in blocks])
+    return states.fields_of([replace(state, **dict.fromkeys(large)) for state in blocks]) | large
+
+
+def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
+    """Yield ranges of all clients with their state. The clients of a range have all taken part, or none of them.
+
+    Args:
+        row_bytes: the size of a model.
+        copies: whether the caller may write to the rows, so that it must not get those of the state.
+    """
+    # The first client often shows that all have the server's model, and the caller then needs no others.
+    yield slice(0, 1), states.View(state, np.arange(1))
+    of_clients = {name: value for name, value, _ in states.parts_of(state) if isinstance(value, ClientRows)}
+    fields = {name: RowBlocks(value.blocks()) for name, value in of_clients.items()}
+    ends = {rows, *range(1, rows, max(2, PIECE // row_bytes))}.union(*(field.ends[1:] for field in fields.values()))
+    for begin, end in pairwise(sorted(ends)):
+        values = {name: moved(field.between(begin, end), of_clients[name].device) for name, field in fields.items()}
+        if copies:
+            values = {name: _copy_of(value) for name, value in values.items()}
+        yield slice(begin, end), replace(state, **values)
+
+
+def _copy_of(rows: torch.Tensor) -> torch.Tensor:
+    return rows.clone() if rows.stride(0) else repeated(rows[:1].clone(), len(rows))
