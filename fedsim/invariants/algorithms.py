@@ -222,15 +222,15 @@ def _same_from(start: str | None, trials: _Trials, length: int, how: str, **engi
         trials.start = usual
 
 
-def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int) -> None:
-    """Check that some rounds give identical results for any block size."""
+def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int, blocks: Sequence[int] = BLOCKS[:3]) -> None:
+    """Check that some rounds give identical results in blocks of these sizes."""
     from fedsim.scenario.load import load_study
 
     scenario = {"topology": default_topology(algorithm, problem.n), "problem": problem, "algorithm": algorithm}
     scenario |= {"schedule": {"horizon": 1}}
     trials = _Trials(lambda overrides: load_study(scenario, overrides=overrides).runs[0], is_strict=False)
     whole = trials.first_states(("normal", "common_normal"), rounds)
-    for block in BLOCKS[:3]:
+    for block in blocks:
         how = f"in blocks of {block} rows than in one of all rows"
         _same(trials, whole, trials.states(rounds, block=block), how)
 

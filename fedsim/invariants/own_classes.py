@@ -32,6 +32,7 @@ ROWS = 7
 POINTS = 4
 SEEDS = 32
 ROUNDS = 4
+LATE_ROUNDS = 1000
 CALLS, SECONDS = 4, 2.0  # number of gradients per row and point, and time limit for checking a problem
 SMALL = 100_000  # largest state (in numbers) of a problem for checking an algorithm; otherwise use the default problem
 
@@ -43,6 +44,7 @@ def broken_bits(p: Prepared) -> str | None:
     """
     with unseen():
         findings = {"problem": _of_problem(p.problem), "algorithm": _of_algorithm(_separate(p.algorithm), p.problem)}
+        findings["algorithm"] = findings["algorithm"] or _of_late_rounds(p)
     for what, found in findings.items():
         if found is not None:
             return f"the result may depend on engine.block and on the number of processes. Custom {what}: {found}"
@@ -103,6 +105,21 @@ def _of_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
         found = (_words(partial(check_rounds, algorithm, on, ROUNDS)) for on in (*own, default_problem()))
         return next((words for words in found if words), None)
     return None
+
+
+def _of_late_rounds(p: Prepared) -> str | None:
+    """Return the finding of a longer trial if the real run is divided, so that a violation would change its result."""
+    from fedsim.invariants.algorithms import check_rounds
+    from fedsim.invariants.problems import default_problem
+
+    if comes_with_fedsim(p.algorithm) or not isinstance(p.algorithm, SyncAlgorithm):
+        return None
+    block = p.scenario.engine["block"]
+    is_large = p.problem.n * p.problem.dim * p.problem.dtype.itemsize > p.problem.block_bytes
+    if not (p.layout.size > 1 or (is_large if block == "auto" else block < p.problem.n)):
+        return None
+    rounds = min(math.ceil(p.scenario.schedule["horizon"]), LATE_ROUNDS)
+    return _words(partial(check_rounds, _separate(p.algorithm), default_problem(), rounds, blocks=(7,)))
 
 
 def _words(look: Callable[[], object]) -> str | None:

@@ -31,13 +31,13 @@ STEP = {"optimiser": SGD(step=0.2), "local_steps": 2}
 FLIP = {"adversary": {"nodes": [1], "kind": "sign_flip"}}
 
 
-def last(algorithm, rounds=2, local=(), **sections):
+def last(algorithm, rounds=2, local=(), weights="uniform", **sections):
     model = nn.Sequential(nn.Linear(2, 3), nn.Tanh(), nn.Linear(3, 2)).double()
     nn.utils.vector_to_parameters(START.clone(), model.parameters())
     clients = [(INPUTS[i].repeat(size, 1), LABELS[i].repeat(size)) for i, size in enumerate(SIZES)]
     scenario = {
         "topology": {"kind": "server", "n": N},
-        "problem": fedsim.Network(model, clients=clients, weights="uniform", local=list(local)),
+        "problem": fedsim.Network(model, clients=clients, weights=weights, local=list(local)),
         "schedule": {"horizon": rounds},
     }
     *_, step = fedsim.steps(algorithm=algorithm, **scenario | sections)
@@ -141,6 +141,31 @@ def test_a_setting_that_no_round_uses_is_an_error(cls, name, value):
     """The error names the setting."""
     with pytest.raises(fedsim.InputError, match=rf"algorithm\.{name}: the rounds of {cls.__name__} have ignored"):
         last(cls(optimiser=SGD(step=0.2), **({name: value} if value else {})))
+
+
+def test_a_server_optimiser_needs_its_moments():
+    """Without them, the momentum would have no effect."""
+
+    class Forgetting(FedAvg):
+        async def start(self, x0, f, rng):
+            return ServerState(x0[:1])
+
+    with pytest.raises(fedsim.RunError, match="the state of Forgetting has no moments"):
+        last(Forgetting(**STEP, server=SGD(step=1.0, momentum=0.9)))
+
+
+def test_a_weight_that_counts_twice_gets_a_note():
+    """With `self.gradient`, the weights only act in the mean."""
+
+    class Weighted(FedAvg):
+        def train_clients(self, s, k, f, rng):
+            return Update(self.train(s.x, k, f, rng, direction=lambda f, x: f.gradient(x)).x)
+
+    for method in (Weighted(**STEP), OneStep(optimiser=SGD(step=0.2))):
+        assert "applies this weight again" in last(method, weights="samples").notes[0]
+    step = last(OwnDirection(**STEP), 1, weights="samples")
+    assert_equal(step.state.x, sum(size * trained(START, i, doubled_loss) for i, size in enumerate(SIZES)) / sum(SIZES))
+    assert not step.notes
 
 
 class Distilling:

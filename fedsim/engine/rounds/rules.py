@@ -91,11 +91,12 @@ class CheckedPlayer(Player):
         return tensor.clone()
 
     def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
+        self._look_after_observations()
         self._when = "at the start" if step == START else f"in round {step}"
-        self._watched = []
         self._watch_given(given)
         for f in oracles:
             f.remark = self._note
+        self._watch_weights(oracles)
         self._downloads = self._downloads_of(given[0], oracles[0])
         try:
             with self._downloads.watching() if self._downloads else nullcontext():
@@ -105,13 +106,26 @@ class CheckedPlayer(Player):
             if not causes:
                 raise
             raise RunError(f"algorithm: {causes[0]}. It has failed {self._when}: {error}") from error
-        self._look_for_changes()
-        self._watched = []
+        else:
+            self._look_for_changes()
+        finally:
+            self._watched = []
         self._check_fields(states, oracles, step == START)
         self._check_downloads(states[0])
         self._compare_shared_fields(states[0])
         self._has_played = step != START
+        self._watch_given(states)
         return states
+
+    def _look_after_observations(self) -> None:
+        """Note changes of the state since the last round. Only observations run code of the algorithm in between."""
+        for name in dict.fromkeys(one.name for one in self._watched if one.counter._version != one.version):
+            self._note(
+                f"observed {name}",
+                f"{name} was changed in place by an observation such as local_model, after it was computed"
+                f" {self._when}, so the result depends on record.every. {NEW_TENSORS}",
+            )
+        self._watched = []
 
     def answer(self, requests: list[Any]) -> list[Any]:
         first = requests[0]
@@ -176,6 +190,11 @@ class CheckedPlayer(Player):
         for name, value, _ in parts_of(given[0]):
             if isinstance(value, torch.Tensor):
                 self._watch(f"{type(given[0]).__name__}.{name}", [[getattr(state, name)] for state in given])
+
+    def _watch_weights(self, oracles: Sequence[BlockOracle]) -> None:
+        self._watch("f.scale", [[f.scale] for f in oracles])
+        if oracles[0].weights is not None:
+            self._watch("f.weights", [[f.weights] for f in oracles if f.weights is not None])
 
     def _watch(self, name: str, by_block: Sequence[Sequence[torch.Tensor]]) -> None:
         for tensors in zip(*by_block, strict=True):

@@ -108,6 +108,58 @@ def test_a_change_in_place_is_a_note_unless_blocks_share_the_tensor(what, name):
             last(Doing(what), block=1)
 
 
+def test_a_change_in_place_by_an_observation_is_a_note():
+    """The result then depends on how often the run is observed."""
+
+    @dataclass(frozen=True)
+    class Shrinking(Doing):
+        def local_model(self, s, f):
+            return s.x.mul_(0.5)
+
+    assert last(Shrinking(nothing)).notes[0].startswith("State.x was changed in place by an observation")
+
+
+def test_a_late_mean_over_a_block_is_a_note_if_the_run_has_several(tmp_path):
+    """In a single block, it is the mean over all nodes, as its author has meant."""
+    whole, divided = (
+        " ".join(
+            fedsim.run(algorithm=Doing(mix_rows), engine={"block": n}, folder=tmp_path / str(n), **PLAIN).facts["notes"]
+        )
+        for n in (N, 2)
+    )
+    assert f"after round {LATE + 1} in blocks of" in divided
+    assert "blocks" not in whole
+
+
+@dataclass
+class Versioned:
+    x: torch.Tensor
+    version: int
+
+
+@dataclass(frozen=True)
+class Receiving(fedsim.ServerAlgorithm):
+    in_place: bool
+    local_steps: int = 1
+    concurrency: int | None = None
+
+    def start(self, x):
+        return Versioned(x, 0)
+
+    def train(self, x, gradient):
+        return x - 0.01 * gradient(x, 0)
+
+    def receive(self, s, given, made, staleness, weight):
+        return Versioned(s.x.add_(made - given) if self.in_place else s.x + (made - given), s.version + 1)
+
+
+def test_an_asynchronous_server_may_change_its_model_in_place():
+    """Clients keep the model that they have received."""
+    cluster = {"compute": {"gradient_seconds": 0.1, "speed": [1, 2, 3, 4]}, "links": {"upload": 100}}
+    sections = {"topology": {"kind": "server", "n": N}, "cluster": cluster}
+    assert torch.equal(last(Receiving(True), **sections).state.x, last(Receiving(False), **sections).state.x)
+
+
 def test_a_round_that_is_undone_leaves_no_change_in_place():
     """The state is that of the last round within the budget."""
     step = last(Doing(halve_rows), stop={"gradients": N * LATE + 1})
