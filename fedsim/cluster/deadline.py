@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,24 +18,11 @@ from fedsim.api.requests import ToServer
 from fedsim.engine.bounds import TooFewClients
 from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.network.request_rows import lengths
-from fedsim.errors import Unsupported
 
 if TYPE_CHECKING:
     from fedsim.cluster.clock import ClusterClock
     from fedsim.engine.cohort import Cohort
     from fedsim.engine.oracle import BlockOracle
-
-
-Ints = NDArray[np.int64]
-
-
-class Passes(NamedTuple):
-    """Passes of some nodes through their records: gradients, function values, or with `forwards` passes of a model."""
-
-    nodes: Ints
-    number: int
-    records: Ints
-    forwards: Ints | None = None
 
 
 class Deadline(Feature):
@@ -46,7 +33,6 @@ class Deadline(Feature):
     def __init__(self, clock: ClusterClock) -> None:
         self._clock = clock
         self._is_waiting = False
-        self._passes: list[Passes] = []  # of this round so far
 
     def join(self, run: Run) -> None:
         self._run = run
@@ -59,18 +45,10 @@ class Deadline(Feature):
             yield
         finally:
             self._is_waiting = False
-            self._passes = []
-
-    def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
-        if self._is_waiting:
-            self._passes.append(Passes(nodes, gradients, records))
-
-    def forwarded(self, forwards: Ints) -> None:
-        if self._is_waiting:
-            self._passes[-1] = self._passes[-1]._replace(forwards=forwards)
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
-        self._oracles, self._members, self._work_before = oracles, cohort.members, self._work()
+        self._oracles = oracles
+        self._members = cohort.members
         if self._is_waiting:
             for oracle in oracles:
                 oracle.cohort = cohort.members
@@ -85,12 +63,8 @@ class Deadline(Feature):
             self._is_waiting = False
             network = self._run.network
             in_time, unfinished = self._clock.in_time(network.nodes, lengths(requests))
-            gradients, records = self._without_forwards(unfinished)
-            # A rank knows the passes of its own nodes, but keeps count of the function values of all nodes.
             if unfinished.any():
-                gradients = self._run.total(gradients)
-            for oracle in self._oracles:
-                self._uncount(oracle, gradients, records)
+                self._break_off(unfinished)
             members = self._members[in_time[self._members]]
             if len(members) < self._run.algorithm.min_clients:
                 raise TooFewClients
@@ -99,47 +73,21 @@ class Deadline(Feature):
             network.here = in_time
         return pass_on(requests)
 
-    def _work(self) -> int:
-        return self._run.counts.gradients + self._run.counts.queries
-
     def _only_downloads(self, requests: list[Any]) -> bool:
         """Return whether no client has computed yet, and none sends anything. The deadline is then for a later sum."""
         if requests[0].weight is None:
             return False
-        is_active = self._work() > self._work_before or any(bool(request.weight.any()) for request in requests)
+        costs = self._run.costs
+        has_computed = costs.has_computed("gradients") or costs.has_computed("queries")
+        is_active = has_computed or any(bool(request.weight.any()) for request in requests)
         return not self._run.total(np.array([int(is_active)]))[0]
 
-    def _without_forwards(self, unfinished: Ints) -> tuple[Ints, Ints]:
-        """Subtract the forward passes among the last `unfinished [n]` passes. Return the others and their records."""
-        remaining = unfinished.copy()
-        cancelled, planned, records = np.zeros((3, len(unfinished)), np.int64)
-        for nodes, number, used, forwards in reversed(self._passes):
-            lost = np.minimum(remaining[nodes], number)
-            remaining[nodes] -= lost
-            if forwards is not None:
-                self._run.counts.forwards -= int((forwards * lost // number).sum())
-                continue
-            cancelled[nodes] += lost
-            planned[nodes] += number
-            records[nodes] += used
-        return cancelled, records - records * (planned - cancelled) // np.maximum(planned, 1)
-
-    def _uncount(self, oracle: BlockOracle, unfinished: Ints, records: Ints) -> None:
-        """Subtract gradients and function values that the late nodes of a block did not finish."""
-        if oracle.counts.hessian_products:
-            raise Unsupported("cluster.deadline: late Hessian products cannot be left out. Remove the deadline")
+    def _break_off(self, unfinished: NDArray[np.int64]) -> None:
+        """Leave out the last `unfinished [n]` passes of the late nodes, and forget the function values among them."""
+        cancelled = self._run.costs.cut_off(unfinished)
+        # A rank knows the passes of its own nodes, but keeps count of the function values of all nodes.
+        queries = self._run.total(cancelled.get("queries", np.zeros_like(unfinished)))
         values = self._run.features.get("function_values")
-        queries = np.zeros(oracle.n, np.int64)
         if values is not None:
-            # The block has its own count of this round's values; the feature still has the count before the round.
-            block = values.of(oracle)
-            queries = np.minimum(unfinished, block.asked - values.asked)
-            block.forget(queries, oracle.nodes)
-        queries = queries[oracle.nodes]
-        computed = unfinished[oracle.nodes]
-        records = records[oracle.nodes]
-        counts = oracle.counts
-        counts.queries -= int(queries.sum())
-        # Gradients of users' own client functions are timed but not counted, so there may be none to subtract.
-        counts.gradients = max(counts.gradients - int((computed - queries).sum()), 0)
-        counts.samples = max(counts.samples - int(records[queries == 0].sum()), 0)
+            for oracle in self._oracles:
+                values.of(oracle).forget(queries, oracle.nodes)

@@ -152,14 +152,12 @@ class ClusterEvents(Events):
     def _take_gradients(self) -> None:
         """Compute all gradients whose points are known. Nodes compute them at the same time, so they form one batch."""
         rows = np.flatnonzero(~self._underway.known)
-        before = self.counts.as_dict()
         points = self._underway.gradients.reshape(-1, self._problem.dim)
         draws = self.state.gradients[rows]
-        points[rows] = self._gradients.primal(rows, torch.from_numpy(points[rows]), draws).numpy()
+        # Gradients are counted when they are applied.
+        points[rows] = self._gradients.uncounted().primal(rows, torch.from_numpy(points[rows]), draws).numpy()
         self._underway.records[rows] = self._gradients.samples(rows, draws)
         self._underway.known[rows] = True
-        # Gradients are counted when they are applied.
-        self.counts.restore(before)
 
     def _play_passes(self, entries: Entries, order: Ints, level: Ints) -> int:
         """Simulate this rank's entries, and exchange messages after each pass. Return the first bad entry, or -1."""

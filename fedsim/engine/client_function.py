@@ -50,8 +50,8 @@ def train_rows(oracle: Block, work: Work, x: torch.Tensor, metrics: Sequence[str
     rows = torch.cat([oracle.with_layers(x), oracle.buffers.to(x)], dim=1).cpu()
     seeds = oracle.streams.seeds("client", nodes, oracle.next_draws())
     done = delegate(work, problem, nodes, rows, seeds, metrics)
-    for told in oracle.hooks.computed:
-        told(nodes, 1, np.ceil(done.samples.numpy()).astype(np.int64))
+    # The work of a user's function is timed, but its gradients are unknown.
+    oracle.spend(slice(None), 1, np.ceil(done.samples.numpy()).astype(np.int64))
     oracle.keep_buffers(done.rows[:, problem.dim :].to(oracle.buffers))
     models = done.rows[:, : problem.dim].to(x.device)
     oracle.keep_layers(models)

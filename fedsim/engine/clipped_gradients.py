@@ -55,8 +55,6 @@ def clipped_means(
         old = None if before is None else before[row]
         means[row] = clipped_sum(gradients, node, records, weight[records], x[row], clip.of_row(row), old)
         evaluations = 1 if before is None else 2
-        oracle.counts.gradients += evaluations
-        oracle.counts.samples += evaluations * len(records)
-        for told in oracle.hooks.computed:
-            told(oracle.nodes[row : row + 1], evaluations, np.array([evaluations * len(records)]))
+        used = np.array([evaluations * len(records)])
+        oracle.spend(slice(row, row + 1), evaluations, used, gradients=evaluations, samples=used)
     return means

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from fedsim.columns import Counts
     from fedsim.engine.client_rows import Kept
     from fedsim.engine.cohort import Cohort
+    from fedsim.engine.costs import RoundCosts
     from fedsim.engine.network.answers import LocalNetwork
     from fedsim.engine.oracle import BlockOracle
     from fedsim.parallel.layout import Layout
@@ -66,6 +67,8 @@ class Run:
     """The parts of a run that a feature can use.
 
     Attributes:
+        counts: the costs of this rank's nodes in all complete rounds.
+        costs: their costs in the current round.
         oracles: the views of the problem through which blocks of rows compute, one for each block.
         start: `[rows, dim]`, initial models of this process's rows.
         stop: the conditions of the scenario that end the run.
@@ -78,6 +81,7 @@ class Run:
     problem: Problem
     layout: Layout
     counts: Counts
+    costs: RoundCosts
     network: LocalNetwork
     oracles: Sequence[BlockOracle]
     start: torch.Tensor
@@ -132,14 +136,11 @@ class Feature:
     def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
         """Record the gradients (or function values) that each of these nodes has computed, and their records."""
 
-    def forwarded(self, forwards: Ints) -> None:
-        """Record that the last call of `computed` was for passes without a gradient, with these counts of records."""
-
     def charged(self) -> None:
         """Record that the algorithm counts gradients itself (`Oracle.charge`)."""
 
     def exchanged(self, ends: tuple[Ints, Ints], sizes: Ints) -> None:
-        """Record messages between nodes. They are already in the counts.
+        """Record messages between nodes. They are already charged.
 
         Args:
             ends: the sender and the receiver of every message. Every message is reported by one rank, the sender's.

@@ -25,7 +25,6 @@ class FeatureCalls:
 
     computing: Called = ()
     computed: Called = ()
-    forwarded: Called = ()
     charged: Called = ()
     exchanged: Called = ()
     summed: Called = ()

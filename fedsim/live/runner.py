@@ -105,13 +105,12 @@ class LiveEvents(Events):
 
     def _gradient_seconds(self) -> float:
         """Return the duration of one gradient on this rank, without its simulated slowness."""
-        before = self.counts.as_dict()
+        gradients = self._gradients.uncounted()
         best = float("inf")
         for row in [0, 0, min(1, self._layout.rows - 1)]:
             clock = time.perf_counter()
-            gradient_of(self._gradients, row, self._x0[0].numpy().copy(), self.moves)
+            gradient_of(gradients, row, self._x0[0].numpy().copy(), self.moves)
             best = min(best, time.perf_counter() - clock)
-        self.counts.restore(before)
         return max(best, self._pace.seconds)
 
     def _exchange_seconds(self) -> float:

@@ -1,12 +1,14 @@
 """Exchanges that fail, nodes that leave and come back, a server with a deadline: one weather for all methods."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 import pytest
 from threads import in_ranks
 
+import fedsim
+from fedsim import Shared, SyncAlgorithm
 from fedsim.algorithms.baselines import LocalOnly
 from fedsim.api.requests import Mean
 from fedsim.cluster.churn import availability, presence, returns, spells
@@ -189,6 +191,36 @@ def test_late_forward_passes_are_not_taken_for_gradients():
     moon = {**SERVER["algorithm"], "kind": "moon"}
     counts = played(2, {"deadline": 0.15}, **SERVER | {"algorithm": moon, "problem": network}).counts
     assert (counts.gradients, counts.samples, counts.forwards) == (2 * 8, 2 * 8 * 12, 0)
+
+
+@dataclass
+class Point:
+    x: Shared
+
+
+@dataclass(frozen=True)
+class MixedWork(SyncAlgorithm):
+    """A round has a gradient, two Hessian products and a dual gradient, in this order."""
+
+    async def cohort(self, k, n, rng):
+        return np.arange(n)
+
+    async def start(self, x0, f, rng):
+        return Point(x0[:1])
+
+    async def round(self, s, k, f, rng):
+        v = f.hessian_product(s.x, f.hessian_product(s.x, f.gradient(s.x)))
+        return Point(s.x - 1e-3 * await Mean(f.dual_gradient(v)))
+
+
+@pytest.mark.parametrize(("speed", "finished"), [(0.09, (0, 0, 0)), (0.25, (1, 1, 0)), (0.35, (1, 2, 0))])
+def test_late_clients_are_charged_the_passes_of_every_kind_that_they_finished(speed, finished, tmp_path):
+    """Within the deadline of 1 s, two slow clients finish 0, 2 or 3 of their 4 passes."""
+    cluster = {**CLUSTER, "deadline": 1.0, "compute": {**SLOW, "speed": [1.0] * 6 + [speed] * 2}}
+    scenario = {**BASE, **SERVER, "algorithm": MixedWork(), "schedule": {"horizon": 3}, "cluster": cluster}
+    last = fedsim.run(scenario, folder=tmp_path / "run").metrics.iloc[-1]
+    expected = [3 * (6 * whole + 2 * part) for whole, part in zip((1, 2, 1), finished, strict=True)]
+    assert [last.gradients, last.hessian_products, last.dual_gradients] == expected
 
 
 def test_a_client_that_left_and_returned_between_two_rounds_starts_at_its_return():

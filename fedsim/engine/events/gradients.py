@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import copy
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -9,6 +10,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.problem import CompiledObjective, Minibatch
+from fedsim.columns import Counts
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.sampling import draw
 from fedsim.engine.streams import Streams
@@ -16,7 +18,6 @@ from fedsim.engine.streams import Streams
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Sampling
     from fedsim.api.problem import Problem
-    from fedsim.columns import Counts
 
 Ints = NDArray[np.int64]
 
@@ -57,16 +58,22 @@ class RowGradients:
         if compiled is not None:
             self._scratch = np.zeros(max(compiled.scratch, 1))
 
+    def uncounted(self) -> RowGradients:
+        """Return a view whose gradients add nothing to the counts. It shares the buffers."""
+        view = copy(self)
+        view._counts = Counts()
+        return view
+
     def primal(self, rows: Ints, x: torch.Tensor, draws: Ints) -> torch.Tensor:
         """Return `grad f_i(x_i)` `[rows, dim]`. `draws` is the number of earlier gradients of each row."""
         batch = self._batch(rows, draws)
         if self._compiled is None:
             return self._gradient(rows, x, batch, draws)
-        self._counts.gradients += len(rows)
         if batch is None:
-            self._counts.samples += int(self._problem.records[self._nodes[rows]].sum())
+            samples = int(self._problem.records[self._nodes[rows]].sum())
         else:
-            self._counts.samples += batch.records
+            samples = batch.records
+        self._counts.charge(gradients=len(rows), samples=samples)
         out = torch.empty_like(x)
         for place, row in enumerate(rows):
             self._one(int(row), x[place].numpy(), batch, place, out[place].numpy())

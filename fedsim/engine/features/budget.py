@@ -97,11 +97,12 @@ class CountBudget(Feature):
 
     def join(self, run: Run) -> None:
         self._budget = Budget(run.stop, run.layout)
-        self._counts = run.counts
+        self._run = run
 
     def check_bounds(self) -> Bound | None:
-        exceeded = self._budget.passed(self._counts)
+        counts = self._run.costs.after(self._run.counts)
+        exceeded = self._budget.passed(counts)
         if exceeded:
             return Bound(exceeded, True)
-        reached = self._budget.reached(self._counts)
+        reached = self._budget.reached(counts)
         return Bound(reached, False) if reached else None

@@ -167,14 +167,11 @@ class _Averaged(Feature):
         """
         sent = [rows[:, : self._sent].contiguous() for rows in buffers]
         requests = [replace(request, v=v) for request, v in zip(like, sent, strict=True)]
-        counts = self._run.counts
-        before = counts.as_dict()
         # `Serve` may have no message in one direction, so the clock cannot make its messages longer.
         self._run.extends_messages = not self._is_served
-        answers = self._pass_on(requests)
+        with self._run.costs.only(("bytes", "bytes_up", "bytes_down")):
+            answers = self._pass_on(requests)
         self._run.extends_messages = False
-        bytes_sent = {name: count for name, count in counts.as_dict().items() if name.startswith("bytes")}
-        counts.restore(before | bytes_sent)
         return answers
 
 

@@ -198,9 +198,8 @@ class FunctionValues(Feature):
             else:
                 kept = None
             queries.log.setdefault(node, []).append((number, values[place].numpy().copy(), kept))
-        oracle.counts.queries += values.numel()
-        oracle.counts.failures += failures
-        oracle.note(chosen, batch, count)
+        oracle.spend(chosen, count, count * oracle.records_in(batch)[chosen], queries=count)
+        oracle.counts.charge(failures=failures)
         return values
 
     @property

@@ -31,7 +31,7 @@ from fedsim.engine.network.routes import Routes, merged, rows_at
 from fedsim.engine.sums import finish, intervals
 
 if TYPE_CHECKING:
-    from fedsim.columns import Counts
+    from fedsim.columns import Account
     from fedsim.parallel.layout import Layout
     from fedsim.parallel.transport import Links
 
@@ -62,7 +62,7 @@ class DeviceNetwork(LocalNetwork):
         layout: Layout,
         blocks: Sequence[slice],
         matrices: dict[str, Any],
-        counts: Counts,
+        counts: Account,
         device: torch.device,
         links: Links,
     ) -> None:
@@ -171,7 +171,7 @@ def _tree(values: torch.Tensor) -> torch.Tensor:
 class DeviceRoutes(Routes):
     """Routes items on a device. The CPU computes how many items each node receives."""
 
-    def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Counts, links: Links) -> None:
+    def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Account, links: Links) -> None:
         super().__init__(layout, blocks, counts)
         self._links = links
 

@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.requests import Attacked, Collect, Gather, Gathered, Mean, Mix, Route, Serve, Sum, WithValues
-from fedsim.columns import Counts
+from fedsim.columns import Account
 from fedsim.engine.feature_calls import NO_HOOKS, FeatureCalls
 from fedsim.engine.network.exchange_plans import Plan, Plans
 from fedsim.engine.network.halo import Underway
@@ -72,7 +72,7 @@ class LocalNetwork:
         dtype: the type of the models.
     """
 
-    def __init__(self, layout: Layout, blocks: Sequence[slice], matrices: dict[str, Any], counts: Counts) -> None:
+    def __init__(self, layout: Layout, blocks: Sequence[slice], matrices: dict[str, Any], counts: Account) -> None:
         self._layout = layout
         self._blocks = blocks
         self._counts = counts
@@ -322,7 +322,7 @@ class LocalNetwork:
         for note in self.hooks.served:
             note(up, down, self.nodes[present])
         if self._layout.rank == 0:
-            self._counts.exchanges += (up is not None) + (down is not None)
+            self._counts.charge(exchanges=(up is not None) + (down is not None))
         return [(answer, memory) for answer in answers]
 
     def everyone(
@@ -378,24 +378,21 @@ class LocalNetwork:
 
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
         """Count one message for every pair of neighbours and direction."""
-        counts = self._counts
         width = values[0].nbytes // values[0].shape[0]
         if isinstance(requests[0].v, torch.Tensor):
             sizes = same_size(width)
-            counts.bytes += plan.messages * width
+            sent = plan.messages * width
         else:
             sizes = lengths(requests)
             sent = int((plan.receivers * sizes).sum())
-            counts.bytes += sent
             for note in self.hooks.compressed:
                 note(sent, plan.messages * width)
         for note in self.hooks.exchanged:
             note(plan.told, sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers))
-        counts.messages += plan.messages
+        self._counts.charge(messages=plan.messages, bytes=sent)
         # Counts are added up over ranks, so only one rank counts what all of them do together.
         if self._layout.rank == 0:
-            counts.communications += plan.pairs
-            counts.exchanges += 1
+            self._counts.charge(communications=plan.pairs, exchanges=1)
 
     def _charge_sum(
         self,
@@ -426,4 +423,4 @@ class LocalNetwork:
         for note in self.hooks.summed:
             note(self.nodes[sending], sizes_up, self.nodes[taking_part], size_down, requests[0].behind)
         if self._layout.rank == 0:
-            self._counts.exchanges += 2
+            self._counts.charge(exchanges=2)

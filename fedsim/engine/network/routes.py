@@ -21,7 +21,7 @@ from fedsim.system.kernels import njit
 from fedsim.topology.topology import edge_numbers
 
 if TYPE_CHECKING:
-    from fedsim.columns import Counts
+    from fedsim.columns import Account
     from fedsim.parallel.layout import Layout
 
 Ints = NDArray[np.int64]
@@ -33,7 +33,7 @@ class Routes:
     Every rank receives two messages: the numbers of items for each pair of nodes, and the items.
     """
 
-    def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Counts) -> None:
+    def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Account) -> None:
         self._layout = layout
         self._blocks = blocks
         self._counts = counts
@@ -142,16 +142,14 @@ class Routes:
         others = sizes.copy()
         others[self._layout.topology.position[own], np.arange(len(own))] = 0
         pairs = int(np.count_nonzero(others))
-        self._counts.messages += pairs
-        self._counts.communications += pairs
-        self._counts.bytes += int(others.sum())
+        self._counts.charge(messages=pairs, communications=pairs, bytes=int(others.sum()))
         for note in listeners:
             target, source = np.nonzero(others)
             ends = own[source], self._layout.topology.order[target]
             note(ends, others[target, source])
         # Counts are summed over ranks.
         if self._layout.rank == 0:
-            self._counts.exchanges += 1
+            self._counts.charge(exchanges=1)
 
 
 def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: Layout) -> None:

@@ -100,11 +100,9 @@ class Outputs:
     def _requested(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
         """Return the models of each block from a coroutine. Its requests do not belong to the run."""
         run = self._run
-        counts = run.counts.as_dict()
         pairs = zip(self._views(blocks), self._oracles, strict=True)
-        models = drive([model(s, f) for s, f in pairs], run.network)
-        if counts != vars(run.counts):
-            run.counts.restore(counts)
+        with run.costs.only(()):
+            models = drive([model(s, f) for s, f in pairs], run.network)
         self._features.call("discard_steps")
         return models
 

@@ -27,6 +27,7 @@ from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine import states
 from fedsim.engine.bounds import Spent, exceeded_at_start
 from fedsim.engine.client_rows import Kept
+from fedsim.engine.costs import RoundCosts
 from fedsim.engine.feature import Feature, Run
 from fedsim.engine.features.order import Features
 from fedsim.engine.network.accelerator import DeviceNetwork
@@ -86,6 +87,7 @@ class Rounds(Runner):
         oracle: type[BlockOracle] = BlockOracle,
     ) -> None:
         self.counts = Counts()
+        self._costs = RoundCosts()
         self._algorithm = algorithm
         self._layout = layout
         self._x0 = x0
@@ -98,7 +100,7 @@ class Rounds(Runner):
             self._blocks = [slice(0, layout.rows)]
         else:
             self._blocks = states.blocks_of(layout.rows, x0, *sizes)
-        parts = layout, self._blocks, matrices, self.counts
+        parts = layout, self._blocks, matrices, self._costs
         if links is None:
             self._network = LocalNetwork(*parts)
         else:
@@ -106,8 +108,10 @@ class Rounds(Runner):
         self._network.routes_anywhere = algorithm.routes_anywhere
         self._network.dtype = problem.dtype
         nodes = [layout.nodes[rows] for rows in self._blocks]
-        self._oracles = [oracle(problem, part, self._streams, self.counts) for part in nodes]
-        self._run = Run(algorithm, problem, layout, self.counts, self._network, self._oracles, x0, stop or {})
+        self._oracles = [oracle(problem, part, self._streams, self._costs) for part in nodes]
+        self._run = Run(
+            algorithm, problem, layout, self.counts, self._costs, self._network, self._oracles, x0, stop or {}
+        )
         self.player = (Player if comes_with_fedsim(algorithm) else CheckedPlayer)(self._run, self._streams)
         self._clients = Clients(self._run, self.player, self._streams, block) if by_cohort else None
         self._features = Features(self._run, features)
@@ -159,6 +163,7 @@ class Rounds(Runner):
                 self._states = self._start_states()
         except Spent as end:
             raise exceeded_at_start(end.bound, end.limit) from None
+        self._costs.commit(self.counts)
         # Only their type and device are needed from now on.
         self._x0 = self._run.start = self._x0[:0].clone()
         states.share(self._states)
@@ -198,29 +203,34 @@ class Rounds(Runner):
         self._network.at_round(k)
         for begin in hooks.begin_round:
             begin(k)
-        # A round is undone if it exceeds a bound, so keep what it changes. States are never modified, only replaced.
-        if hooks.check_bounds:
-            state = self._states
-            counts = self.counts.as_dict()
-        else:
-            state = []
-            counts = {}
+        try:
+            is_accepted = self._try_round(k)
+        finally:
+            # The totals of a run that fails include the work of its last round.
+            self._costs.commit(self.counts)
+        if not is_accepted:
+            return
+        states.share(self._states)
+        self._round += 1
+        for accept in hooks.end_round:
+            accept()
+
+    def _try_round(self, k: int) -> bool:
+        """Run round k, and return whether the bounds allow it."""
+        has_bounds = bool(self._hooks.check_bounds)
+        # A round is undone if it exceeds a bound. States are never modified, only replaced.
+        before = self._states if has_bounds else []
         try:
             if not (self._siblings and k >= TRIAL and self._take_round(k, self._siblings)):
                 with self._features.playing(k):
                     self._play_round(k)
         except Spent as end:
             self._features.call("discard_steps")
-            self._check_bounds(state, counts)
+            self._check_bounds(before)
             self.spent = end.bound
             self.reason = end.reason
-            return
-        if hooks.check_bounds and self._check_bounds(state, counts):
-            return
-        states.share(self._states)
-        self._round += 1
-        for accept in hooks.end_round:
-            accept()
+            return False
+        return not (has_bounds and self._check_bounds(before))
 
     def _take_round(self, k: int, siblings: Siblings) -> bool:
         """Take round k from the stack of the siblings. Return False if this run must continue alone."""
@@ -244,7 +254,7 @@ class Rounds(Runner):
         f.draws = played.draws
         self._stacked_cells = len(played.states)
         self._is_checked = played.is_finite
-        vars(self.counts).update(played.counts)
+        self._costs.charge(**played.costs)
         for note in self._hooks.exchanged:
             for ends, sizes in played.exchanges:
                 note(ends, sizes)
@@ -283,7 +293,7 @@ class Rounds(Runner):
         for part in (self._network, *self._oracles):
             part.here = here
 
-    def _check_bounds(self, state: list[Any], counts: dict[str, int]) -> bool:
+    def _check_bounds(self, state: list[Any]) -> bool:
         """If the round exceeds a bound, restore the state before it. Return whether it does."""
         bound = self._features.reached_bound()
         self.spent = bound and bound.name
@@ -294,7 +304,7 @@ class Rounds(Runner):
         self._features.call("undo_round")
         self._network.forget()
         # Function values stay counted, because they have been evaluated.
-        self.counts.restore({**counts, "queries": self.counts.queries})
+        self._costs.cancel(kept=["queries"])
         return True
 
     def finish(self) -> None:

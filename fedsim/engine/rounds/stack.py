@@ -51,6 +51,7 @@ class Played(NamedTuple):
     Attributes:
         states: the state of each cell.
         counts: the costs of one cell so far.
+        costs: its costs in this round.
         draws: the number of minibatches so far.
         exchanges: the arguments of `Feature.exchanged` for one cell.
         is_finite: whether all numbers of all states are finite.
@@ -59,6 +60,7 @@ class Played(NamedTuple):
 
     states: list[Any]
     counts: dict[str, int]
+    costs: dict[str, int]
     draws: int
     exchanges: list[tuple[Any, Any]]
     is_finite: bool
@@ -144,6 +146,7 @@ def play_together(
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
     has_schedules = any(cell._changing for cell in cells)
     room = min(MOST_BYTES, memory() // (8 * free_cores()))
+    so_far = _of_one_cell(counts, len(cells))
     for k in itertools.count():
         begun = time.perf_counter()
         if has_schedules:
@@ -155,9 +158,15 @@ def play_together(
         room -= sum(rows.nbytes + VIEW * len(cells) for rows in stored)
         if room < 0:
             return
-        each = {name: count if name in PER_EXCHANGE else count // len(cells) for name, count in vars(counts).items()}
+        before = so_far
+        so_far = _of_one_cell(counts, len(cells))
+        costs = {name: count - before[name] for name, count in so_far.items() if count > before[name]}
         is_finite = all(map(states.is_finite, stored))
-        yield Played(parts, each, f.draws, [*sent], is_finite, (time.perf_counter() - begun) / len(cells))
+        yield Played(parts, so_far, costs, f.draws, [*sent], is_finite, (time.perf_counter() - begun) / len(cells))
+
+
+def _of_one_cell(counts: Counts, cells: int) -> dict[str, int]:
+    return {name: count if name in PER_EXCHANGE else count // cells for name, count in vars(counts).items()}
 
 
 def _by_cell(state: Any, cells: int, n: int) -> tuple[list[Any], list[torch.Tensor]]:
