@@ -7,6 +7,10 @@ from scipy.special import expit
 from sklearn.datasets import load_breast_cancer
 
 import fedsim
+from fedsim.data.table import Data
+from fedsim.problems.analytic import local_logistic
+from fedsim.problems.analytic.least_squares import LeastSquares
+from fedsim.problems.analytic.multinomial import Multinomial
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 
@@ -114,3 +118,24 @@ def test_a_loss_far_above_its_start_has_a_note(tmp_path):
     sections["problem"] = {"kind": "logistic", "l2": L2, "data": {"kind": "breast_cancer", "normalise": "none"}}
     notes = fedsim.run(sections, folder=tmp_path).facts["notes"]
     assert any(note.startswith("loss grew from 0.693") and "problem.data.normalise" in note for note in notes)
+
+
+@pytest.mark.parametrize("kind", ["ridge", "multinomial"])
+@pytest.mark.parametrize("dense", [300, 0])
+def test_ill_conditioned_local_problems_are_solved_exactly(kind, dense, monkeypatch):
+    """Dual gradients and proximal points satisfy their equations, with a matrix and with conjugate gradients."""
+    monkeypatch.setattr(local_logistic, "DENSE", dense)
+    rng = np.random.default_rng(0)
+    features = rng.normal(size=(30, 4)) * [30, 1, 1, 0.03]
+    parts = [np.arange(10), np.arange(10, 30)]
+    if kind == "ridge":
+        problem = LeastSquares(Data(features, rng.normal(size=30), {}, "made", "regression"), parts, 1e-3, "samples")
+    else:
+        data = Data(features, np.arange(30) % 3, {}, "made", "multiclass", ("a", "b", "c"))
+        problem = Multinomial(data, parts, 1e-3, "samples")
+    nodes = np.arange(2)
+    x = torch.from_numpy(rng.normal(size=(2, problem.dim)))
+    slopes = problem.gradient(x, nodes)
+    step = torch.tensor([[50.0], [400.0]], dtype=torch.float64)
+    torch.testing.assert_close(problem.dual_gradient(slopes, nodes), x, rtol=0, atol=1e-8)
+    torch.testing.assert_close(problem.local_prox(x + step * slopes, step, nodes), x, rtol=0, atol=1e-8)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedsim.problems.analytic.newton import Vector, conjugate_gradients
 
@@ -28,14 +31,60 @@ def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vecto
         wrong = expit(-signs * (a @ x))
         return ridge * x - linear - weight * (a.T @ (signs * wrong)), weight * wrong * (1 - wrong)
 
-    x = np.zeros_like(linear)
+    return _newton(gradient, partial(newton_step, a, ridge=ridge), lambda step: a @ step, len(linear))
+
+
+def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: Vector, linear: Vector) -> Vector:
+    """Return the same for the cross-entropy of the classes `labels`. x has one row of weights for each class."""
+    from scipy.linalg import block_diag
+    from scipy.special import softmax
+
+    def logits(x: Vector) -> Vector:
+        return a @ x.reshape(-1, a.shape[1]).T
+
+    def gradient(x: Vector) -> tuple[Vector, Vector]:
+        chances = softmax(logits(x), axis=1)
+        errors = chances - (labels[:, None] == np.arange(chances.shape[1]))
+        return ridge * x - linear + weight * (a.T @ errors).T.ravel(), chances
+
+    def solved(chances: Vector, g: Vector) -> Vector:
+        def product(v: Vector) -> Vector:
+            changes = logits(v)
+            curved = chances * (changes - (chances * changes).sum(axis=1, keepdims=True))
+            return weight * (a.T @ curved).T.ravel() + ridge * v
+
+        if not (isinstance(a, np.ndarray) and len(g) <= DENSE):
+            return conjugate_gradients(product, g, 1e-8 * float(np.linalg.norm(g)))
+        weighted = (chances[:, :, None] * a[:, None, :]).reshape(len(a), -1)
+        blocks = block_diag(*np.split(weighted.T @ a, chances.shape[1]))
+        return np.linalg.solve(weight * (blocks - weighted.T @ weighted) + np.diag(ridge), g)
+
+    # The curvature depends on the differences between the logits.
+    return _newton(gradient, solved, lambda step: np.ptp(logits(step), axis=1), len(linear))
+
+
+def _newton(
+    gradient: Callable[[Vector], tuple[Vector, Vector]],
+    solved: Callable[..., Vector],
+    margins: Callable[[Vector], Vector],
+    dim: int,
+) -> Vector:
+    """Return the point at which a gradient is 0.
+
+    Args:
+        gradient: function from x to the gradient, and to the curvature of the records.
+        solved: function from this `curvature` and the gradient `g` to the step.
+        margins: function from a step to the changes of the records' margins.
+        dim: length of x.
+    """
+    x = np.zeros(dim)
     # A diverging method passes huge numbers, and reports them itself.
     with np.errstate(all="ignore"):
         g, curvature = gradient(x)
         for _ in range(MOST_STEPS):
-            step = _newton_step(a, curvature, ridge, g)
+            step = solved(curvature, g=g) if np.isfinite(g).all() and g.any() else g
             # The loss is a quadratic up to rounding errors if no record's margin changes by more than this.
-            change = float(np.abs(a @ step).max(initial=0.0))
+            change = float(np.abs(margins(step)).max(initial=0.0))
             if not change > 1e-8:
                 return x - step
             size = 1.0
@@ -49,7 +98,8 @@ def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vecto
     return x
 
 
-def _newton_step(a: Any, curvature: Vector, ridge: Vector, g: Vector) -> Vector:
+def newton_step(a: Any, curvature: Vector, ridge: Vector, g: Vector) -> Vector:
+    """Return the solution of `(a' diag(curvature) a + diag(ridge)) step = g`."""
     if not np.isfinite(g).all() or not g.any():
         return g
     if isinstance(a, np.ndarray) and len(g) <= DENSE:

@@ -1,0 +1,62 @@
+"""Problems on records that solve the local problems of dual and proximal methods themselves."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.api.problem import Nodes
+from fedsim.errors import Unsupported
+from fedsim.problems.analytic.compiled import RecordsProblem
+from fedsim.problems.analytic.newton import Vector
+
+HARD = 100  # condition number of a local problem from which Newton's method is faster than Nesterov's
+
+
+class LocallySolved(RecordsProblem):
+    """Has dual gradients and proximal points whose cost hardly depends on the condition number."""
+
+    @abstractmethod
+    def local_minimiser(self, records: slice, weight: float, ridge: Vector, linear: Vector) -> Vector:
+        """Return the minimiser of `weight sum_j loss_j(x) + x' diag(ridge) x / 2 - linear'x` over some records."""
+
+    def dual_gradient(self, s: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        """Return the point at which the gradient of each `f_i` is `s_i`.
+
+        Raises:
+            Unsupported: the functions are not strongly convex.
+        """
+        if not (self.l2 and self.penalised.all() and self.scale.all()):
+            raise Unsupported(
+                f"problem {self.kind!r} only has dual gradients if it is strongly convex. Set l2 and penalise_bias"
+            )
+        return self._minimisers(s, np.zeros(len(s)), nodes)
+
+    def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        """Return the proximal points. Ill-conditioned rows use Newton's method, whose steps hardly depend on this."""
+        step = step.expand(len(v), 1)
+        ridges = 1 / step[:, 0].double().cpu().numpy()
+        assert self.mu is not None
+        is_hard = self.L[nodes] + ridges > HARD * (self.mu[nodes] + ridges)
+        if not is_hard.any():
+            return super().local_prox(v, step, nodes)
+        hard = np.flatnonzero(is_hard).tolist()
+        easy = np.flatnonzero(~is_hard).tolist()
+        x = torch.empty_like(v)
+        x[hard] = self._minimisers(v[hard] / step[hard], ridges[hard], nodes[hard])
+        if easy:
+            x[easy] = super().local_prox(v[easy], step[easy], nodes[easy])
+        return x
+
+    def _minimisers(self, linear: torch.Tensor, ridges: NDArray[np.float64], nodes: Nodes) -> torch.Tensor:
+        """Return the minimisers of `f_i(x) + ridge_i |x|^2 / 2 - linear_i'x`."""
+        rows = []
+        for node, own, ridge in zip(nodes, linear.double().cpu().numpy(), ridges, strict=True):
+            records = self.of(node)
+            diagonal = self.scale[node] * self.l2 * self.penalties() + ridge
+            weight = float(self.scale[node]) / (records.stop - records.start)
+            rows.append(self.local_minimiser(records, weight, diagonal, own))
+        return torch.from_numpy(np.stack(rows)).to(linear)
