@@ -14,6 +14,7 @@ from fedsim.cli.arguments import Json, Overrides, ScenarioFile, Short
 from fedsim.cli.job import leads
 from fedsim.files import writing
 from fedsim.results.folder import to_json
+from fedsim.system.wrapping import wrapped
 
 if TYPE_CHECKING:
     from fedsim.topology.rates.table import RatesTable
@@ -38,7 +39,7 @@ def check(
         from fedsim.study.check import as_text
 
         variants = fedsim.study.check.check(scenario, overrides=overrides or (), short=short, precision=to, ranks=ranks)
-    print(to_json(variants) if as_json else "\n\n".join(as_text(facts) for facts in variants))
+    print(to_json(variants) if as_json else wrapped("\n\n".join(map(as_text, variants)), sys.stdout))
 
 
 def certify(

@@ -66,6 +66,7 @@ INTERRUPTED = 130  # what typer turns Ctrl-C into
 def main() -> None:
     """Run the command line. The exit code is 0 on success, 2 for an error in the input, and 1 for a failed run."""
     from fedsim.errors import FedsimError, Stopped, printable
+    from fedsim.system.wrapping import wrapped
 
     if sys.platform == "win32" and isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8")  # By default, printing an ε to a file or pipe fails.
@@ -82,7 +83,7 @@ def main() -> None:
     except (FedsimError, Stopped) as error:
         leave_job(None if isinstance(error, Stopped) else error)
         if leads():
-            print(printable(f"fedsim: {error}{left_behind(error)}"), file=sys.stderr)
+            print(wrapped(printable(f"fedsim: {error}{left_behind(error)}"), sys.stderr), file=sys.stderr)
         sys.exit(error.exit_code)
     except KeyboardInterrupt as error:
         leave_job(error)

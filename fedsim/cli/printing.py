@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 from fedsim.cli.job import leads
-from fedsim.errors import InputError, shell_word
+from fedsim.errors import InputError, few, shell_word
 from fedsim.files import writing
-from fedsim.results.folder import to_json
+from fedsim.results.folder import RUN, to_json
+from fedsim.system.wrapping import labelled, wrapped
 
 LABELS = {".tex": "table", ".html": "page"}
 
@@ -21,69 +23,110 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
     if as_json:
         print(to_json(result.summary()))
         return
-    files: list[Path] = []
-    if pictures:
-        from fedsim.results.plots import preview  # It imports matplotlib and pandas.
+    from fedsim.parallel.collectives import connected
 
-        files = preview(result)
-        if "baselines" in result.facts:
-            from fedsim.report.page import write
-
-            files.append(write(result.folder))
-    is_terminal = sys.stdout.isatty()
+    files = _write_files(result) if pictures else []
+    if (size := connected().size) > 1 and "algorithm" in result.facts:
+        print(f"{result.facts['algorithm']} on {size} processes, digest {result.digest}")
     is_sweep = "sweep" in result.facts
-    if is_sweep and not is_terminal:
-        _print_cells(result)
-    if len(result.runs) > 1:
-        files = _print_comparison(result, files, is_terminal)
-    elif not is_terminal:
-        last = result.runs[0].summary()["last"]
-        print("  ".join(f"{name}={value:.6g}" for name, value in last.items() if value))
-    if is_terminal:
-        from fedsim.cli import terminal
+    is_study = is_sweep or len(result.runs) > 1
+    if not sys.stdout.isatty():
+        _print_for_pipe(result, files)
+        return
+    from fedsim.cli import terminal
+    from fedsim.results.comparison.curves import tie_note
+    from fedsim.study.sweep import counts
 
-        (terminal.print_answer if is_sweep or len(result.runs) > 1 else terminal.print_last)(result)
+    if not is_study:
+        terminal.print_last(result)
+    _print_notes(result, filter(None, map(tie_note, result.facts.get("select", {}).get("choices", ()))))
+    if is_sweep:
+        print(counts(result))
+    print(f"results  {result.folder}")
+    # Figures come in several formats, which have the same name.
+    for label, file in {LABELS.get(file.suffix, "figure"): file for file in reversed(files)}.items():
+        print(f"{label:<8} {file}")
+    if not any(file.suffix == ".html" for file in files):
+        print(f"report   fedsim report {shell_word(result.folder)}")
+    if is_study:
+        terminal.print_answer(result)
+
+
+def _write_files(result: Any) -> list[Path]:
+    """Draw the figures, write the page of a study with baselines and the table of any study, and return the files."""
+    # These import matplotlib and pandas.
+    from fedsim.results.compare import compare
+    from fedsim.results.comparison.tables import written
+    from fedsim.results.plots import preview
+
+    files = preview(result)
+    if "baselines" in result.facts:
+        from fedsim.report.page import write
+
+        files.append(write(result.folder))
+    if files and len(result.runs) > 1:
+        file = result.folder / "plots" / "costs.tex"
+        try:
+            text = written(compare(result), "latex")
+        except InputError as error:
+            print(labelled("note", f"there is no table: {error}", sys.stdout))
+            return files
+        with writing(file):
+            file.write_text(f"{text}\n", encoding="utf-8")
+        files.append(file)
+    return files
+
+
+def _print_notes(result: Any, further: Iterable[str] = ()) -> None:
+    from fedsim.privacy.statement import statement
     from fedsim.results.comparison.choices import notes_of, overlap_notes
 
-    notes = [*notes_of(result), *overlap_notes(result)]
-    for note in dict.fromkeys(notes):
-        print(f"note     {note}")
-    from fedsim.privacy.statement import statement
-
+    for note in dict.fromkeys([*notes_of(result), *overlap_notes(result), *_stale_notes(result), *further]):
+        print(labelled("note", note, sys.stdout))
     for line in statement(result.facts):
-        print(line)
+        print(wrapped(line, sys.stdout))
+
+
+def _stale_notes(result: Any) -> list[str]:
+    """Return a note if a study's folder has runs of earlier commands, which a reader could take for its results."""
+    if "runs" not in result.facts:
+        return []
+    stale = sorted({file.parent.name for file in result.folder.glob(f"*/{RUN}")} - set(result.facts["runs"]))
+    return [f"these runs are from earlier commands, and no part of the results: {few(stale)}"] if stale else []
+
+
+def _print_for_pipe(result: Any, files: list[Path]) -> None:
+    """Print all cells, the whole table as Markdown, the notes and files, and last the conclusion."""
+    ending = ""
+    if "sweep" in result.facts:
+        _print_cells(result)
+    if len(result.runs) > 1:
+        ending = _print_comparison(result)
+    else:
+        last = result.runs[0].summary()["last"]
+        print("  ".join(f"{name}={value:.6g}" for name, value in last.items() if value))
+    _print_notes(result)
     print(f"results  {result.folder}")
     for file in files:
         print(f"{LABELS.get(file.suffix, 'figure'):<8} {file}")
-    if is_terminal and not any(file.suffix == ".html" for file in files):
-        print(f"report   fedsim report {shell_word(result.folder)}")
+    if ending:
+        print(f"\n{ending}")
 
 
-def _print_comparison(result: Any, files: list[Path], is_terminal: bool) -> list[Path]:
-    """Print the table of a study and its conclusion for a pipe. If there are figures, write the table as LaTeX.
-
-    Returns:
-        The files, including that of the table.
-    """
+def _print_comparison(result: Any) -> str:
+    """Print the table of a study, and return its conclusion."""
     # These import pandas, which a single run does not need.
     from fedsim.results.compare import compare
     from fedsim.results.comparison.choices import question_of
     from fedsim.results.comparison.conclusion import conclusion
-    from fedsim.results.comparison.tables import markdown, written
+    from fedsim.results.comparison.tables import markdown
 
     try:
-        frame = compare(result)
-        if files:
-            files = [*files, result.folder / "plots" / "costs.tex"]
-            with writing(files[-1]):
-                files[-1].write_text(f"{written(frame, 'latex')}\n", encoding="utf-8")
-        if not is_terminal:
-            print(markdown(frame))
-            ending = conclusion(result, question_of(result))
-            print(f"\n{ending}" if ending else "")
+        print(f"{markdown(compare(result))}\n")
+        return conclusion(result, question_of(result))
     except InputError as error:
         print(error)
-    return files
+        return ""
 
 
 def _print_cells(result: Any) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from rich import box
-from rich.console import Console
+from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
@@ -16,10 +16,16 @@ from fedsim.results.comparison.section import split_columns
 if TYPE_CHECKING:
     import pandas as pd
 
+    from fedsim.results.answer import Answer
+    from fedsim.results.comparison.curves import Spread
     from fedsim.results.result import Result, StudyResult
+
+    Rows = Sequence[tuple[str, Sequence[Spread]]]
 
 GAP = 3  # characters between two columns
 NAME = 24  # width to which the first column is wrapped if a table is too wide
+ABOVE = 6  # lines of the screen for the number of runs and the files, and for the next prompt
+FEWEST = 3  # variants that the end of a study shows on any screen
 
 Cell = str | tuple[str, str]  # a text, or a median with its quartiles
 
@@ -62,31 +68,64 @@ def cell_text(cell: Mapping[str, Any]) -> str:
 
 
 def print_answer(result: Result | StudyResult) -> None:
-    """Print the selected cells, the final values with one cost, and the conclusion."""
-    from fedsim.results.answer import answer
-    from fedsim.results.comparison.curves import EDGE, outcomes, tie_note
-    from fedsim.results.comparison.tables import short, texts
-    from fedsim.results.result import StudyResult
+    """Print one table, its notes, and last the conclusion. The table has as many variants as fit on the screen."""
+    from fedsim.results.answer import ROWS, answer
 
     console = Console(highlight=False)
     said = answer(result)
-    if isinstance(result, StudyResult) and "sweep" in result.facts:
-        _say(console, [f"{len(result.cells)} runs: {outcomes(result.cells)}", ""])
-    if choices := result.facts.get("select", {}).get("choices"):
-        names = [choice["variant"] + EDGE * bool(choice["edges"]) for choice in choices]
-        rows = [
-            [n, cell_text(c["cell"]), str(c["cells"]), short(c["value"])] for n, c in zip(names, choices, strict=True)
-        ]
-        judged = {choice.get("judged", result.facts["select"]["metric"]) for choice in choices}
-        console.print(table(["variant", "selected", "cells", " or ".join(sorted(judged))], rows, texts=2))
-        _say(console, [*filter(None, map(tie_note, choices)), ""], "dim")
-    for view in said.views:
-        heads, rows = said.table(view)
-        _say(console, [view.title] if view.title else [], "bold")
-        console.print(table(heads, [[name, *map(texts, row)] for name, row in rows]))
-        _say(console, [] if view is said.views[-1] else [""])
-    _say(console, [*said.notes, ""], "dim")
-    _say(console, [*said.sentences, ""] if said.sentences else [], "bold")
+    for count in range(ROWS, FEWEST - 1, -1):
+        ending = _ending(said, count, console.width)
+        if len(console.render_lines(ending)) <= console.height - ABOVE or count == FEWEST:
+            console.print(ending)
+            return
+
+
+def _ending(said: Answer, count: int, width: int) -> Group:
+    """Return the end of a study with the `count` best variants."""
+    parts: list[Text | Table] = [Text()]
+    notes = [*said.notes[:1], *said.caveats]
+    sentences = said.sentences
+    if len(said.views) > 1:
+        # The question is the title of the table.
+        sentences = [sentence.replace(f"{said.question}: ", "", 1) for sentence in sentences]
+        heads, rows = said.overview(count)
+        parts += [Text(str(said.question)), *_side_by_side(heads, rows, width)]
+    elif said.views:
+        heads, rows = said.table(said.views[0], count)
+        parts.append(_with_selection(said, heads, rows, width))
+    else:
+        rows = []
+    if (total := max((len(view.lines) for view in said.views), default=0)) > len(rows):
+        notes[0] += f" {len(rows)} of {total} variants; `fedsim compare` shows all."
+    parts += [*(Text(printable(note), "dim") for note in notes), Text()]
+    return Group(*parts, *(Text(printable(sentence), "bold") for sentence in sentences))
+
+
+def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
+    """Return the medians of all panels, in several tables if they are wider than the terminal."""
+    from fedsim.results.comparison.tables import texts
+
+    cells = [[name, *(texts(spread)[0] for spread in row)] for name, row in rows]
+    words = [[*head.split(), *(row[k] for row in cells)] for k, head in enumerate(heads)]
+    widths = [GAP + max(map(len, column)) for column in words]
+    parts = split_columns([min(widths[0], NAME), *widths[1:]], width)
+    return [table([heads[k] for k in part], [[row[k] for k in part] for row in cells]) for part in parts]
+
+
+def _with_selection(said: Answer, heads: list[str], rows: Rows, width: int) -> Table:
+    """Return the table of a single panel, with the selected cell of each variant if the study was tuned."""
+    from fedsim.results.comparison.tables import texts
+
+    choices = said.result.facts.get("select", {}).get("choices", ())
+    selected = {choice["variant"]: cell_text(choice["cell"]) for choice in choices}
+    lines = said.views[0].lines
+    names = [[name, selected[lines[name][0].variant]] if selected else [name] for name, _ in rows]
+    numbers: list[list[Cell]] = [[" ".join(texts(spread)).strip() for spread in row] for _, row in rows]
+    room = width - NAME - 2 * GAP * len(heads)
+    if sum(max(map(len, column)) for column in zip(*numbers, strict=True)) > room:
+        numbers = [[texts(spread) for spread in row] for _, row in rows]
+    heads = [heads[0], *["selected"] * bool(selected), *heads[1:]]
+    return table(heads, [[*first, *rest] for first, rest in zip(names, numbers, strict=True)], 1 + bool(selected))
 
 
 def print_last(result: Result) -> None:

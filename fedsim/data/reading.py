@@ -22,7 +22,7 @@ SHARE = 0.25  # share of the memory up to which all inputs of a Dataset are load
 TOO_LARGE = "its records are too large for the memory"
 RANDOM = "its Dataset uses random numbers"
 UNSEEDED = "its Dataset returns other records each time"
-BYTES = "named inputs that are bytes count as images, and are divided by 255. To keep them, use step"
+BYTES = "inputs that are bytes count as images, and are divided by 255. To keep them, use step"
 
 
 class Pairs(NamedTuple):
@@ -91,7 +91,7 @@ def _of_arrays(inputs: Any, labels: Any) -> Pairs:
     may_grow = isinstance(inputs, np.memmap) or _is_bytes(inputs)
     if may_grow and len(inputs) and _is_too_large(first := as_inputs(inputs[0]), len(inputs)):
         batches = _batches(lambda places: (as_inputs(inputs[places]), None), len(inputs), first, TOO_LARGE)
-        return Pairs(batches, as_labels(labels))
+        return Pairs(batches, as_labels(labels), _notes_on(inputs))
     return Pairs(_in_memory(as_inputs(inputs)), as_labels(labels), _notes_on(inputs))
 
 
@@ -223,4 +223,5 @@ def _is_bytes(values: Any) -> bool:
 
 
 def _notes_on(inputs: Any) -> tuple[str, ...]:
-    return (BYTES,) if isinstance(inputs, Mapping) and any(map(_is_bytes, inputs.values())) else ()
+    parts = inputs.values() if isinstance(inputs, Mapping) else [inputs]
+    return (BYTES,) if any(map(_is_bytes, parts)) else ()

@@ -16,7 +16,16 @@ from fedsim.report.parts import text_of
 from fedsim.report.sweeps import cell_runs, label_of, method_of
 from fedsim.results.answer import Answer, View
 from fedsim.results.comparison.choices import own_variants
-from fedsim.results.comparison.curves import EDGE, Spread, band, broke_off, final_value, is_positive, observed
+from fedsim.results.comparison.curves import (
+    EDGE,
+    Spread,
+    band,
+    broke_off,
+    final_value,
+    is_maximised,
+    is_positive,
+    observed,
+)
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import texts
 from fedsim.results.comparison.tuning import cell_value
@@ -67,6 +76,8 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
     moving = [c for c in (*CLOCKS, *COSTS) if any(r.has(c) and r.column(c)[-1] > r.column(c)[0] for r in runs)]
     costs = [*dict.fromkeys([said.cost, *moving])] if runs else []
     columns = {name: _column([run for run in runs if run.has(name)], name) for name in (*metrics, *costs)}
+    if runs:
+        columns[said.metric]["higher"] = said.question.highest
     names = [name for view in said.views for name in view.lines]
     looks = _looks(said)
     points = max(20, min(POINTS, ALL_POINTS // max(len(names), 1)))
@@ -123,7 +134,7 @@ def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
 
 def _column(runs: Sequence[Result], name: str) -> dict[str, Any]:
     column = column_of(name)
-    facts = {"label": column.label, "higher": column.higher_is_better}
+    facts = {"label": column.label, "higher": is_maximised(runs, name)}
     if column.kind not in ("metric", "budget"):
         return {**facts, "log": is_spread_out([run for run in runs if not broke_off(run)], name)}
     has_values = any(not np.isnan(run.column(name)).all() for run in runs)
@@ -200,7 +211,7 @@ def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
     metrics = {}
     for column in map(column_of, frame.columns.drop(["records", "tests"])):
         values = pool.add(frame[column.name].to_numpy(float))
-        metrics[column.name] = {"label": column.label, "higher": column.higher_is_better, "values": values}
+        metrics[column.name] = {"label": column.label, "higher": is_maximised(runs, column.name), "values": values}
     names = {"names": [str(name) for name in frame.index], "records": frame["records"].tolist()}
     return {**names, "metrics": metrics, "seed": run.seed, "count": len(run.clients)}
 

@@ -22,6 +22,7 @@ const HEAT = [
 ];
 const FONT = getComputedStyle(document.body).fontFamily;
 const PANELS = 3;
+const EVEN = 0.7; // If every edge has this share of the largest traffic, the traffic counts as even.
 
 const $ = (id) => document.getElementById(id);
 let data = JSON.parse($("data").textContent);
@@ -292,12 +293,24 @@ function heat(share) {
   return `rgb(${[0, 2, 4].map((at) => Math.round(channel(k, at) + (place - k) * (channel(k + 1, at) - channel(k, at))))})`;
 }
 
+// Returns whether the graphs have the same edges, and each carries about the same traffic on all of them. Next to each
+// other, they would only repeat the curves.
+function areAlike(graphs) {
+  const isEven = ({ edges, bytes }) => {
+    const count = decode(edges, Float32Array).length / 2;
+    const [least, largest] = extent(Array.from(decode(bytes, Float32Array).subarray(-count)));
+    return least >= EVEN * largest;
+  };
+  return graphs.every((graph) => graph.edges === graphs[0].edges && !graph.byzantine.length && isEven(graph));
+}
+
 // Creates a panel for the first variants with frames, and gives the slider all their rounds.
 function setUpGraph() {
-  const variants = ticked()
-    .filter((variant) => variant.graph)
-    .slice(0, PANELS)
-    .sort((a, b) => a.look - b.look);
+  const framed = ticked().filter((variant) => variant.graph);
+  const isOne = framed.length > 1 && areAlike(framed.map((variant) => variant.graph));
+  const variants = framed.slice(0, isOne ? 1 : PANELS).sort((a, b) => a.look - b.look);
+  $("alike").hidden = !isOne;
+  $("panels").classList.toggle("one", isOne);
   $("graph").hidden = !variants.length;
   state.graphs = variants.map((variant) => {
     const arrays = ["places", "edges", "errors", "bytes"].map((name) => [
@@ -345,7 +358,7 @@ function drawGraphs() {
   if (!(high - low > 0.01)) [low, high] = low > high ? [0, 1] : [low - 0.5, high + 0.5];
   const most = extent(frames.flatMap((frame) => frame.bytes))[1];
   // If all edges of each graph carry about the same traffic, thin lines show as much as thick ones.
-  const isEven = frames.map((frame) => extent(frame.bytes)).every(([least, largest]) => least >= 0.7 * largest);
+  const isEven = frames.map((frame) => extent(frame.bytes)).every(([least, largest]) => least >= EVEN * largest);
   state.graphs.forEach((graph, place) => {
     const { k, honest } = frames[place];
     const mean = honest.reduce((sum, error) => sum + 10 ** error, 0) / honest.length;

@@ -19,7 +19,9 @@ from fedsim.errors import InputError
 from fedsim.files import writing
 from fedsim.report import comparison, pictures, reproduce, runs, sources, sweeps
 from fedsim.report.data import page_data
+from fedsim.report.parts import Table
 from fedsim.results.answer import Answer, answer
+from fedsim.results.comparison.choices import notes_of, overlap_notes
 from fedsim.results.comparison.curves import final_value, outcomes
 from fedsim.results.comparison.tables import texts
 from fedsim.results.folder import write_whole
@@ -111,7 +113,7 @@ def live_data(said: Answer, details: str) -> dict[str, Any]:
         shown = answer(sweeps.best_so_far(tuning, result.facts["select"]))
         seeds = ", ".join(map(str, result.facts["select"]["seeds"]))
         notes = [f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."]
-    notes += result.facts.get("notes", []) if isinstance(result, StudyResult) else []
+    notes += [*notes_of(result), *overlap_notes(result)]
     swept = _swept(result)
     data = page_data(shown, swept, result.facts.get("select") or {})
     if len(everything) != 1:
@@ -120,14 +122,24 @@ def live_data(said: Answer, details: str) -> dict[str, Any]:
         status = everything[0].outcome
     headlines = _headlines(said, has_ended, standing)
     broken = runs.not_finished([run for run in result.runs if run.status not in ("waiting", "running")])
+    progress = "" if has_ended else standing
+    has_panels = len(said.views) > 1
     parts = {
-        "top": fragments.top(name, status, fine, headlines, _claim(result), "" if has_ended else standing),
+        "top": fragments.top(name, status, fine, headlines, _claim(result), progress, runs.subject(everything)),
+        "overview": fragments.overview(_overview(said), map(_with_signs, said.sentences)) if has_panels else "",
         "notes": fragments.notes(notes),
         "warnings": fragments.warnings(broken, *sources.privacy(result)),
         "choices": fragments.choices(*sweeps.choices(result)) if swept and isinstance(result, StudyResult) else "",
         "rest": details,
     }
     return {**data, "name": name, "hasEnded": has_ended, "html": {place: str(text) for place, text in parts.items()}}
+
+
+def _overview(said: Answer) -> Table:
+    """Return the answer of each variant in all panels."""
+    heads, rows = said.overview()
+    cells = [[name, *(" ".join(texts(spread)).strip() for spread in row)] for name, row in rows]
+    return Table(_with_signs(str(said.question)), heads, cells)
 
 
 def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, str, str]]:

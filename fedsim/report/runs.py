@@ -31,6 +31,27 @@ def standing(runs: list[Result]) -> tuple[str, bool]:
     return f"{each} This page also shows the observations of the others.", False
 
 
+def subject(runs: list[Result]) -> str:
+    """Return a line that names the methods, the problems and the graphs of the runs that have started."""
+    facts = [run.facts for run in runs if {"algorithm", "problem", "topology"} <= run.facts.keys()]
+    if not facts:
+        return ""
+    methods = dict.fromkeys(one["algorithm"] for one in facts)
+    problems = dict.fromkeys(_problem_name(one["problem"]) for one in facts)
+    graphs = dict.fromkeys(_graph_name(**one["topology"]) for one in facts)
+    parts = {"Method": methods, "Problem": problems, "Graph": graphs}
+    return " ".join(f"{title}{'s' * (len(names) > 1)}: {few(names)}." for title, names in parts.items())
+
+
+def _graph_name(name: str, n: int, **_: Any) -> str:
+    return name if f"n={n}" in name else f"{name} ({n} nodes)"
+
+
+def _problem_name(problem: dict[str, Any]) -> str:
+    name = problem.get("model") or problem.get("kind", "custom")
+    return f"{name} on {problem['data']}" if problem.get("data") else str(name)
+
+
 def not_finished(runs: list[Result], caption: str = "Runs that did not finish") -> Table | None:
     """Return the runs that failed, diverged, were interrupted or have not started, with their error messages."""
     rows = [

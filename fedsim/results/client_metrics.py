@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.data.record_lists import RecordLists
 from fedsim.errors import InputError
 from fedsim.files import whole
 from fedsim.results.folder import CLIENTS
@@ -17,10 +18,49 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-def write_clients(folder: Path, arrays: Mapping[str, NDArray[Any]]) -> None:
-    """Write the final metrics of each client: one array `[n]` for each column."""
+HELD_OUT = "held out "  # prefix of the arrays with the numbers of the clients' records, which are no columns
+
+
+def write_clients(folder: Path, columns: Mapping[str, NDArray[Any]], data: Any = None) -> None:
+    """Write the final metrics of each client, `[n]` each, and the numbers of its held-out records in `data`."""
+    arrays = dict(columns)
+    for split, parts in (("test", "own_tests"), ("validation", "own_validation")):
+        if len(getattr(data, parts, ())):
+            lists = RecordLists.of(getattr(data, parts))
+            arrays[f"{HELD_OUT}{split}"] = _in_source(lists.records, data.places)
+            arrays[f"{HELD_OUT}{split} ends"] = lists.ends
     with whole(folder / CLIENTS) as file:
         np.savez_compressed(file, **arrays)  # type: ignore[arg-type]
+
+
+def _in_source(records: NDArray[np.int64], places: NDArray[np.int64] | None) -> NDArray[np.int64]:
+    """Return the numbers that records had before some were removed. `places` has the new number of each, or -1."""
+    if places is None:
+        return records
+    kept = np.flatnonzero(places >= 0)
+    return kept[np.argsort(places[kept])][records]
+
+
+def read_held_out(folder: Path, node: int, split: str) -> NDArray[np.int64]:
+    """Return the numbers of the `test` or `validation` records of a node.
+
+    Raises:
+        InputError: the run has no such records or node.
+    """
+    key = f"{HELD_OUT}{split}"
+    arrays = {}
+    if (folder / CLIENTS).exists():
+        with np.load(folder / CLIENTS, allow_pickle=False) as saved:
+            arrays = {name: saved[name] for name in saved.files if name.startswith(key)}
+    if key not in arrays:
+        raise InputError(
+            f"{folder}: the run has stored no {split} records of its clients. Use test or validation, set held_out or "
+            "validation in problem.partition, and run the scenario to its end"
+        )
+    ends = arrays[f"{key} ends"]
+    if not isinstance(node, int | np.integer) or not 0 <= node < len(ends) - 1:
+        raise InputError(f"node {node!r}: the run has nodes 0 to {len(ends) - 2}")
+    return np.sort(arrays[key][ends[node] : ends[node + 1]])
 
 
 def read_clients(folder: Path, facts: Mapping[str, Any]) -> pd.DataFrame:
@@ -42,7 +82,7 @@ def read_clients(folder: Path, facts: Mapping[str, Any]) -> pd.DataFrame:
             " set problem.partition.held_out to 0.2, and run the scenario to its end"
         )
     with np.load(file, allow_pickle=False) as saved:
-        frame = pd.DataFrame({name: saved[name] for name in saved.files})
+        frame = pd.DataFrame({name: saved[name] for name in saved.files if not name.startswith(HELD_OUT)})
     names = facts.get("problem", {}).get("partition", {}).get("names")
     frame.index = pd.Index(names if names and len(names) == len(frame) else range(len(frame)), name="client")
     return frame

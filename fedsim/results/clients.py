@@ -10,10 +10,10 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from fedsim.columns import column_of
 from fedsim.errors import InputError
 from fedsim.results.comparison import tables
 from fedsim.results.comparison.choices import stated
+from fedsim.results.comparison.curves import is_maximised
 from fedsim.results.comparison.grouping import grouped
 from fedsim.results.comparison.latex import tabular
 from fedsim.results.comparison.tables import Section, lines_of
@@ -78,7 +78,8 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         columns[f"{name}_vs"] = difference
         columns[f"{name}_vs_error"] = error
         if kinds[name] not in (ALONE, CENTRAL):
-            benefits[name] = {**_count(chosen, difference, error, first["tests"].to_numpy()), "seeds": len(common)}
+            lead = difference if is_maximised(ended[name], chosen) else -difference
+            benefits[name] = {**_count(chosen, lead, error, first["tests"].to_numpy()), "seeds": len(common)}
     frame = pd.DataFrame(columns, index=first.index)
     frame.attrs = {"metric": chosen, "alone": alone, "benefits": benefits}
     frame.attrs["notes"] = [_conclusion(name, count, len(frame), alone) for name, count in benefits.items()]
@@ -95,16 +96,16 @@ def _metric(metric: str | None, known: Sequence[str]) -> str:
 
 
 def _count(metric: str, difference: Values, error: Values, tests: NDArray[np.int64]) -> dict[str, int]:
-    """Return how many clients gain, how many lose, and for how many chance explains the difference."""
+    """Return how many clients gain, how many lose, and for how many chance explains the difference.
+
+    A positive `difference` is a gain.
+    """
     variance = np.nan_to_num(error) ** 2
     if metric.endswith("accuracy"):
         # If d more of m test records are correct, chance alone explains a difference of about the square root of d.
         variance += np.abs(difference) / np.maximum(tests, 1)
     is_certain = np.abs(difference) > np.maximum(CERTAIN * np.sqrt(variance), 1e-12)
-    if column_of(metric).higher_is_better:
-        is_better = difference > 0
-    else:
-        is_better = difference < 0
+    is_better = difference > 0
     gain = int((is_certain & is_better).sum())
     lose = int((is_certain & ~is_better).sum())
     return {"gain": gain, "lose": lose, "open": len(difference) - gain - lose}

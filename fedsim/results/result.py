@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 import fedsim
-from fedsim.columns import COSTS, count_of, declare_scores
+from fedsim.columns import COSTS, count_of
 from fedsim.components.parse import read_written_yaml
 from fedsim.errors import InputError, printable
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, read_facts
@@ -79,9 +79,7 @@ class Result(_Folder):
     @cached_property
     def facts(self) -> dict[str, Any]:
         """The content of `run.json`: status, versions, machine, seed, digest, constants, totals, provenance."""
-        facts = RunFolder(self.folder).read_run()
-        declare_scores(facts.get("scores", {}))
-        return facts
+        return RunFolder(self.folder).read_run()
 
     @cached_property
     def metrics(self) -> pd.DataFrame:
@@ -184,6 +182,21 @@ class Result(_Folder):
         from fedsim.results.client_metrics import read_clients
 
         return read_clients(self.folder, self.facts)
+
+    def held_out(self, client: int | str, split: str = "test") -> NDArray[np.int64]:
+        """Return the numbers of the rows of your data that a client has held out, as `test` or `validation` records.
+
+        With `Network(clients=...)`, the numbers count through the training records of all clients, and then through
+        their own splits `test` and `validation`. Records of Hugging Face without a label do not count.
+
+        Raises:
+            InputError: the run has no such client or records.
+        """
+        from fedsim.results.client_metrics import read_held_out
+        from fedsim.results.models import numbered
+
+        node: Any = numbered(self.folder, client)
+        return read_held_out(self.folder, node, split)
 
     @property
     def constants(self) -> list[dict[str, Any]]:

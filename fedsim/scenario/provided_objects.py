@@ -8,7 +8,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.columns import declare_scores
 from fedsim.components.factory import as_data, build, described_in, with_keys
 from fedsim.errors import InputError
 from fedsim.scenario.fingerprint import fingerprint
@@ -104,13 +103,7 @@ def score_functions(sections: dict[str, Any]) -> dict[str, Any]:
             text = f"{OF_SCRIPT} {function.fingerprint[:16]}"
             texts[name] = {**score, "function": text} if isinstance(score, Mapping) else text
     sections["record"] = {**sections["record"], "scores": texts}
-    declare_scores(score_directions(scores))
     return functions
-
-
-def score_directions(scores: Mapping[str, Any]) -> dict[str, str | None]:
-    """Return the key `best` of every score in `record.scores`, or None if it has none."""
-    return {name: score.get("best") if isinstance(score, Mapping) else None for name, score in scores.items()}
 
 
 def _changed(name: str, given: Provided, base: Path) -> Any:

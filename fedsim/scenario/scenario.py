@@ -18,6 +18,7 @@ from fedsim.engine.features.order import FEATURES
 from fedsim.errors import Unavailable
 from fedsim.scenario.apps import code_of_app
 from fedsim.scenario.provided_objects import ProvidedObjects, content_of
+from fedsim.scenario.selection import higher_is_better, score_directions
 from fedsim.scenario.validate import Origin
 from fedsim.topology.search_path import find
 
@@ -103,6 +104,10 @@ class Scenario:
     def objects(self) -> tuple[str, ...]:
         """The sections that were given as objects."""
         return self.provided.names
+
+    def higher_is_better(self, column: str) -> bool:
+        """Return the direction of a column, which `record.scores` may declare."""
+        return higher_is_better(column, score_directions(self.record))
 
     @property
     def needs_script(self) -> bool:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field
 
@@ -62,6 +63,9 @@ class Select:
     sampler: Literal["tpe", "sobol"] = "tpe"
     halving: dict[str, list[Positive]] | None = None
     search_seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
+
+    # The directions of custom scores are no key of this section.
+    _directions: ClassVar[Mapping[str, str | None]] = {}
 
     def __post_init__(self) -> None:
         """Raise an error for keys that cannot be combined, and if `at` or `cost` is not a single cost."""
@@ -168,7 +172,28 @@ class Select:
         """Whether higher values are better."""
         if self.best:
             return self.best == "highest"
-        return column_of(self.judged).higher_is_better
+        return higher_is_better(self.judged, self._directions)
+
+    def with_scores(self, record: Any) -> Select:
+        """Return a copy that knows the directions of the custom scores in the section `record`."""
+        twin = copy(self)
+        vars(twin)["_directions"] = score_directions(record)
+        return twin
+
+
+def score_directions(record: Any) -> dict[str, str | None]:
+    """Return the key `best` of every score in the section `record`, or None if it has none."""
+    scores = record.get("scores") if isinstance(record, Mapping) else None
+    if not isinstance(scores, Mapping):
+        return {}
+    return {name: score.get("best") if isinstance(score, Mapping) else None for name, score in scores.items()}
+
+
+def higher_is_better(name: str, declared: Mapping[str, str | None]) -> bool:
+    """Return the direction of a column in a run. `declared` has `highest`, `lowest` or None for its custom scores."""
+    score = score_in(name)
+    best = score and score["over"] != "spread" and declared.get(score["score"])
+    return best == "highest" if best else column_of(name).higher_is_better
 
 
 def overlap_note(metric: str, problem: Mapping[str, Any], data_seeds: int = 1) -> str | None:

@@ -25,6 +25,7 @@ from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.variants import refuse_unrecorded
 from fedsim.study.worker_pool import KEPT
+from fedsim.system.wrapping import labelled
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
@@ -194,4 +195,4 @@ def announce(study: Study, has_plan: bool, notes: Sequence[str] = ()) -> None:
 def say(label: str, line: str) -> None:
     """Print a line about the progress of a study. Only rank 0 of a job does this."""
     if connected().rank == 0:
-        print(f"{label:<8} {printable(line)}", file=sys.stderr, flush=True)
+        print(labelled(label, printable(line), sys.stderr), file=sys.stderr, flush=True)

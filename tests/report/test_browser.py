@@ -79,9 +79,11 @@ def test_menus_table_and_slider_show_the_recorded_numbers(browser, study):
         assert page.locator("#ranking tbody th").all_inner_texts() == [NAME, "D-SGD"]
         page.click("#ranking th[aria-sort] button")
         assert page.locator("#ranking tbody th").all_inner_texts() == ["D-SGD", NAME]
-        assert page.locator("#panels canvas").count() == 2
+        assert page.locator("#panels strong").all_inner_texts() == [NAME]
+        assert page.is_visible("#alike")
         page.locator("#ranking input").nth(1).uncheck()
         assert page.locator("#panels strong").all_inner_texts() == ["D-SGD"]
+        assert not page.is_visible("#alike")
         page.select_option("#metric", "loss")
         page.select_option("#cost", "bytes")
         page.select_option("#scale", "xy")

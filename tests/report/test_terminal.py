@@ -4,6 +4,7 @@ import sys
 
 import networkx as nx
 import pytest
+import written_results
 from PIL import Image
 
 import fedsim
@@ -36,15 +37,33 @@ def test_a_terminal_gets_aligned_tables_and_a_pipe_markdown(study, capsys, monke
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     print_result(study, as_json=False, pictures=False)
     text = capsys.readouterr().out
-    assert text.split()[:3] == ["variant", "final", "distance"]
+    assert f"report   fedsim report {study.folder}\n" in text
     assert "[bold]uniform" in text
     assert "|" not in text
-    assert text.endswith(f"report   fedsim report {study.folder}\n")
+    assert text.split()[-len(ending := fedsim.answer(study).sentences[0].split()) :] == ending
     question = {"at": "time=2", "columns": "distance,consensus,loss,communications,gradients,bytes,messages"}
     compare([study.folder], **question)
     text = capsys.readouterr().out
     assert max(map(len, text.splitlines())) <= 80
     assert {word for word in repr(study.compare(**question)).split() if word[-1] in ",]0123456789"} <= set(text.split())
+
+
+def test_the_end_of_a_large_study_fits_on_one_screen(tmp_path, capsys, monkeypatch):
+    """The answer is last, notes break between words, and runs of earlier commands are named."""
+    note = "several words that are longer than a line of the terminal " * 2
+    runs = [(f"method {k}", seed, [99, 1 + k + seed / 9]) for k in range(30) for seed in range(3)]
+    result = written_results.study(tmp_path, runs, notes=[note.strip()])
+    written_results.run(tmp_path / "old", "method 0", 0, [1])
+    for name, value in {"COLUMNS": "80", "LINES": "24", "TERM": "dumb"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    print_result(result, as_json=False, pictures=False)
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) <= 24
+    assert max(len(line) for line in lines if str(tmp_path) not in line) <= 80
+    assert " ".join(lines[:2]).split() == ["note", *note.split()]
+    assert lines[2].endswith("no part of the results: old")
+    assert "method 0 is best" in " ".join(lines[-2:])
 
 
 def test_a_sweep_shows_its_best_cell_so_far(tmp_path, capsys):

@@ -1,6 +1,7 @@
 """Scores on test and validation records, unseen clients, and studies that are tuned on them."""
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from sklearn import metrics
@@ -241,8 +242,25 @@ def test_a_score_has_its_declared_direction(tmp_path):
     assert "margin" not in str(declared.facts["notes"])
     guessed = run(tmp_path / "guessed", problem, record={"metrics": names, "scores": {"margin": margin}}, keep=keep)
     assert "by its name, the lowest value counts as best" in str(guessed.facts["notes"])
-    assert fedsim.load(declared.folder).facts["scores"] == {"margin": "highest"}
-    assert column_of("test_margin").higher_is_better
+    assert not torch.equal(guessed.model("best").weight, guessed.model().weight)
+    loaded = [fedsim.load(one.folder) for one in (declared, guessed)]
+    assert [one.compare(to="test_margin=-100")["reached"].item() for one in loaded * 2] == [1, 0, 1, 0]
+    assert not column_of("test_margin").higher_is_better
+
+
+def test_a_client_tells_which_rows_it_has_held_out(tmp_path):
+    """Its score follows from these rows of the frame, although an earlier row was dropped."""
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame({"a": rng.normal(size=30), "y": rng.normal(size=30), "who": ["zoe", "al", "bo"] * 10})
+    frame.loc[2, "a"] = np.nan
+    partition = {"kind": "column", "column": "who", "held_out": 0.3, "validation": 0.3}
+    problem = fedsim.Network(nn.Linear(1, 1).double(), frame, label="y", partition=partition, missing="drop")
+    result = run(tmp_path, problem, ["own_test_loss", "own_validation_loss"], n=3)
+    for split in ("test", "validation"):
+        rows = frame.iloc[result.held_out("zoe", split)]
+        assert set(rows.who) == {"zoe"}
+        errors = result.model("zoe")(torch.tensor(rows[["a"]].to_numpy()))[:, 0] - torch.tensor(rows.y.to_numpy())
+        assert result.clients[f"own_{split}_loss"]["zoe"] == pytest.approx(errors.square().mean().item())
 
 
 def test_unseen_clients_do_not_affect_the_scaling(tmp_path):

@@ -213,6 +213,22 @@ def can_be_timed_again(scenario, result, folder):
     assert_same((anew.digest, table(anew)), retimed, "times on another cluster")
 
 
+def can_be_tuned(scenario, folder):
+    """With `baselines`, the reported run equals a single run with the selected values, unless fedsim says why not."""
+    question = {"metric": "loss", "trials": 2}
+    try:
+        with contextlib.redirect_stderr(io.StringIO()):
+            study = run({**scenario, "baselines": [], "select": question}, folder)
+    except fedsim.InputError:
+        return
+    SEEN["tuned"] += 1
+    (choice,), (reported,) = study.facts["select"]["choices"], study.runs
+    assert str(fedsim.answer(study))
+    if reported.status == "finished":
+        single = run(scenario, folder, overrides=choice["cell"])
+        assert single.digest == reported.digest, "baselines: another digest"
+
+
 def command(*words, cwd):
     done = cli(*words, cwd=cwd)
     assert done.returncode == 0, f"fedsim {words[0]}: {done.stderr}"
@@ -260,6 +276,8 @@ def check_all(draft, figures_every=20):
                 can_be_extended(scenario, result, folder)
             if (result.folder / "activity.npz").exists() and not load_study(scenario).runs[0].depends_on_cluster:
                 can_be_timed_again(scenario, result, folder)
+            if scenario["seed"] % figures_every == 2:
+                can_be_tuned(scenario, folder)
             # Figures take longer than everything else. The seed decides, so that a failure can be repeated.
             can_be_used(scenario, result, folder, scenario["seed"] % figures_every == figures_every - 1)
             return scenario, result.digest, table(result)

@@ -12,12 +12,15 @@ from numpy.typing import NDArray
 from fedsim.columns import column_of
 from fedsim.errors import InputError, did_you_mean
 from fedsim.scenario.grid import UNSETTLED
+from fedsim.scenario.selection import higher_is_better
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
 
 EDGE = "\N{DAGGER}"
 LOST = 1e4  # factor by which an ill-conditioned problem may amplify rounding errors
+SUMMED = 100  # factor by which the rounding error of a sum over all records may exceed that of one operation
+EPSILON = float(np.finfo(float).eps)
 HUGE = 1e100  # largest value that is drawn
 FAMILIES = ("load", "bias")  # metrics with one column per expert, which are recorded on request
 
@@ -29,6 +32,12 @@ Spread = tuple[float, float, float] | str
 def observed(runs: Iterable[Result]) -> list[Result]:
     """Return the runs that have observations."""
     return [run for run in runs if run.observations]
+
+
+def is_maximised(runs: Iterable[Result], metric: str) -> bool:
+    """Return whether higher values of a metric are better. A custom score has the direction that these runs declare."""
+    declared = {score: best for run in runs for score, best in run.facts.get("scores", {}).items() if best}
+    return higher_is_better(metric, declared)
 
 
 def known(run: Result, column: str) -> NDArray[np.float64]:
@@ -132,7 +141,11 @@ def rounding_level(run: Result, metric: str) -> float:
     power = column_of(metric).rounding
     if not power:
         return 0.0
-    return float(start_of(run, metric) * (LOST * np.finfo(float).eps) ** power)
+    level = start_of(run, metric) * (LOST * EPSILON) ** power
+    if metric == "suboptimality":
+        # It is a difference of two objectives, which may be far larger than it.
+        level = max(level, SUMMED * EPSILON * abs(run.facts.get("optimal_loss", 0.0)))
+    return float(level)
 
 
 def broke_off(run: Result) -> bool:
@@ -195,7 +208,7 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
 
     For a score, it is in whole percent. For an error, it is a power of ten, unless a run starts below this power.
     """
-    sign = -1 if column_of(metric).higher_is_better else 1
+    sign = -1 if is_maximised(runs, metric) else 1
     curves = [values for run in runs if len(values := known(run, metric)) and sign * values[-1] < sign * values[0]]
     if not curves:
         return None
@@ -225,6 +238,6 @@ def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
 
 def is_positive(runs: Sequence[Result], metric: str) -> bool:
     """Return whether a metric is drawn on a logarithmic axis."""
-    if column_of(metric).higher_is_better:
+    if is_maximised(runs, metric):
         return False
     return all((run.column(metric) > 0).any() and not (run.column(metric) < 0).any() for run in runs)

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.columns import column_of
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.row_blocks import Models, in_blocks
 from fedsim.errors import InputError
@@ -35,7 +34,7 @@ class Growth:
     """
 
     def __init__(self, p: Prepared, names: Sequence[str]) -> None:
-        errors = [name for name in names if not column_of(name).higher_is_better]
+        errors = [name for name in names if not p.scenario.higher_is_better(name)]
         # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
         self._p = p
         self._metric = min(errors, key=lambda name: name == "consensus", default="")

@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import private_dim
 from fedsim.api.rows import alike
-from fedsim.columns import column_of
 from fedsim.engine.row_blocks import Models, as_tensor, in_blocks
 from fedsim.parallel.collectives import broadcast_scalar, gather_rows
 from fedsim.results.client_metrics import write_clients
@@ -44,7 +43,7 @@ class Keeper:
         self._observer = observer
         self._folder = folder
         self._metric = (prepared.scenario.keep or {}).get("best")
-        if column_of(str(self._metric)).higher_is_better:
+        if prepared.scenario.higher_is_better(str(self._metric)):
             self._sign = 1.0
         else:
             self._sign = -1.0
@@ -132,6 +131,7 @@ class Keeper:
         if rows is None:
             return
         by_client = dict(zip(values, rows[p.topology.position].T, strict=True))
-        own_tests = getattr(getattr(p.problem, "data", None), "own_tests", None)
+        data = getattr(p.problem, "data", None)
+        own_tests = getattr(data, "own_tests", None)
         tests = np.array([len(part) for part in own_tests or ()] or [0] * p.layout.n)
-        write_clients(self._folder, {"records": p.problem.records, "tests": tests, **by_client})
+        write_clients(self._folder, {"records": p.problem.records, "tests": tests, **by_client}, data)

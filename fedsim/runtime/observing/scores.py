@@ -26,7 +26,8 @@ from fedsim.data.table import IGNORED
 from fedsim.errors import InputError, RunError, did_you_mean, own_line
 from fedsim.parallel.transport import as_bytes
 from fedsim.problems.held_out import accuracy_of, loss_of
-from fedsim.scenario.provided_objects import OF_SCRIPT, score_directions
+from fedsim.scenario.provided_objects import OF_SCRIPT
+from fedsim.scenario.selection import higher_is_better, score_directions
 from fedsim.system.generators import seeded
 
 if TYPE_CHECKING:
@@ -152,7 +153,7 @@ class Scores:
         self._layout = layout
         kinds = ("", *problem.answer_kinds())
         self._functions = {name: function for name, (needs, function) in BUILT_IN.items() if needs in kinds}
-        self.directions = score_directions(custom)
+        self.directions = score_directions({"scores": custom})
         declare_scores(self.directions)
         self._guesses: list[str] = []
         for name, score in custom.items():
@@ -270,7 +271,8 @@ class Scores:
         if not len(ranked):
             return None
         if over == "worst":
-            ranked = (ranked if column_of(name).higher_is_better else ranked[::-1])[: math.ceil(len(ranked) / 10)]
+            worst_first = ranked if higher_is_better(name, self.directions) else ranked[::-1]
+            ranked = worst_first[: math.ceil(len(ranked) / 10)]
         if over == "spread":
             with np.errstate(over="ignore"):
                 return float(ranked.std()) if np.isfinite(ranked).all() else math.inf
@@ -325,7 +327,7 @@ class Scores:
         if p.losses.isnan().any() or is_infinite or (p.outputs is not None and p.outputs.isnan().any()):
             if score in RATES:
                 return 0.0
-            return -math.inf if column_of(f"test_{score}").higher_is_better else math.inf
+            return -math.inf if higher_is_better(f"test_{score}", self.directions) else math.inf
         return self._functions[score](p)
 
     def _pooled(self, own: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:

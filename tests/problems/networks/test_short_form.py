@@ -199,3 +199,8 @@ def test_complex_parameters_and_buffers_train_as_in_plain_torch(options, tmp_pat
     model = Spectral()
     result = run(tmp_path, fedsim.Network(model, clients=[(X, Y)] * 2, **options))
     assert_same(result.model(), trained(model, lambda m: F.cross_entropy(m(X), Y)))
+
+
+def test_scaled_bytes_get_a_note():
+    """A model that divides them itself, or a table of counts, would otherwise be scaled without a word."""
+    assert "divided by 255" in notes_on_step(problem_of(mlp(), ((X > 0).to(torch.uint8), Y)))

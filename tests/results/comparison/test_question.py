@@ -113,3 +113,60 @@ def test_a_run_that_diverges_after_the_budget_keeps_its_value(tmp_path):
     (run,) = study(tmp_path, [("A", 0, [9, 4, 3, 1e200], {"status": "failed", "diverged": True})]).runs
     assert Question("loss", False, "bytes", budget=20).value(run) == 3
     assert np.isnan(Question("loss", False, "bytes", budget=30).value(run))
+
+
+@pytest.mark.parametrize("question", [AT_20, TO_1])
+def test_a_variant_that_the_horizon_ended_early_is_not_beaten(question, tmp_path):
+    """It has spent a tenth of the other's bytes, so nobody knows where it would be with all of them."""
+    cheap = {"bytes_each": 1, "stopped_by": "horizon"}
+    runs = [one for s in range(3) for one in (("dense", s, [9, 4, 1]), ("cheap", s, [9, 5, 3], cheap))]
+    result = study(tmp_path, runs, question=question)
+    answer = fedsim.answer(result)
+    assert answer.views[0].winner is None
+    assert answer.sentences[0].endswith("; the horizon ended cheap too early.")
+    assert "Increase schedule.horizon" in str(fedsim.compare(result).attrs["notes"])
+
+
+@pytest.mark.parametrize("question", [AT_20, TO_1])
+def test_a_lead_that_rare_observations_explain_names_no_winner(question, tmp_path):
+    """The second variant may have been ahead in the rounds between its observations, unless it has none."""
+    for name, rival, winner in (("rare", [9, 5, np.nan, np.nan, np.nan, 1], None), ("all", [9, 5, 4, 3, 2, 1], "a")):
+        runs = [one for s in range(3) for one in (("a", s, [9, 4, 1]), ("b", s, rival, {"bytes_each": 6}))]
+        answer = fedsim.answer(study(tmp_path / name, runs, question=question))
+        assert answer.views[0].winner == winner
+        assert ("Lower record.every" in str(answer)) == (winner is None)
+
+
+def test_a_harder_target_than_that_of_the_study_gets_a_note(tmp_path):
+    """The runs have stopped, so "not reached" says nothing about the methods."""
+    result = study(tmp_path, [(name, 0, [9, 1], {"stopped_by": "loss <= 1"}) for name in "ab"], question=TO_1)
+    assert "ended at an easier target" in str(fedsim.compare(result, to="loss=0.1").attrs["notes"])
+    assert "easier" not in str(fedsim.compare(result).attrs["notes"])
+
+
+def test_a_tuning_that_does_not_carry_over_gets_a_note(tmp_path):
+    """The first variant was the best one on the tuning seed, and is five times worse on the others."""
+    choices = [{"variant": name, "value": value, "edges": []} for name, value in (("a", 1.0), ("b", 2.0))]
+    runs = [(name, seed, [9, value]) for name, value in (("a", 5), ("b", 4.5)) for seed in range(3)]
+    result = study(tmp_path, runs, select=AT_END | {"choices": choices})
+    assert "The tuned values of a do much worse" in str(fedsim.answer(result))
+
+
+def test_the_overview_has_a_column_for_each_panel(tmp_path):
+    """The page names methods, problem and graph at its top, and shows the notes of its runs."""
+    facts = {"algorithm": "nids", "problem": {"kind": "ridge", "data": "t.csv"}, "topology": {"name": "ring", "n": 4}}
+    facts["notes"] = ["a note of a run"]
+    values = {("a", "small"): 1, ("b", "small"): 2, ("a", "large"): 4, ("b", "large"): 3}
+    runs = [
+        (f"{name}, {panel}", 0, [9, value], facts | {"reported_as": {"method": name, "value": panel}})
+        for (name, panel), value in values.items()
+    ]
+    answer = fedsim.answer(study(tmp_path, runs, question=AT_END, reported="problem"))
+    assert answer.overview() == (
+        ["variant", "small", "large"],
+        [("a", [(1,) * 3, (4,) * 3]), ("b", [(2,) * 3, (3,) * 3])],
+    )
+    parts = live_data(answer, "")["html"]
+    assert all(sentence in parts["overview"] for sentence in answer.sentences)
+    assert "Method: nids. Problem: ridge on t.csv. Graph: ring (4 nodes)." in parts["top"]
+    assert "a note of a run" in parts["notes"]

@@ -1,0 +1,35 @@
+"""Breaks lines between words. A terminal would break them anywhere, and a pipe gets them whole."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import textwrap
+from typing import TextIO
+
+LABEL = 9  # characters before the text of a labelled line
+
+
+def wrapped(text: str, stream: TextIO, indent: int | None = None) -> str:
+    """Return a text that fits the width of a terminal, or the text itself for another stream.
+
+    Further parts of a line are indented by `indent`, by default to its second column if it has one.
+    """
+    if not stream.isatty():
+        return text
+    width = shutil.get_terminal_size().columns
+    return "\n".join(_wrapped_line(line, width, indent) for line in text.split("\n"))
+
+
+def _wrapped_line(line: str, width: int, indent: int | None) -> str:
+    if indent is None:
+        first_column = re.match(r".*?\S  +|\s*", line)
+        indent = first_column.end() if first_column else 0
+    margin = " " * min(indent, width // 3)
+    # Paths and options must stay whole, so that they can be copied.
+    return textwrap.fill(line, width, subsequent_indent=margin, break_long_words=False, break_on_hyphens=False)
+
+
+def labelled(label: str, text: str, stream: TextIO) -> str:
+    """Return a text after a label such as `note`."""
+    return wrapped(f"{label:<{LABEL - 1}} {text}", stream, LABEL)
