@@ -245,6 +245,9 @@ def test_a_score_has_its_declared_direction(tmp_path):
     assert not torch.equal(guessed.model("best").weight, guessed.model().weight)
     loaded = [fedsim.load(one.folder) for one in (declared, guessed)]
     assert [one.compare(to="test_margin=-100")["reached"].item() for one in loaded * 2] == [1, 0, 1, 0]
+    record = {"metrics": names, "scores": scores}
+    stopped = run(tmp_path / "stopped", problem, record=record, stop={"test_margin": 100})
+    assert stopped.facts["stopped_by"] == "horizon"
     assert not column_of("test_margin").higher_is_better
 
 

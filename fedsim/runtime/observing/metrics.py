@@ -237,10 +237,12 @@ class Observer:
 
     @property
     def facts(self) -> dict[str, Any]:
-        """Facts for interpreting the metrics: the step size in `stationarity`, and the directions of custom scores."""
+        """Facts for interpreting the metrics: directions of scores, and what `stationarity` and `suboptimality` use."""
         facts: dict[str, Any] = {"scores": self._scores.directions} if self._scores.custom else {}
         if "stationarity" in self.names and self._step is not None:
             facts["stationarity_step"] = self._step
+        if self._least is not None:
+            facts["optimal_loss"] = self._least
         return facts
 
     def __call__(self, x: Models, skipped: Collection[str] = ()) -> dict[str, float | None]:

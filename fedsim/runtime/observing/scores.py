@@ -20,7 +20,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.problem import Predictions
-from fedsim.columns import SCORED, column_of, declare_scores, score_in
+from fedsim.columns import SCORED, column_of, score_in
 from fedsim.components import registry
 from fedsim.data.table import IGNORED
 from fedsim.errors import InputError, RunError, did_you_mean, own_line
@@ -154,7 +154,6 @@ class Scores:
         kinds = ("", *problem.answer_kinds())
         self._functions = {name: function for name, (needs, function) in BUILT_IN.items() if needs in kinds}
         self.directions = score_directions({"scores": custom})
-        declare_scores(self.directions)
         self._guesses: list[str] = []
         for name, score in custom.items():
             function = (objects or {}).get(name, score["function"] if isinstance(score, Mapping) else score)

@@ -9,6 +9,7 @@ from written_results import study
 
 import fedsim
 from fedsim.report.page import live_data
+from fedsim.results.comparison.curves import rounding_level
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import latex
 
@@ -150,6 +151,17 @@ def test_a_tuning_that_does_not_carry_over_gets_a_note(tmp_path):
     runs = [(name, seed, [9, value]) for name, value in (("a", 5), ("b", 4.5)) for seed in range(3)]
     result = study(tmp_path, runs, select=AT_END | {"choices": choices})
     assert "The tuned values of a do much worse" in str(fedsim.answer(result))
+
+
+def test_rounding_errors_of_a_large_objective_name_no_winner(tmp_path):
+    """With a large l2, the first suboptimality is far below the objective, and so is no measure of its rounding."""
+    problem = {"kind": "logistic", "l2": 1e5, "data": {"kind": "breast_cancer", "normalise": "columns"}}
+    variants = {str(step): {"algorithm.eta": step} for step in (3e-6, 5e-6, 9e-6)}
+    sections = {"topology": {"kind": "ring", "n": 4}, "algorithm": {"kind": "nids"}, "schedule": {"horizon": 60}}
+    sections |= {"select": {"metric": "suboptimality"}, "record": {"metrics": ["suboptimality"]}}
+    result = fedsim.run(problem=problem, variants=variants, seeds=2, folder=tmp_path, **sections)
+    assert min(rounding_level(run, "suboptimality") for run in result.runs) > np.spacing(np.log(2))
+    assert "equal up to rounding errors" in fedsim.answer(result).sentences[0]
 
 
 def test_the_overview_has_a_column_for_each_panel(tmp_path):
