@@ -67,25 +67,27 @@ def cases(
         return [read(prepare(run, shared=shared), changing) for run in reversed(first.values())]
     if not names or numbers.L is None or numbers.mu is None:
         raise InputError("certify: give a scenario, or a method with --L, --mu and --sigma")
-    found = []
-    for name in names:
-        cls = registry.find("algorithm", name, Path())
-        if not issubclass(cls, SyncAlgorithm):
-            raise InputError(f"certify: {name} is asynchronous and needs communication rates. Give a scenario")
-        if "laplacian" in cls.needs:
-            raise InputError(f"certify: {name} uses the Laplacian of a graph. Give a scenario")
-        content = from_numbers({"kind": name}, numbers)
-        if free and not any(key.startswith(f"{free}=") for key in keys):
-            keys = [f"{free}={0.5 / numbers.L:g}", *keys]
-        study = load_study(content, overrides=[f"algorithm.{key}" for key in keys])
-        try:
-            prepared = prepare(study.runs[0])
-        except InputError as error:
-            if numbers.sigma is None and numbers.eigenvalues is None:
-                raise InputError(f"{error}; --sigma gives this method a network") from None
-            raise
-        found.append(read(prepared, changing))
-    return found
+    return [_of_method(name, keys, numbers, changing, free) for name in names]
+
+
+def _of_method(name: str, keys: Sequence[str], numbers: Numbers, changing: bool, free: str) -> Case:
+    """Return the case of a method without a scenario; see `cases`."""
+    assert numbers.L is not None
+    cls = registry.find("algorithm", name, Path())
+    if not issubclass(cls, SyncAlgorithm):
+        raise InputError(f"certify: {name} is asynchronous and needs communication rates. Give a scenario")
+    if "laplacian" in cls.needs:
+        raise InputError(f"certify: {name} uses the Laplacian of a graph. Give a scenario")
+    if free and not any(key.startswith(f"{free}=") for key in keys):
+        keys = [f"{free}={0.5 / numbers.L:g}", *keys]
+    study = load_study(from_numbers({"kind": name}, numbers), overrides=[f"algorithm.{key}" for key in keys])
+    try:
+        prepared = prepare(study.runs[0])
+    except InputError as error:
+        if numbers.sigma is None and numbers.eigenvalues is None:
+            raise InputError(f"{error}; --sigma gives this method a network") from None
+        raise
+    return read(prepared, changing)
 
 
 def quadratics(

@@ -369,12 +369,8 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
     loc = item["loc"][1:]
     if what == "missing":
         return (), MISSING
-    if what == "unexpected_keyword_argument" and len(loc) == 1 and path[-1] in getattr(cls, "lacks", ()):
-        return (), f"{getattr(cls, 'kind', cls.__name__)} has no such option, because {cls.lacks[path[-1]]}. Remove it"
     if what == "unexpected_keyword_argument":
-        known = list(dict.fromkeys(key for one in _dataclasses_at(cls, loc[:-1]) for key in _keys(one)))
-        hint = FORMER.get(path[-1]) or did_you_mean(path[-1], known)
-        return (), f"unknown key{hint}; known: {', '.join(known) or 'none'}"
+        return (), _of_unknown_key(path[-1], loc, cls)
     if what.startswith("union_tag"):
         known = [kind for one in _dataclasses_at(cls, loc) for kind in kinds_of(one)]
         if what == "union_tag_not_found":
@@ -382,26 +378,38 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
         tag = str(item["ctx"]["tag"])
         return ("kind",), f"{tag!r} is not known{did_you_mean(tag, known)}; known: {', '.join(known)}"
     if what in ("dataclass_type", "model_attributes_type"):
-        has_kind = path and isinstance(given, str) and any(map(kinds_of, _dataclasses_at(cls, loc)))
-        if has_kind:
-            such = f", such as {path[-1]}: {{kind: {given}}}"
-        else:
-            such = ""
-        if isinstance(given, int | float) and (
-            needed := [key for one in _dataclasses_at(cls, loc) for key in _keys(one)]
-        ):
-            such = f", such as {path[-1]}: {{{needed[0]}: {given}}}"
-        return (), f"got {quoted(given)}. Write a section with keys{such}"
-    if isinstance(given, bool):
-        value = json.dumps(given)
-    else:
-        value = quoted(given)
+        example = _example_section(given, path, [*_dataclasses_at(cls, loc)])
+        return (), f"got {quoted(given)}. Write a section with keys{example}"
+    return (), _of_wrong_value(item)
+
+
+def _of_unknown_key(key: str, loc: tuple[Any, ...], cls: type) -> str:
+    if len(loc) == 1 and key in getattr(cls, "lacks", ()):
+        return f"{getattr(cls, 'kind', cls.__name__)} has no such option, because {cls.lacks[key]}. Remove it"
+    known = list(dict.fromkeys(name for one in _dataclasses_at(cls, loc[:-1]) for name in _keys(one)))
+    hint = FORMER.get(key) or did_you_mean(key, known)
+    return f"unknown key{hint}; known: {', '.join(known) or 'none'}"
+
+
+def _example_section(given: Any, path: Key, classes: list[type]) -> str:
+    """Return the end of a sentence that shows a section around a single value, or an empty string."""
+    if path and isinstance(given, str) and any(map(kinds_of, classes)):
+        return f", such as {path[-1]}: {{kind: {given}}}"
+    keys = [key for one in classes for key in _keys(one)]
+    if isinstance(given, int | float) and keys:
+        return f", such as {path[-1]}: {{{keys[0]}: {given}}}"
+    return ""
+
+
+def _of_wrong_value(item: dict[str, Any]) -> str:
+    given = item["input"]
+    value = json.dumps(given) if isinstance(given, bool) else quoted(given)
     text = f"{item['msg'][0].lower()}{item['msg'][1:]} ({value} given)"
-    if what == "literal_error":
+    if item["type"] == "literal_error":
         text += did_you_mean(str(given), re.findall(r"'([^']*)'", item["ctx"]["expected"]))
-    if isinstance(given, str) and what in ("int_type", "float_type") and re.match(r"\s*[-+.]*\d", given):
+    if isinstance(given, str) and item["type"] in ("int_type", "float_type") and re.match(r"\s*[-+.]*\d", given):
         text += "; write it without quotes"
-    return (), text
+    return text
 
 
 def _keys(cls: type) -> Iterator[str]:

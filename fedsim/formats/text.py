@@ -78,12 +78,18 @@ def rows(file: str, text: str, other: str = "", keep_empty: bool = False) -> lis
     between = separator([line for _, line in lines[:1000]], other)
     table = [(number, split_row(f"{file}:{number}", line, between)) for number, line in lines]
     if not keep_empty:
-        table = [row for row in table if any(row[1])]  # Spreadsheets write empty rows and columns.
-        while all(len(cells) > 1 and not cells[-1] for _, cells in table) and table:
-            table = [(number, cells[:-1]) for number, cells in table]
+        table = _without_empty_cells(table)
     if any("," in cell or " " in cell or "'" in cell for _, cells in table for cell in cells):
         point = decimal_point(file, (cell for _, cells in table for cell in cells), between)
         table = [(number, [_plain(cell, point) for cell in cells]) for number, cells in table]
+    return table
+
+
+def _without_empty_cells(table: list[Row]) -> list[Row]:
+    """Return a table without the empty rows and last columns that spreadsheets write."""
+    table = [row for row in table if any(row[1])]
+    while table and all(len(cells) > 1 and not cells[-1] for _, cells in table):
+        table = [(number, cells[:-1]) for number, cells in table]
     return table
 
 

@@ -46,19 +46,44 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
     if needed and not sections.get("cluster"):
         errors.add(("cluster",), "this section is missing. It describes the speeds of nodes and links")
         return
+    kind = _set_kind(schedule, name, sync, bool(sections.get("cluster")), errors)
+    _refuse_keys_of_other_clocks(sections, kind, errors)
+    if sync:
+        _refuse_parts_of_rounds(sections, errors)
+    unused = {}
+    if sync or meets_server:
+        unused["rates"] = "has no gossip rates"
+        if sections["record"].get("output") == "lazy":
+            why = f"lazy needs asynchronous gossip, which {name} does not use. Remove this key"
+            errors.add(("record", "output"), why)
+    if not sync:
+        unused["mixing"] = "is asynchronous and has no mixing matrix"
+    elif why := instead_of_mixing(cls):
+        unused["mixing"] = why
+    for section, why in unused.items():
+        if section in sections:
+            errors.add((section,), f"{name} {why}. Remove this section")
+
+
+def _set_kind(schedule: dict[str, Any], name: str, sync: bool, has_cluster: bool, errors: ValidationErrors) -> str:
+    """Give a schedule the kind that the algorithm `name` needs, or check the one that it has. Return this kind."""
     if sync:
         possible = ("rounds",)
-    elif sections.get("cluster"):
+        timing = "synchronous"
+    elif has_cluster:
         possible = ("cluster",)
+        timing = "asynchronous on a cluster"
     else:
         possible = ("poisson", "live")
+        timing = "asynchronous"
     kind = schedule.setdefault("kind", possible[0])
     if kind not in possible:
-        if sync:
-            what = "synchronous"
-        else:
-            what = "asynchronous" + (" on a cluster" if sections.get("cluster") else "")
-        errors.add(("schedule", "kind"), f"got {kind!r}, but {name} is {what}. Use {possible[0]}")
+        errors.add(("schedule", "kind"), f"got {kind!r}, but {name} is {timing}. Use {possible[0]}")
+    return kind
+
+
+def _refuse_keys_of_other_clocks(sections: dict[str, Any], kind: str, errors: ValidationErrors) -> None:
+    schedule = sections["schedule"]
     if schedule.get("node_rates") is not None and kind != "poisson":
         errors.add(
             ("schedule", "node_rates"),
@@ -66,26 +91,10 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
         )
     if schedule.get("unit") is not None and kind not in ("live", "cluster"):
         errors.add(("schedule", "unit"), "only the kinds live and cluster have a unit in seconds. Remove this key")
-    if sync:
-        _refuse_parts_of_rounds(sections, errors)
-    if (sync or meets_server) and sections["record"].get("output") == "lazy":
-        errors.add(("record", "output"), f"lazy needs asynchronous gossip, which {name} does not use. Remove this key")
-    for key in ("gradient_seconds", "slow") if kind == "poisson" else ():
-        if sections["engine"].get(key) is not None:
+    for key in ("gradient_seconds", "slow"):
+        if kind == "poisson" and sections["engine"].get(key) is not None:
             why = "this key needs real time, but poisson time is simulated"
             errors.add(("engine", key), f"{why}. Remove it, or use schedule.kind: live")
-    if sync or meets_server:
-        unused = {"rates": "has no gossip rates"}
-    else:
-        unused = {}
-    if not sync:
-        why = "is asynchronous and has no mixing matrix"
-    else:
-        why = instead_of_mixing(cls)
-    unused |= {"mixing": why} if why else {}
-    for section, why in unused.items():
-        if section in sections:
-            errors.add((section,), f"{name} {why}. Remove this section")
 
 
 def instead_of_mixing(cls: type[Algorithm]) -> str | None:

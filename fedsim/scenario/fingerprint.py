@@ -56,6 +56,15 @@ class _Content(pickle.Pickler):
         return (list, (), content)
 
 
+def _of_function(function: FunctionType) -> Any:
+    """Return the name of an installed function, or the code of any other one with the values that it uses."""
+    closure = [cell.cell_contents for cell in function.__closure__ or ()]
+    if _is_installed(function.__module__):
+        return function.__module__, function.__qualname__, [part for part in closure if isinstance(part, FunctionType)]
+    used = {name: function.__globals__[name] for name in _names(function.__code__) if name in function.__globals__}
+    return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used
+
+
 def _content(obj: Any) -> Any:
     """Return the values that stand for an object, or None if its pickle does."""
     torch = sys.modules.get("torch")
@@ -68,11 +77,7 @@ def _content(obj: Any) -> Any:
         imported = _own_modules(_imported_by(obj))
         return obj.co_code, obj.co_consts, obj.co_names, *([imported] if imported else [])
     if isinstance(obj, FunctionType):
-        closure = [cell.cell_contents for cell in obj.__closure__ or ()]
-        if _is_installed(obj.__module__):
-            return obj.__module__, obj.__qualname__, [part for part in closure if isinstance(part, FunctionType)]
-        used = {name: obj.__globals__[name] for name in _names(obj.__code__) if name in obj.__globals__}
-        return obj.__code__, obj.__defaults__, obj.__kwdefaults__, closure, used
+        return _of_function(obj)
     if isinstance(obj, type):
         if _is_installed(obj.__module__):
             return None

@@ -135,15 +135,22 @@ def _labelled(key: str, given: Any) -> dict[str, Any]:
         return {printable(str(name)): value for name, value in given.items()}
     (values,) = axes_of({key: given}).values()
     assert isinstance(values, tuple)
-    leaves = [dict(_leaves(key.rpartition(".")[2], value)) for value in values]
+    return _by_differences(key.rpartition(".")[2], values)
+
+
+def _by_differences(key: str, values: Sequence[Any]) -> dict[str, Any]:
+    """Return values by titles that name the keys in which they differ."""
+    leaves = [dict(_leaves(key, value)) for value in values]
     names = dict.fromkeys(name for own in leaves for name in own)
     differing = [name for name in names if len({repr(own.get(name)) for own in leaves}) > 1] or [*names]
     labels: dict[str, Any] = {}
     for value, own in zip(values, leaves, strict=True):
-        there = [(name, own[name]) for name in differing if own.get(name) is not None]
-        text = ", ".join(v if isinstance(v, str) else f"{name} = {written(v)}" for name, v in there)
-        text = printable(text or next((v for v in own.values() if isinstance(v, str)), key.rpartition(".")[2]))
-        labels[text if text not in labels else f"{text} ({len(labels) + 1})"] = value
+        shown = {name: own[name] for name in differing if own.get(name) is not None}
+        text = ", ".join(v if isinstance(v, str) else f"{name} = {written(v)}" for name, v in shown.items())
+        text = printable(text or next((v for v in own.values() if isinstance(v, str)), key))
+        if text in labels:
+            text = f"{text} ({len(labels) + 1})"
+        labels[text] = value
     return labels
 
 

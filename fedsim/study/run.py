@@ -240,35 +240,31 @@ def _resume(
     waiting: list[tuple[Scenario, Path]] = []
     with attach_folder_to_errors(root, own=False), readable_everywhere(root, transport) as place:
         found = load(place)
-        objects = {}
         _refuse_sweep(found, changes)
-        if given or own or changes or any(run.status != "finished" for run in found.runs):
-            objects = needed_again(found, given, own)
+        is_unfinished = any(run.status != "finished" for run in found.runs)
+        objects = needed_again(found, given, own) if any((given, own, changes, is_unfinished)) else {}
+
+        def located(scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
+            """Return a run with its name and its real folder. Runs of a study are named after their folders."""
+            if not isinstance(found, Result):
+                scenario = replace(scenario, folder=run.folder.name)
+            return scenario, root / run.folder.relative_to(place)
+
         if changes:
             longer = [(longer_scenario(run, objects[run.facts.get("variant")], changes), run) for run in found.runs]
             for scenario, run in longer:
                 if scenario:
-                    if isinstance(found, Result):
-                        name = scenario.folder
-                    else:
-                        name = run.folder.name
-                    extend(replace(scenario, folder=name), root / run.folder.relative_to(place), progress)
-            if isinstance(found, Result):
-                return Result(root)
-            return end_study(root, ())
+                    extend(*located(scenario, run), progress)
+            return Result(root) if isinstance(found, Result) else end_study(root, ())
         if isinstance(found, Result) and found.status == "finished":
             return Result(root)
         swept = None
         if isinstance(found, StudyResult) and "source" in found.facts:
             swept = found.facts["source"] | {"base": str(found.cells[0].base)}
-        for result in () if swept else found.runs:
-            if isinstance(found, Result) or not has_ended(result.folder):
-                scenario = read_pending_run(result.folder, objects[result.facts.get("variant")])
-                if isinstance(found, Result):
-                    name = scenario.folder
-                else:
-                    name = result.folder.name
-                waiting.append((replace(scenario, folder=name), root / result.folder.relative_to(place)))
+        else:
+            pending = [run for run in found.runs if isinstance(found, Result) or not has_ended(run.folder)]
+            for run in pending:
+                waiting.append(located(read_pending_run(run.folder, objects[run.facts.get("variant")]), run))
     if swept:
         return continue_sweep(swept, root, progress)
     refuse_disagreement([scenario for scenario, _ in waiting], transport)

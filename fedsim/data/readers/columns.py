@@ -44,6 +44,13 @@ class Columns(dict[str, NDArray[Any]]):
         self.matrix = matrix
 
 
+def _places_in_matrix(schema: pyarrow.Schema, names: Sequence[str], apart: Collection[str]) -> dict[int, int]:
+    """Return the place in the matrix of every numeric feature, by its place in the table."""
+    numeric = [place for place, field in enumerate(schema) if _is_number(field.type)]
+    features = [place for place in numeric if names[place] and names[place] not in apart]
+    return {place: number for number, place in enumerate(features)}
+
+
 def in_one_pass(
     batches: Iterable[pyarrow.RecordBatch], names: Sequence[str], apart: Collection[str], records: int
 ) -> tuple[list[Any], Matrix]:
@@ -69,9 +76,7 @@ def in_one_pass(
     stop = 0
     for batch in batches:
         if joint is None:
-            numeric = [place for place, field in enumerate(batch.schema) if _is_number(field.type)]
-            together = [place for place in numeric if names[place] and names[place] not in apart]
-            joint = {place: number for number, place in enumerate(together)}
+            joint = _places_in_matrix(batch.schema, names, apart)
             matrix = np.empty((records + records // 8 + 1000, len(joint)))
         begin = stop
         stop = stop + len(batch)
@@ -89,8 +94,9 @@ def in_one_pass(
     matrix = matrix[:stop]
     joint = joint or {}
     for place, pieces in enumerate(columns):
-        complete = place in joint and not (pieces and not any(piece.null_count for piece in pieces))
-        if complete:
+        # Whole numbers keep their type, unless a cell is missing.
+        are_whole = bool(pieces) and not any(piece.null_count for piece in pieces)
+        if place in joint and not are_whole:
             columns[place] = matrix[:, joint[place]]
         else:
             columns[place] = pyarrow.chunked_array(pieces)

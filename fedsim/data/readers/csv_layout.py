@@ -101,34 +101,39 @@ def _quote(lines: Sequence[str]) -> str:
 def _separator(lines: Sequence[str], quote: str) -> str:
     """Return the separator: a character that occurs equally often in most lines, or a blank."""
     outside = [re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines]
-    shares = dict[str, float]()
-    fitting = dict[str, int]()
-    for mark in MARKS:
-        counts = Counter(line.count(mark) for line in outside)
-        present = sum(count for number, count in counts.items() if number)
-        often, times = max(((count, number) for number, count in counts.items() if number), default=(0, 0))
-        # The first line decides between equally good candidates, because column names rarely contain separators.
-        if 2 * present >= len(lines):
-            shares[mark] = (often + (outside[0].count(mark) == times)) / len(lines)
-        else:
-            shares[mark] = 0.0
-        fitting[mark] = sum(line.count(mark) == times for line in outside[:2])
-    best = max(shares.values())
-    # A mark within the text of every record, as in `A|B`, is missing in the line of names.
-    chosen = max((mark for mark in MARKS if best and shares[mark] >= 0.9 * best), key=fitting.__getitem__, default="")
-    if chosen == "\t":
-        cells = [cell for line in outside for cell in line.split(chosen)]
-    else:
-        cells = []
-    several = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
-    if chosen and 2 * several < len(lines):
-        return chosen
+    mark = _most_regular_mark(outside)
+    if mark == "\t":
+        # Tabs may only separate groups of numbers, which have blanks between them.
+        cells = [cell for line in outside for cell in line.split(mark)]
+        groups = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
+        mark = mark if 2 * groups < len(lines) else ""
+    if mark:
+        return mark
     words = Counter(len(line.split()) for line in outside)
     width = max(words, key=words.__getitem__)
-    several = width > 1 and len(outside[0].split()) > 1
-    if several and 10 * words[width] >= 9 * (len(lines) - 1):
+    has_several_words = width > 1 and len(outside[0].split()) > 1
+    if has_several_words and 10 * words[width] >= 9 * (len(lines) - 1):
         return " "
     return ","
+
+
+def _most_regular_mark(lines: Sequence[str]) -> str:
+    """Return the one of `MARKS` that occurs equally often in most lines, or an empty string."""
+    shares = dict.fromkeys(MARKS, 0.0)
+    fitting = dict[str, int]()
+    for mark in MARKS:
+        counts = Counter(line.count(mark) for line in lines)
+        present = len(lines) - counts.pop(0, 0)
+        often, times = max(((count, number) for number, count in counts.items()), default=(0, 0))
+        # The first line decides between equally good candidates, because column names rarely contain separators.
+        if 2 * present >= len(lines):
+            shares[mark] = (often + (lines[0].count(mark) == times)) / len(lines)
+        fitting[mark] = sum(line.count(mark) == times for line in lines[:2])
+    best = max(shares.values())
+    if not best:
+        return ""
+    # A mark within the text of every record, as in `A|B`, is missing in the line of names.
+    return max((mark for mark in MARKS if shares[mark] >= 0.9 * best), key=fitting.__getitem__)
 
 
 def _rows(lines: Sequence[str], separator: str, quote: str, whole: bool) -> tuple[list[int], list[list[str]]]:
@@ -154,41 +159,56 @@ def _names(
     file: str, rows: Sequence[Sequence[str]], top: int, header: bool | None, label: str
 ) -> tuple[tuple[str, ...], int]:
     """Return the names of the columns, and the index of the first record."""
-    below = [row for row in rows[top + 1 :] if len(row) == len(rows[top]) and any(row)]
     first = rows[top]
-    width = len(rows[top])
-    numbers = tuple(map(str, range(width)))
-    shorter = next((row for row in reversed(rows[:top]) if any(row)), [])
+    below = [row for row in rows[top + 1 :] if len(row) == len(first) and any(row)]
+    above = next((row for row in reversed(rows[:top]) if any(row)), [])
     is_record = _is_record(first, below)
-    if header is not False and 1 < len(shorter) < width and sum(map(bool, shorter)) > 1 and is_record is not False:
-        # There are fewer names than cells. Either the rows end in a separator, or they begin with a label, as in R.
-        rest = width - len(shorter)
-        if not any(any(row[-rest:]) for row in (first, *below)):
-            return (*shorter, *[""] * rest), top
-        labels = [row[0] for row in (first, *below)]
-        if rest == 1 and shorter[0] and len(set(labels)) == len(labels):
-            return ("", *shorter), top
-        raise InputError(f"{file}: row 1 has {width} cells under {len(shorter)} names. Put double quotes around cells"
-                         " that contain a separator, or give every column a name.")  # fmt: skip
-    if label in first and not label.isdecimal() and not any(label in row for row in below):
-        # Names can look like a record, such as wavelengths, or letters that are also categories.
-        is_record = False
-    if header is None and is_record is None:
-        if label.isdecimal() == (label in first):
-            is_record = None
-        else:
-            is_record = label not in first
-        if is_record is None:
-            raise InputError(
-                f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
-                " hold names of columns or a record. Set header: true if these are names, or header: false."
-            )
-    if header is False or (header is None and is_record):
-        return numbers, top
+    has_short_header = len(above) < len(first) and sum(map(bool, above)) > 1
+    if header is not False and has_short_header and is_record is not False:
+        return _completed(file, above, [first, *below]), top
+    if header is False or (header is None and _is_record_by_label(file, first, below, label, is_record)):
+        return tuple(map(str, range(len(first)))), top
     if header is None and len(below) > 1 and _is_second_header(below[0], below[1:]):
         raise InputError(f"{file}: the table has two header lines ({few(map(repr, first), 5)}; then"
                          f" {few(map(repr, below[0]), 5)}). Keep one line with names of columns.")  # fmt: skip
     return tuple(name.removeprefix("# ") for name in first), top + 1
+
+
+def _completed(file: str, names: Sequence[str], records: Sequence[Sequence[str]]) -> tuple[str, ...]:
+    """Return a name for every cell of records that end in a separator, or that begin with a label, as in R."""
+    width = len(records[0])
+    missing = width - len(names)
+    if not any(any(row[-missing:]) for row in records):
+        return (*names, *[""] * missing)
+    labels = [row[0] for row in records]
+    if missing == 1 and names[0] and len(set(labels)) == len(labels):
+        return ("", *names)
+    raise InputError(
+        f"{file}: row 1 has {width} cells under {len(names)} names. Put double quotes around cells that contain a"
+        " separator, or give every column a name."
+    )
+
+
+def _is_record_by_label(
+    file: str, first: Sequence[str], below: Sequence[Sequence[str]], label: str, by_cells: bool | None
+) -> bool:
+    """Return whether the first row is a record, given the column to predict and the result of `_is_record`.
+
+    Raises:
+        InputError: it could also contain names.
+    """
+    is_named = label in first
+    if is_named and not label.isdecimal() and not any(label in row for row in below):
+        # Names can look like a record, such as wavelengths, or letters that are also categories.
+        return False
+    if by_cells is not None:
+        return by_cells
+    if label.isdecimal() == is_named:
+        raise InputError(
+            f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
+            " hold names of columns or a record. Set header: true if these are names, or header: false."
+        )
+    return not is_named
 
 
 def _kind(cells: Sequence[str]) -> re.Pattern[str] | None:
@@ -216,15 +236,22 @@ def _is_record(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | N
         return bool(repeated) and 2 * repeated >= len(texts) and len(below) > 2
     if repeated or len({*first}) < len(first) or any(kind is DATE for _, kind in typed):
         return True
-    numbers = [cell for cell, _ in typed]
+    return _are_values([cell for cell, _ in typed])
+
+
+def _are_values(numbers: Sequence[str]) -> bool | None:
+    """Return whether the numbers of a first row are values (True) or names of columns (False); None: either."""
     if not all(re.fullmatch(r"\d+(\.0)?", cell) for cell in numbers):
         return True
     steps = {int(float(b)) - int(float(a)) for a, b in pairwise(numbers)}
+    if not steps or min(steps) == 0:
+        return None
+    if min(steps) < 0:
+        return True
     # pandas names columns 0, 1, 2 by default, and many tables use years as column names.
-    years = all(1800 <= float(number) <= 2100 for number in numbers)
-    if steps and min(steps) > 0 and (years or (len(steps) == 1 and (len(numbers) > 2 or float(numbers[0]) == 0))):
-        return False
-    return True if steps and min(steps) < 0 else None
+    are_years = all(1800 <= float(number) <= 2100 for number in numbers)
+    are_indices = len(steps) == 1 and (len(numbers) > 2 or float(numbers[0]) == 0)
+    return False if are_years or are_indices else None
 
 
 def _is_second_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:

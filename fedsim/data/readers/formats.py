@@ -200,14 +200,20 @@ def _of_array(path: Path, where: str) -> Columns:
     return {name: a.astype(str).astype(object) if a.dtype.kind in "US" else a for name, a in columns.items()}
 
 
+def _as_levels(values: NDArray, declaration: str) -> NDArray:
+    """Return the values of a nominal attribute of ARFF as text, spelt as in its declaration, such as `{01, 02}`."""
+    if values.dtype.kind not in "fiu":
+        return values
+    levels = {_number(level): level for level in re.findall(r"[-+.\w]+", declaration)}
+    return np.array([None if np.isnan(v) else levels.get(float(v), f"{v:g}") for v in values], dtype=object)
+
+
 def _of_arff(path: Path, where: str) -> Columns:
     """Return the columns of an ARFF file, the format of Weka and OpenML. Nominal attributes become text."""
     with opened(path, where) as file:
         text = file.read().decode("utf-8-sig", "replace")
-    if re.search(r"(?im)^\s*@data", text):
-        head, _, body = re.split(r"(?im)^(\s*@data.*)$", text, maxsplit=1)
-    else:
-        head, _, body = ("",) * 3
+    head, *rest = re.split(r"(?im)^\s*@data.*$", text, maxsplit=1)
+    body = "".join(rest)
     attributes = [match.groups() for line in head.splitlines() if (match := ATTRIBUTE.match(line.strip()))]
     rows = [line for line in body.splitlines() if line.strip() and not line.lstrip().startswith("%")]
     if not attributes or not rows:
@@ -224,11 +230,7 @@ def _of_arff(path: Path, where: str) -> Columns:
         raise InputError(f"{where}: it has {len(places)} attributes, but other numbers of values. Correct the file.")
     for place, (quoted_name, kind) in zip(places, attributes, strict=True):
         name = quoted_name.strip("'\"").replace("\\'", "'")
-        values = read[place]
-        if kind.startswith("{") and values.dtype.kind in "fiu":
-            levels = {_number(level): level for level in re.findall(r"[-+.\w]+", kind)}
-            values = np.array([None if np.isnan(v) else levels.get(float(v), f"{v:g}") for v in values], dtype=object)
-        columns[name] = values
+        columns[name] = _as_levels(read[place], kind) if kind.startswith("{") else read[place]
     return columns
 
 

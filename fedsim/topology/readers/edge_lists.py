@@ -105,16 +105,11 @@ def of_table(
     _refuse_other_tables(file, table, head, konect)
     columns = [name.lower() for name in head.columns]
     source, target = _ends(file, columns, table, header)
-    for number, fields in table if head.columns else ():
-        refuse_surplus(f"{file}:{number}", fields, head.columns)
-        if len(fields) <= max(source, target):
-            raise InputError(f"{file}:{number}: two nodes are needed, got {', '.join(fields)}. Complete the edge")
-    names = whole_names(name for _, fields in table for name in (fields[source], fields[target]))
-    if lost := {name for name in names if NO_NODE.fullmatch(name)}:
-        number, name = next((n, end) for n, fields in table for end in (fields[source], fields[target]) if end in lost)
-        raise InputError(f"{file}:{number}: two nodes are needed, and one is {name!r}; complete the edge")
-    far = "right " if bipartite else ""
-    ends = [(names[fields[source]], far + names[fields[target]]) for _, fields in table]
+    if head.columns:
+        _refuse_uneven_rows(file, table, head.columns, last_end=max(source, target))
+    ends = _named_ends(file, table, source, target)
+    if bipartite:
+        ends = [(left, f"right {right}") for left, right in ends]
     plain = not head.columns and not konect and all(len(fields) <= 3 for _, fields in table)
     attributes = _attributes(file, table, head.columns, (source, target))
     return of_names(
@@ -127,6 +122,23 @@ def of_table(
         notes=notes,
         form=_form(head.columns, source, target),
     )
+
+
+def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str], last_end: int) -> None:
+    """Raise an error if a row has more cells than the header, or ends before the column `last_end`."""
+    for number, fields in table:
+        refuse_surplus(f"{file}:{number}", fields, columns)
+        if len(fields) <= last_end:
+            raise InputError(f"{file}:{number}: two nodes are needed, got {', '.join(fields)}. Complete the edge")
+
+
+def _named_ends(file: str, table: Sequence[Row], source: int, target: int) -> list[tuple[str, str]]:
+    """Return the names of the two nodes of each edge, given their columns."""
+    names = whole_names(name for _, fields in table for name in (fields[source], fields[target]))
+    if lost := {name for name in names if NO_NODE.fullmatch(name)}:
+        number, name = next((n, end) for n, fields in table for end in (fields[source], fields[target]) if end in lost)
+        raise InputError(f"{file}:{number}: two nodes are needed, and one is {name!r}; complete the edge")
+    return [(names[fields[source]], names[fields[target]]) for _, fields in table]
 
 
 def without_empty_ends(table: Iterable[Row]) -> list[Row]:
@@ -155,12 +167,6 @@ def _matrix(
         InputError: the table could be either, or the user sets `matrix: true` and the table is not a matrix.
     """
     found = matrices.find(file, cells, header, always=bool(wanted))
-    if found and not wanted and not found.certain:
-        # The columns of a matrix can have such names, too: V1, V2, V3 (as in R), or the letters from a to z.
-        clear = matrices.is_adjacency(found.values)
-        columns = [name.lower() for name in table[0][1]]
-        if not (clear and len(found.values) > matrices.SMALL) and _known_ends(columns, twins=not clear) is not None:
-            return None
     if wanted and found is None:
         widths = " or ".join(map(str, sorted({len(fields) for _, fields in table})))
         raise InputError(
@@ -169,23 +175,39 @@ def _matrix(
         )
     if wanted or found is None or found.certain:
         return found
-    if found.names and len(table) > len(found.values):
-        rest = table[1:]
-    else:
-        rest = table
-    n = len(found.values)
-    first = 1 if len(table) > n and len(table[0][1]) > n else 0
-    listed = _may_be_list([fields for _, fields in rest], (first, first + 1))
-    if not listed:
-        if n > 3 or matrices.is_typical(found.values):
-            return found
+    if _has_columns_of_edges(found, table) or not _is_rather_matrix(file, found, table, header):
         return None
+    return found
+
+
+def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool:
+    """Return whether the first row of a square table names the two ends of edges."""
+    # The columns of a matrix can have such names, too: V1, V2, V3 (as in R), or the letters from a to z.
+    clear = matrices.is_adjacency(square.values)
+    if clear and len(square.values) > matrices.SMALL:
+        return False
+    return _known_ends([name.lower() for name in table[0][1]], twins=not clear) is not None
+
+
+def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], header: bool | None) -> bool:
+    """Return whether the numbers of a square table are a matrix, and not a list of edges.
+
+    Raises:
+        InputError: they could be either.
+    """
+    values = square.values
+    n = len(values)
+    has_header = len(table) > n
+    body = table[1:] if square.names and has_header else table
+    first = 1 if has_header and len(table[0][1]) > n else 0
+    if not _may_be_list([fields for _, fields in body], (first, first + 1)):
+        return n > 3 or matrices.is_typical(values)
     # If the first two columns have no fractions, those in other columns are attributes of edges.
-    attributes = not (found.values[:, :2] % 1).any() and (found.values % 1 > 0).any()
-    if header is False or ((n < 4 or attributes) and not matrices.is_typical(found.values)):
-        return None
+    attributes = not (values[:, :2] % 1).any() and (values % 1 > 0).any()
+    if header is False or ((n < 4 or attributes) and not matrices.is_typical(values)):
+        return False
     if n > matrices.SMALL:
-        return found
+        return True
     raise InputError(
         f"topology {file!r}: {n} rows of {n} numbers may be an adjacency matrix or a list of edges. Add matrix: true if"
         " it is a matrix, or header: false if it is a list"
@@ -220,21 +242,33 @@ def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
     if marked:
         lists = [[fields[0].removesuffix(":"), *fields[1:]] for fields in lists]
     lists = [[*filter(None, fields)] for fields in lists]
-    nodes = {fields[0]: {*fields[1:]} for fields in lists if fields}
-    lengths = {*map(len, lists)}
-    if len(nodes) < len(lists) or len(nodes) < 3 or not nodes.keys() >= {*chain.from_iterable(nodes.values())}:
+    nodes = _neighbours_by_node(lists)
+    if nodes is None:
         return None
     mutual = all(node in nodes[other] and node != other for node, others in nodes.items() for other in others)
-    uneven = len(lengths) > 1 and (min(lengths) == 1 or max(lengths) > 3)
-    if not marked and not uneven and not (mutual and max(lengths) > 2):
-        return None
-    if any(len({*fields}) < len(fields) for fields in lists):
+    if not marked and _has_lengths_of_edges({*map(len, lists)}, mutual):
         return None
     ends = [(fields[0], other) for fields in lists for other in fields[1:]]
     if mutual:
         ends = [*{frozenset(pair): pair for pair in reversed(ends)}.values()][::-1]
     ends += [(node, node) for node, others in nodes.items() if not others]
     return of_names(file, ends, directed=False if mutual else None, form="lists of neighbours")
+
+
+def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] | None:
+    """Return the other cells of each row by its first one. None: a node has no row or several, or repeats in a row."""
+    nodes = {fields[0]: {*fields[1:]} for fields in lists if fields}
+    if len(nodes) < len(lists) or len(nodes) < 3 or not nodes.keys() >= {*chain.from_iterable(nodes.values())}:
+        return None
+    if any(len({*fields}) < len(fields) for fields in lists):
+        return None
+    return nodes
+
+
+def _has_lengths_of_edges(lengths: set[int], mutual: bool) -> bool:
+    """Return whether rows of these lengths are rather edges, given whether their nodes would list each other."""
+    uneven = len(lengths) > 1 and (min(lengths) == 1 or max(lengths) > 3)
+    return not uneven and not (mutual and max(lengths) > 2)
 
 
 def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect: bool) -> None:
@@ -252,27 +286,32 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect:
             )
     if head.columns or any(fields[-1].startswith("{") for _, fields in table):
         return
-    widths = Counter(len(fields) for _, fields in table)
-    nodes = {fields[0] for _, fields in table}
-    cells = {cell for _, fields in table for cell in fields}
-    if widths.keys() == {2, 3} and not cells <= nodes and _numbers(fields[2] for _, fields in table if fields[2:]):
-        # Some edges have a weight. If all numbers were nodes, it could be a list of neighbours.
-        return
-    if len(widths) > 1:
-        usual = widths.most_common(1)[0][0]
-        number, fields = next((number, fields) for number, fields in table if len(fields) != usual)
-        way = "Write two nodes on each line, and put double quotes around names with blanks"
-        if _may_be_list([(fields[0], other) for _, fields in table for other in {*fields[1:]} if other]):
-            way = "If each line lists a node and its neighbours, rename the file to end in .adjlist"
-        raise InputError(
-            f"{file}:{number}: this line has {len(fields)} cells, and most lines have {usual}, so this is no list of"
-            f" edges. {way}"
-        )
-    if not konect and len(table[0][1]) > 3 and not _may_be_ends([fields[:2] for _, fields in table]):
+    if len({len(fields) for _, fields in table}) > 1:
+        _refuse_several_widths(file, table)
+    elif not konect and len(table[0][1]) > 3 and not _may_be_ends([fields[:2] for _, fields in table]):
         raise InputError(
             f"topology {file!r}: a table of {len(table[0][1])} columns without names is no known graph format. Add a"
             " first line that names the columns, with source and target for the two ends of an edge"
         )
+
+
+def _refuse_several_widths(file: str, table: Sequence[Row]) -> None:
+    """Raise an error for rows of unequal length, unless they are edges of which only some have a weight."""
+    lists = [fields for _, fields in table]
+    widths = Counter(map(len, lists))
+    # If all cells were nodes, the table could be a list of neighbours.
+    has_only_nodes = {*chain.from_iterable(lists)} <= {fields[0] for fields in lists}
+    if widths.keys() == {2, 3} and not has_only_nodes and _numbers(fields[2] for fields in lists if fields[2:]):
+        return
+    usual = widths.most_common(1)[0][0]
+    number, fields = next((number, fields) for number, fields in table if len(fields) != usual)
+    way = "Write two nodes on each line, and put double quotes around names with blanks"
+    if _may_be_list([(fields[0], other) for fields in lists for other in {*fields[1:]} if other]):
+        way = "If each line lists a node and its neighbours, rename the file to end in .adjlist"
+    raise InputError(
+        f"{file}:{number}: this line has {len(fields)} cells, and most lines have {usual}, so this is no list of"
+        f" edges. {way}"
+    )
 
 
 def _may_be_ends(pairs: Sequence[Sequence[str]]) -> bool:
@@ -287,22 +326,30 @@ def _known_ends(columns: Sequence[str], twins: bool = True) -> tuple[int, int] |
     With `twins`, adjacent columns such as `city1` and `city2` count, too.
     """
     bare = [NODE_WORDS.sub("", name) for name in columns]
-    for names in (columns, bare):
-        # Earlier pairs have priority: if a table also has `source` and `target`, its `from` and `to` can be dates.
-        pair = next((pair.split() for pair in PAIRS if {*pair.split()} <= {*names}), None)
-        if pair:
-            return names.index(pair[0]), names.index(pair[1])
-        source = next((place for place, name in enumerate(names) if name in SOURCES), None)
-        target = next((place for place, name in enumerate(names) if name in TARGETS), None)
-        if source is not None and target is not None and source != target:
-            return source, target
+    if ends := _usual_ends(columns) or _usual_ends(bare):
+        return ends
     if "id" in columns and "parent" in bare:
         return columns.index("id"), bare.index("parent")
+    if not twins or any(map(_is_number, columns)):
+        return None
     # Do not accept coordinates `x` and `y`, or later columns.
-    for place, (name, twin) in enumerate(pairwise(columns[:3]) if twins and not any(map(_is_number, columns)) else ()):
+    for place, (name, twin) in enumerate(pairwise(columns[:3])):
         differing = [a + b for a, b in zip(name, twin, strict=False) if a != b]
         if len(name) == len(twin) and len(differing) == 1 and differing[0] in TWINS and (name, twin) != ("x", "y"):
             return place, place + 1
+    return None
+
+
+def _usual_ends(names: Sequence[str]) -> tuple[int, int] | None:
+    """Return the indices of a source and a target that are named as in `PAIRS`."""
+    # Earlier pairs have priority: if a table also has `source` and `target`, its `from` and `to` can be dates.
+    for source, target in map(str.split, PAIRS):
+        if source in names and target in names:
+            return names.index(source), names.index(target)
+    sources = [place for place, name in enumerate(names) if name in SOURCES]
+    targets = [place for place, name in enumerate(names) if name in TARGETS]
+    if sources and targets and sources[0] != targets[0]:
+        return sources[0], targets[0]
     return None
 
 
@@ -490,30 +537,22 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
 
     The result is None in unclear cases, which `of_table` must decide.
     """
-    columns = table.columns
-    counts = [cells for cells in table.above if len(cells) == 1 and cells[0].isdecimal()]
-    if len(table.above) == 1 and not counts:
-        names = table.above[0]
-    else:
-        names = ()
-    lower = [name.lower() for name in names]
-    known = _known_ends(lower)
-    strange = len(counts) + bool(names) < len(table.above) or len(counts) > 2 or (header is False and table.above)
-    if strange or (names and (len(names) != len(columns) or lower[0] in INDEX or any(map(_is_number, names)))):
+    head = _header_of_numbers(table, header)
+    if head is None:
         return None
+    columns = table.columns
+    names = head.columns
+    known = _known_ends([name.lower() for name in names])
     if len(columns) > 2 and ((names and known is None) or len(np.unique(columns[0])) == len(columns[0])):
         return None
-    nodes = int(counts[0][0]) if counts else None
+    nodes = head.nodes
     said = [*table.above]
     first_line = table.line
-    if not table.above and header is not False:
-        first = (int(columns[0][0]), int(columns[1][0]))
-        rest = [column[1:] for column in columns]
-        if header or (len(columns) == 2 and _first_counts(file, first, rest)):
-            said = [[str(column[0]) for column in columns]]
-            nodes = first[0]
-            columns = rest
-            first_line = first_line + 1
+    if _begins_with_counts(file, table, header):
+        said = [[str(column[0]) for column in columns]]
+        nodes = int(columns[0][0])
+        columns = [column[1:] for column in columns]
+        first_line += 1
     source, target = known or (0, 1)
     ends = columns[source], columns[target]
     ids = distinct(ends)
@@ -531,6 +570,31 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
         notes=() if header else _header_note(file, said),
         form=_form(names, source, target),
     )
+
+
+def _header_of_numbers(table: NumberTable, header: bool | None) -> _Header | None:
+    """Return the meaning of the lines above the numbers, which are counts or names; None if it is unclear."""
+    above = table.above
+    if not above:
+        return _Header()
+    if header is False or len(above) > 2:
+        return None
+    if all(len(cells) == 1 and cells[0].isdecimal() for cells in above):
+        return _Header(len(above), nodes=int(above[0][0]))
+    names = above[0]
+    if len(above) > 1 or len(names) != len(table.columns) or names[0].lower() in INDEX or any(map(_is_number, names)):
+        return None
+    return _Header(1, columns=names)
+
+
+def _begins_with_counts(file: str, table: NumberTable, header: bool | None) -> bool:
+    """Return whether the first row of numbers contains the numbers of nodes and edges."""
+    if table.above or header is False:
+        return False
+    if header:
+        return True
+    first = (int(table.columns[0][0]), int(table.columns[1][0]))
+    return len(table.columns) == 2 and _first_counts(file, first, [column[1:] for column in table.columns])
 
 
 def _is_number(cell: str) -> bool:

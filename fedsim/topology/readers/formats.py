@@ -153,38 +153,52 @@ def json_graph(file: str, data: bytes) -> ListedGraph:
         content = json.loads(data)
     except ValueError as error:
         raise InputError(f"topology {file!r}: not a JSON node-link graph: {error}") from None
-    if isinstance(content, dict) and isinstance(content.get("graph"), dict) and "nodes" in content["graph"]:
-        # The file has the JSON Graph Format.
-        content = content["graph"]
-    if isinstance(content, dict) and "adjacency" in content and "nodes" in content:
-        return of_networkx(file, nx.adjacency_graph(content), "JSON")
-    if isinstance(content, dict) and "children" in content:
-        return of_networkx(file, nx.tree_graph(content), "JSON")
     if isinstance(content, list) and content and all(isinstance(row, list) for row in content):
         return _of_rows(file, content)
-    if isinstance(content, dict) and content and not {"nodes", "edges", "links", "elements"} & content.keys():
+    if not isinstance(content, dict):
+        return _of_links(file, content, directed=False)
+    if isinstance(content.get("graph"), dict) and "nodes" in content["graph"]:
+        # The file has the JSON Graph Format.
+        content = content["graph"]
+    if "adjacency" in content and "nodes" in content:
+        return of_networkx(file, nx.adjacency_graph(content), "JSON")
+    if "children" in content:
+        return of_networkx(file, nx.tree_graph(content), "JSON")
+    if content and not {"nodes", "edges", "links", "elements"} & content.keys():
         return _of_neighbours(file, content)
-    nodes, links, named = _nodes_and_links(file, content)
-    key = next((key for key in ("id", "key") if nodes and all(key in node for node in nodes)), None)
-    by_id = {hashable(node[key]) if key else place: node for place, node in enumerate(nodes)}
+    return _of_links(file, content, directed=bool(content.get("directed", False)))
+
+
+def _of_links(file: str, content: Any, directed: bool) -> ListedGraph:
+    """Return the graph of a list of links, and of an optional list of nodes."""
+    nodes, links = _nodes_and_links(file, content)
+    by_id = _by_id(nodes)
     edges = [
         (_end(file, link, "source", "from"), _end(file, link, "target", "to"), link if isinstance(link, dict) else {})
         for link in links
     ]
     if len(by_id) < len(nodes):
         raise InputError(f"topology {file!r}: {len(nodes) - len(by_id)} nodes have the id of another")
-    if not named:
-        by_id = {end: {} for edge in edges for end in edge[:2]}
-    elif not any(end in by_id for *ends, _ in edges for end in ends):
+    ends = [end for edge in edges for end in edge[:2]]
+    if not nodes:
+        by_id = {end: {} for end in ends}
+    elif by_id.keys().isdisjoint(ends):
         # In old versions of D3, links use list indices although nodes have an id. Other programs use `name`.
-        names = {hashable(node.get("name", node.get("label"))): node for node in nodes}
-        if edges and len(names) == len(nodes) and all(end in names for *ends, _ in edges for end in ends):
-            by_id = names
+        by_name = {hashable(node.get("name", node.get("label"))): node for node in nodes}
+        if edges and len(by_name) == len(nodes) and by_name.keys() >= {*ends}:
+            by_id = by_name
         else:
             ids: dict[Hashable, Hashable] = dict(enumerate(by_id))
             edges = [(ids.get(u, u), ids.get(v, v), link) for u, v, link in edges]
-    directed = isinstance(content, dict) and bool(content.get("directed", False))
     return listed_graph(file, by_id, edges, [not directed] * len(edges), form="JSON with nodes and links")
+
+
+def _by_id(nodes: list[dict[str, Any]]) -> dict[Hashable, dict[str, Any]]:
+    """Return nodes by their `id` or `key`, or by their index if some have none."""
+    for key in ("id", "key"):
+        if all(key in node for node in nodes):
+            return {hashable(node[key]): node for node in nodes}
+    return dict(enumerate(nodes))
 
 
 def _of_rows(file: str, content: list[list[Any]]) -> ListedGraph:
@@ -215,32 +229,38 @@ def _of_neighbours(file: str, content: dict[str, Any]) -> ListedGraph:
     return listed_graph(file, {node: {} for node in nodes}, edges, [mutual] * len(edges), form="JSON with neighbours")
 
 
-def _nodes_and_links(file: str, content: Any) -> tuple[list[dict[str, Any]], list[Any], bool]:
-    """Return the attributes of nodes and links, and whether the file lists the nodes.
+def _nodes_and_links(file: str, content: Any) -> tuple[list[dict[str, Any]], list[Any]]:
+    """Return the attributes of nodes and links.
 
     Cytoscape stores the attributes under `data`, with nodes and links in two lists or in one.
     """
     if isinstance(content, dict):
         content = content.get("elements", content)
     if isinstance(content, dict):
-        links = next((content[name] for name in ("links", "edges") if name in content), None)
-        nodes = content.get("nodes", [])
-        if isinstance(nodes, dict):
-            nodes = [{"id": name, **(data if isinstance(data, dict) else {})} for name, data in nodes.items()]
-        if not isinstance(links, list) or not isinstance(nodes, list):
-            raise InputError(f"topology {file!r}: not a JSON node-link graph: no list 'links' or 'edges'. {JSON_HELP}")
+        nodes, links = _two_lists(file, content)
     elif isinstance(content, list) and all(isinstance(item, dict) for item in content):
-        inner = [item["data"] if isinstance(item.get("data"), dict) else item for item in content]
-        links = [item for item, data in zip(content, inner, strict=True) if "source" in data or "from" in data]
-        nodes = [item for item, data in zip(content, inner, strict=True) if not ("source" in data or "from" in data)]
+        nodes = [item for item in content if not _is_link(item)]
+        links = [item for item in content if _is_link(item)]
     else:
         raise InputError(f"topology {file!r}: not a JSON node-link graph. {JSON_HELP}")
-    nodes = [node if isinstance(node, dict) else {"id": node} for node in nodes]
-    return (
-        [_flat(node) for node in nodes],
-        [_flat(link) if isinstance(link, dict) else link for link in links],
-        bool(nodes),
-    )
+    nodes = [_flat(node) if isinstance(node, dict) else {"id": node} for node in nodes]
+    links = [_flat(link) if isinstance(link, dict) else link for link in links]
+    return nodes, links
+
+
+def _two_lists(file: str, content: dict[str, Any]) -> tuple[list[Any], list[Any]]:
+    links = content.get("links", content.get("edges"))
+    nodes = content.get("nodes", [])
+    if isinstance(nodes, dict):
+        nodes = [{"id": name, **(data if isinstance(data, dict) else {})} for name, data in nodes.items()]
+    if not isinstance(links, list) or not isinstance(nodes, list):
+        raise InputError(f"topology {file!r}: not a JSON node-link graph: no list 'links' or 'edges'. {JSON_HELP}")
+    return nodes, links
+
+
+def _is_link(item: dict[str, Any]) -> bool:
+    data = item["data"] if isinstance(item.get("data"), dict) else item
+    return "source" in data or "from" in data
 
 
 def _flat(item: dict[str, Any]) -> dict[str, Any]:

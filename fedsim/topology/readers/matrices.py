@@ -91,77 +91,55 @@ def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> Tex
         if always or n > 2 or (values % 1 > 0).any():
             return TextMatrix(values)
         return None
-    if n == width + 1 and n > 3 and header is not False and _are_names(cells[0]):
-        values = _values(cells[1:])
-        if values is None:
-            return None
-        return TextMatrix(values, tuple(cells[0]))
+    return _named_on_one_side(cells, header)
+
+
+def _named_on_one_side(cells: Cells, header: bool | None) -> TextMatrix | None:
+    """Return a matrix in which only the columns, or only the rows, have names."""
+    n = len(cells)
+    width = len(cells[0])
     row_names = [row[0] for row in cells]
-    if n + 1 == width and n > 2 and header is not True and _are_names(row_names):
-        values = _values([row[1:] for row in cells])
-        if values is None:
-            return None
-        return TextMatrix(values, tuple(row_names))
-    if (
-        n == width > 3
-        and header is not False
-        and row_names[1:] in ([str(k + first) for k in range(n - 1)] for first in (0, 1))
-    ):
-        # If only the columns have names, R and pandas write row numbers into the first column.
-        if _are_names(cells[0][1:]):
-            values = _values([row[1:] for row in cells[1:]])
-        else:
-            values = None
-        if values is None or not is_adjacency(values):
-            return None
-        return TextMatrix(values, tuple(row_names[1:]))
+    if n == width + 1 > 3 and header is not False and _are_names(cells[0]):
+        return _with_names(cells[1:], cells[0])
+    if n + 1 == width > 3 and header is not True and _are_names(row_names):
+        return _with_names([row[1:] for row in cells], row_names)
+    # If only the columns have names, R and pandas write row numbers into the first column.
+    if n == width > 3 and header is not False and _are_consecutive(row_names[1:]) and _are_names(cells[0][1:]):
+        matrix = _with_names([row[1:] for row in cells[1:]], row_names[1:])
+        if matrix and is_adjacency(matrix.values):
+            return matrix
     return None
+
+
+def _with_names(body: Cells, names: Sequence[str]) -> TextMatrix | None:
+    values = _values(body)
+    return None if values is None else TextMatrix(values, tuple(names))
+
+
+def _are_consecutive(names: list[str]) -> bool:
+    """Return whether names count from 0 or from 1."""
+    return any(names == [str(first + place) for place in range(len(names))] for first in (0, 1))
 
 
 def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
     """Return a matrix whose rows and columns have the same names, in any order."""
-    corner = cells[0][0]
-    columns = [*cells[0][1:]]
-    rows = [row[0] for row in cells[1:]]
-    if columns == rows and columns.count("") == 1 and len(columns) > 2 and not _are_numbers([*filter(None, columns)]):
-        # One node may have no name.
-        columns = rows = [name or "(no name)" for name in columns]
-    if not (_are_names(columns) and _are_names(rows)):
+    names = _names_of_both_sides(cells)
+    if names is None:
         return None
-    if _number(corner) is not None and not np.isnan(WORDS.get(corner.lower(), 0.0)):
-        return None
-    if {*columns} != {*rows} and {name.lower() for name in columns} == {name.lower() for name in rows}:
-        same = {name.lower(): name for name in rows}
-        columns = [same[name.lower()] for name in columns]
-    common = {*columns} & {*rows}
-    if len(common) < 2 or 2 * len(common) < len(rows):
-        return None
+    rows, columns = names
     body = [row[1:] for row in cells[1:]]
     values = _values(body)
-    if values is not None:
-        strange = []
-    else:
-        strange = [cell for row in body for cell in row if _values([[cell, "0"]]) is None]
-    if 2 * len(strange) > len(columns) * len(rows):
+    texts = _texts(body) if values is None else []
+    if 2 * len(texts) > len(columns) * len(rows):
         # The table is a list of edges between names that occur in the first row and column.
         return None
-    if {*columns} != {*rows}:
-        if len(columns) < 3:
-            return None
-        extra = next(((name, "row", "column") for name in columns if name not in rows), None) or next(
-            (name, "column", "row") for name in rows if name not in columns
-        )
-        raise InputError(
-            f"{file}: an adjacency matrix without a {extra[1]} for the {extra[2]} {extra[0]!r}. Use the same"
-            " names in the first row and in the first column"
-        )
+    if {*columns} != {*rows} and len(columns) < 3:
+        return None
+    _refuse_other_names(file, rows, columns)
     if values is None:
-        if strange:
-            problem = f"with the cell {strange[0]!r}"
-        else:
-            problem = "without a number"
+        problem = f"with the cell {texts[0]!r}" if texts else "without a number"
         raise InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
-    if header is None and corner.lower() in NO_LINK and columns == rows and _may_be_weights(columns, values):
+    if header is None and cells[0][0].lower() in NO_LINK and columns == rows and _may_be_weights(columns, values):
         raise InputError(
             f"{file}: the first row and column may be names or weights. Add header: true if they are names, or header:"
             " false if they are weights"
@@ -171,10 +149,46 @@ def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
     return matrix
 
 
+def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
+    """Return the names of the rows and of the columns, if most of them are the same."""
+    corner, *columns = cells[0]
+    rows = [row[0] for row in cells[1:]]
+    if columns == rows and columns.count("") == 1 and len(columns) > 2 and not _are_numbers([*filter(None, columns)]):
+        # One node may have no name.
+        columns = rows = [name or "(no name)" for name in columns]
+    if not (_are_names(columns) and _are_names(rows)):
+        return None
+    if _number(corner) is not None and corner.lower() not in NO_LINK:
+        return None
+    spellings = {name.lower(): name for name in rows}
+    if {*columns} != {*rows} and {name.lower() for name in columns} == spellings.keys():
+        columns = [spellings[name.lower()] for name in columns]
+    common = len({*columns} & {*rows})
+    if common < 2 or 2 * common < len(rows):
+        return None
+    return rows, columns
+
+
+def _texts(body: Cells) -> list[str]:
+    """Return the cells that stand neither for a number nor for a missing link."""
+    return [cell for row in body for cell in row if cell.lower() not in WORDS and _number(cell) is None]
+
+
+def _refuse_other_names(file: str, rows: list[str], columns: list[str]) -> None:
+    for side, names, other_side, others in (("column", columns, "row", {*rows}), ("row", rows, "column", {*columns})):
+        for name in names:
+            if name not in others:
+                raise InputError(
+                    f"{file}: an adjacency matrix without a {other_side} for the {side} {name!r}. Use the same"
+                    " names in the first row and in the first column"
+                )
+
+
 def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
     """Return whether the numeric names of a small matrix could be weights, because its diagonal is empty."""
-    ordinary = names in ([str(place + first) for place in range(len(names))] for first in (0, 1))
-    return not ordinary and len(names) < SMALL and _are_numbers(names) and bool(np.isnan(values.diagonal()).all())
+    if _are_consecutive(names):
+        return False
+    return len(names) < SMALL and _are_numbers(names) and bool(np.isnan(values.diagonal()).all())
 
 
 def _refuse_totals(file: str, matrix: TextMatrix) -> None:

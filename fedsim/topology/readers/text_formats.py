@@ -36,8 +36,7 @@ def dimacs(file: str, text: str) -> ListedGraph:
             ends.append((fields[0], fields[1]))
             weights.append(fields[2] if len(fields) > 2 else None)
             lines.append(number)
-    weighted = {"weight": weights} if any(weights) else {}
-    return of_names(file, ends, nodes, attributes=weighted, lines=lines, form="DIMACS")
+    return of_names(file, ends, nodes, attributes=_weighted(weights), lines=lines, form="DIMACS")
 
 
 def metis(file: str, text: str) -> ListedGraph | None:
@@ -50,47 +49,142 @@ def metis(file: str, text: str) -> ListedGraph | None:
         InputError: there is a line for each node, but the neighbours do not form an undirected graph with the number of
             edges in the header.
     """
+    lines = _metis_lines(text)
+    head = _metis_header(lines)
+    if head is None:
+        return None
+    nodes, edges, flags, vertex_weights = [*head, *(0, 1)[len(head) - 2 :]]
+    neighbours = _metis_neighbours(lines[1:], nodes, flags, vertex_weights)
+    if neighbours is None:
+        return None
+    pairs, weights = neighbours
+    mutual = {*pairs} == {(v, u) for u, v in pairs}
+    if len(pairs) != 2 * edges or not mutual:
+        could_be_edges = len(head) < 3 and (len(lines) - 1 < nodes or not mutual)
+        if could_be_edges:
+            return None
+        found = len({frozenset(pair) for pair in pairs})
+        why = "METIS counts each edge once" if mutual else "Each edge must be on the lines of both ends"
+        raise InputError(f"{file}: its lines list {found} edges, and the header says {edges}. {why}")
+    once = [place for place, (u, v) in enumerate(pairs) if u <= v]
+    weighted = _weighted([weights[place] for place in once])
+    named = [(str(pairs[place][0]), str(pairs[place][1])) for place in once]
+    return of_names(file, named, nodes, attributes=weighted, directed=False, form="METIS")
+
+
+def _metis_lines(text: str) -> list[list[str]]:
+    """Return the fields of all lines but comments. Empty lines between others belong to nodes without neighbours."""
     lines = [line.split() for line in text.split("\n") if not line.lstrip().startswith("%")]
     while lines and not lines[0]:
         del lines[0]
     while lines and not lines[-1]:
         lines.pop()
-    if lines:
-        head = [int(field) for field in lines[0] if field.isdecimal()]
-    else:
-        head = []
-    if not 2 <= len(head) <= 4 or len(head) < len(lines[0]) or not 0 < len(lines) - 1 <= head[0]:
+    return lines
+
+
+def _metis_header(lines: Sequence[Sequence[str]]) -> list[int] | None:
+    """Return the numbers in the first line, or None if it is no header for the other lines."""
+    if not lines or not all(field.isdecimal() for field in lines[0]):
         return None
-    nodes, edges, flags, count = [*head, *(0, 1)[len(head) - 2 :]]
-    skip = flags // 100 % 10 + (count if flags // 10 % 10 else 0)
-    step = 2 if flags % 10 else 1
-    if any((len(fields) - skip) % step for fields in lines[1:] if fields) or flags > 111:
+    head = [int(field) for field in lines[0]]
+    if 2 <= len(head) <= 4 and 0 < len(lines) - 1 <= head[0]:
+        return head
+    return None
+
+
+def _metis_neighbours(
+    lines: Sequence[Sequence[str]], nodes: int, flags: int, vertex_weights: int
+) -> tuple[list[tuple[int, int]], list[str | None]] | None:
+    """Return the pairs of a node and its neighbour, and their weights; None if the lines do not fit the header."""
+    if flags > 111:
         return None
-    ends = [(node, end) for node, fields in enumerate(lines[1:], start=1) for end in fields[skip::step]]
-    if step == 2:
-        weights = [weight for fields in lines[1:] for weight in fields[skip + 1 :: step]]
-    else:
-        weights = []
-    if not all(end.isdecimal() and 1 <= int(end) <= nodes for _, end in ends):
-        return None
-    pairs = [(node, int(end)) for node, end in ends]
-    mutual = {*pairs} == {(v, u) for u, v in pairs}
-    if len(pairs) != 2 * edges or not mutual:
-        if len(head) < 3 and (len(lines) - 1 < nodes or not mutual):
+    skipped = flags // 100 % 10
+    if flags // 10 % 10:
+        skipped += vertex_weights
+    has_weights = bool(flags % 10)
+    step = 2 if has_weights else 1
+    pairs = list[tuple[int, int]]()
+    weights = list[str | None]()
+    for node, fields in enumerate(lines, start=1):
+        if fields and (len(fields) - skipped) % step:
             return None
-        found = len({(min(pair), max(pair)) for pair in pairs})
-        if mutual:
-            why = "METIS counts each edge once"
-        else:
-            why = "Each edge must be on the lines of both ends"
-        raise InputError(f"{file}: its lines list {found} edges, and the header says {edges}. {why}")
-    once = [place for place, (u, v) in enumerate(pairs) if u <= v]
-    if weights:
-        weighted = {"weight": [weights[place] for place in once]}
-    else:
-        weighted = {}
-    named = [(str(pairs[place][0]), str(pairs[place][1])) for place in once]
-    return of_names(file, named, nodes, attributes=weighted, directed=False, form="METIS")
+        for place in range(skipped, len(fields), step):
+            if not (fields[place].isdecimal() and 1 <= int(fields[place]) <= nodes):
+                return None
+            pairs.append((node, int(fields[place])))
+            weights.append(fields[place + 1] if has_weights else None)
+    return pairs, weights
+
+
+def _weighted(weights: list[str | None]) -> dict[str, list[str | None]]:
+    """Return the attributes of edges with these weights. A file without any weight has no attribute."""
+    return {"weight": weights} if any(weights) else {}
+
+
+class _Pajek:
+    """The network in the lines of a Pajek file that have been read so far."""
+
+    def __init__(self) -> None:
+        self.section = ""
+        self.networks = 0
+        self.nodes = 0
+        self.titles = dict[str, str]()
+        self.ends = list[tuple[str, str]]()
+        self.weights = list[str | None]()
+        self.two_way = list[bool]()
+        self._is_network = True  # Partitions and vectors have a section of vertices, too.
+        self._first_mode = 0  # number of nodes of the first type in a two-mode network
+        self._matrix_row = 0
+
+    def begin_section(self, fields: list[str]) -> None:
+        self.section = fields[0].lower()
+        if self.section in ("*partition", "*vector", "*permutation", "*cluster", "*hierarchy"):
+            self._is_network = False
+        elif self.section == "*network":
+            self._is_network = True
+        elif self.section == "*vertices" and self._is_network:
+            self.networks += 1
+            sizes = [int(field) for field in fields[1:] if field.isdecimal()]
+            self.nodes, self._first_mode = [*sizes, 0, 0][:2]
+        elif self.section == "*matrix":
+            self._matrix_row = 0
+
+    def read(self, fields: list[str], where: str, line: str) -> None:
+        """Read a line of the current section."""
+        if not self._is_network:
+            return
+        if self.section == "*vertices":
+            self.titles[fields[0]] = fields[1] if len(fields) > 1 else fields[0]
+        elif self.section in ("*edges", "*arcs"):
+            # The number of a relation may precede the edge, as in `1: 4 5`.
+            fields = fields[1:] if fields[0].endswith(":") else fields
+            if len(fields) < 2:
+                raise InputError(f"{where}: two nodes are needed: {line!r}")
+            self._add(*fields[:3])
+        elif self.section in ("*edgeslist", "*arcslist"):
+            # A minus sign means a negative edge, and is not part of the node's name.
+            node, *others = (field.removeprefix("-") for field in fields)
+            for other in others:
+                self._add(node, other)
+        elif self.section == "*matrix":
+            self._matrix_row += 1
+            # In a two-mode network, the columns are the nodes of the second type.
+            for column, weight in enumerate(fields, start=self._first_mode + 1):
+                if float(weight):
+                    self._add(str(self._matrix_row), str(column), weight)
+
+    def _add(self, source: str, target: str, weight: str | None = None) -> None:
+        self.ends.append((source, target))
+        self.weights.append(weight)
+        self.two_way.append(self.section.startswith("*edges"))
+
+    def directed(self) -> bool | None:
+        """Return whether the edges are directed; None if the file does not decide this."""
+        if self.section == "*matrix" and {(v, u) for u, v in self.ends} == {*self.ends}:
+            return None
+        if all(self.two_way):
+            return False
+        return None if any(self.two_way) else True
 
 
 def pajek(file: str, text: str) -> ListedGraph:
@@ -102,73 +196,27 @@ def pajek(file: str, text: str) -> ListedGraph:
     Raises:
         InputError: the file contains no network, or several ones.
     """
-    section = ""
-    nodes = 0
-    first = 0
-    networks = 0
-    titles = dict[str, str]()
-    ends = list[tuple[str, str]]()
-    weights = list[str | None]()
-    both = list[bool]()
-    row = 0
-    of_network = True
+    network = _Pajek()
     for number, line in enumerate(text.split("\n"), start=1):
         bare = line.strip()
-        if bare and bare[0] != "%":
-            fields = split_row(f"{file}:{number}", bare, None)
-        else:
-            fields = []
-        if fields and fields[0].startswith("*"):
-            section = fields[0].lower()
-            if section in ("*partition", "*vector", "*permutation", "*cluster", "*hierarchy"):
-                of_network = False
-            elif section == "*network":
-                of_network = True
-            elif section == "*vertices" and of_network:
-                networks += 1
-                sizes = [int(field) for field in fields[1:] if field.isdecimal()]
-                nodes = sizes[0] if sizes else 0
-                first = sizes[1] if len(sizes) > 1 else 0
-            elif section == "*matrix":
-                row = 0
-            if networks > 1:
-                raise InputError(f"{file}:{number}: the file holds several networks. Save one of them as a .net file")
-        elif not fields or not of_network:
+        if not bare or bare.startswith("%"):
             continue
-        elif section == "*vertices":
-            titles[fields[0]] = fields[1] if len(fields) > 1 else fields[0]
-        elif section in ("*edges", "*arcs"):
-            # The number of a relation may precede the edge, as in `1: 4 5`.
-            fields = fields[1:] if fields[0].endswith(":") else fields
-            if len(fields) < 2:
-                raise InputError(f"{file}:{number}: two nodes are needed: {line!r}")
-            ends.append((fields[0], fields[1]))
-            weights.append(fields[2] if len(fields) > 2 else None)
-            both.append(section == "*edges")
-        elif section in ("*edgeslist", "*arcslist"):
-            # A minus sign means a negative edge, and is not part of the node's name.
-            fields = [field.removeprefix("-") for field in fields]
-            ends += [(fields[0], other) for other in fields[1:]]
-            weights += [None] * (len(fields) - 1)
-            both += [section == "*edgeslist"] * (len(fields) - 1)
-        elif section == "*matrix":
-            row += 1
-            # In a two-mode network, the columns are the nodes of the second type.
-            there = [(str(column), weight) for column, weight in enumerate(fields, start=first + 1) if float(weight)]
-            ends += [(str(row), column) for column, _ in there]
-            weights += [weight for _, weight in there]
-            both += [False] * len(there)
-    if not networks and not ends:
+        where = f"{file}:{number}"
+        fields = split_row(where, bare, None)
+        if fields and fields[0].startswith("*"):
+            network.begin_section(fields)
+        elif fields:
+            network.read(fields, where, line)
+        if network.networks > 1:
+            raise InputError(f"{where}: the file holds several networks. Save one of them as a .net file")
+    if not network.networks and not network.ends:
         raise InputError(f"{file}: no line *Vertices, so this is no network of Pajek")
-    found = of_names(file, ends, nodes or None, attributes={"weight": weights} if any(weights) else {}, form="Pajek")
-    directed = not all(both) if all(both) or not any(both) else None
-    if section == "*matrix" and {(v, u) for u, v in ends} == {*ends}:
-        directed = None
+    listed = of_names(file, network.ends, network.nodes or None, attributes=_weighted(network.weights), form="Pajek")
     return replace(
-        found,
-        titles=[titles.get(str(name), name) for name in found.ids],
-        directed=directed,
-        two_way=np.array(both, dtype=bool),
+        listed,
+        titles=[network.titles.get(str(name), name) for name in listed.ids],
+        directed=network.directed(),
+        two_way=np.array(network.two_way, dtype=bool),
     )
 
 
@@ -266,9 +314,9 @@ def dl(file: str, text: str) -> ListedGraph:
     """
     head, *after = re.split(r"\bdata\s*:", text, maxsplit=1, flags=re.IGNORECASE)
     data = "".join(after)
-    said = {key.lower(): value.lower() for key, value in re.findall(r"(\w+)\s*=\s*(\w+)", head)}
-    form = said.get("format", "fullmatrix")
-    n = int(said.get("n", "0"))
+    settings = {key.lower(): value.lower() for key, value in re.findall(r"(\w+)\s*=\s*(\w+)", head)}
+    form = settings.get("format", "fullmatrix")
+    n = int(settings.get("n", "0"))
     embedded = re.search(r"\blabels\s+embedded\b", head, flags=re.IGNORECASE) is not None
     labels = re.search(r"\blabels\s*:(.*)", head, flags=re.IGNORECASE | re.DOTALL)
     if embedded or not labels:
@@ -276,28 +324,37 @@ def dl(file: str, text: str) -> ListedGraph:
     else:
         names = [one.strip('"') for one in re.findall(r'"[^"]*"|[^\s,"]+', labels[1])]
     lines = [split_row(file, line.strip(), None) for line in data.split("\n") if line.strip()]
+    if form == "fullmatrix" and embedded:
+        return _dl_matrix(file, [cells[1:] for cells in lines[1:]], n, names=lines[0])
     if form == "fullmatrix":
-        if embedded:
-            names = lines[0]
-            lines = [cells[1:] for cells in lines[1:]]
-        cells = [cell for line in lines for cell in line]
-        if not n or len(cells) != n * n:
-            raise InputError(f"{file}: {len(cells)} numbers follow 'data:', and {n} x {n} are needed")
-        numbers = [0.0 if cell.lower() in NO_LINK else float(cell) for cell in cells]
-        found = of_matrix(file, np.array(numbers).reshape(n, n))
-        return replace(found, titles=names or None, form="UCINET DL")
+        return _dl_matrix(file, lines, n, names)
     if form not in ("edgelist1", "nodelist1"):
         raise InputError(f"{file}: format={form} of UCINET is not supported. Save the matrix as CSV")
-    ends = [(cells[0], other) for cells in lines for other in (cells[1:2] if form == "edgelist1" else cells[1:])]
-    called: Mapping[str, str] = {str(place): name for place, name in enumerate(names, start=1)}
-    if form == "edgelist1":
+    return _dl_list(file, lines, n, names, has_weights=form == "edgelist1")
+
+
+def _dl_matrix(file: str, lines: list[list[str]], n: int, names: list[str]) -> ListedGraph:
+    cells = [cell for line in lines for cell in line]
+    if not n or len(cells) != n * n:
+        raise InputError(f"{file}: {len(cells)} numbers follow 'data:', and {n} x {n} are needed")
+    numbers = [0.0 if cell.lower() in NO_LINK else float(cell) for cell in cells]
+    listed = of_matrix(file, np.array(numbers).reshape(n, n))
+    return replace(listed, titles=names or None, form="UCINET DL")
+
+
+def _dl_list(file: str, lines: list[list[str]], n: int, names: list[str], has_weights: bool) -> ListedGraph:
+    """Return the graph of lines with a node and its neighbours, or with `has_weights` one neighbour and a weight."""
+    if has_weights:
         weights = [cells[2] if len(cells) > 2 else None for cells in lines]
+        lines = [cells[:2] for cells in lines]
     else:
         weights = []
-    weighted = {"weight": weights} if any(weights) else {}
-    if names and not {end for pair in ends for end in pair} <= called.keys():
-        called = {name: name for name in names}
-    return of_names(file, ends, n or None, titles=called or None, attributes=weighted, form="UCINET DL")
+    ends = [(cells[0], other) for cells in lines for other in cells[1:]]
+    titles = {str(place): name for place, name in enumerate(names, start=1)}
+    # The lines refer to nodes by their numbers, or by their labels.
+    if not {end for pair in ends for end in pair} <= titles.keys():
+        titles = {name: name for name in names}
+    return of_names(file, ends, n or None, titles=titles or None, attributes=_weighted(weights), form="UCINET DL")
 
 
 def lgl(file: str, text: str) -> ListedGraph:
@@ -314,7 +371,7 @@ def lgl(file: str, text: str) -> ListedGraph:
             weights.append(fields[1] if len(fields) > 1 else None)
         elif fields:
             raise InputError(f"{file}:{number}: a line '# node', or a neighbour and its weight, is needed: {line!r}")
-    return of_names(file, ends, attributes={"weight": weights} if any(weights) else {}, form="LGL")
+    return of_names(file, ends, attributes=_weighted(weights), form="LGL")
 
 
 def tntp(file: str, text: str) -> ListedGraph:
