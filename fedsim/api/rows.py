@@ -40,6 +40,17 @@ def moved(rows: torch.Tensor, device: torch.device | str) -> torch.Tensor:
     return repeated(rows[:1].to(device), len(rows))
 
 
+def empty_rows(like: torch.Tensor) -> torch.Tensor:
+    """Return uninitialised contiguous rows with the shape, the type and the device of others.
+
+    torch aligns its memory, and so glibc cannot put a tensor into the gap that one of the same size has left. Large
+    rows that are created in every step would then take several times their memory.
+    """
+    if not like.is_cpu or like.numel() < PART:
+        return torch.empty_like(like, memory_format=torch.contiguous_format)
+    return torch.from_numpy(np.empty(like.nbytes, np.uint8)).view(like.dtype).view(like.shape)
+
+
 PART = 1 << 17  # numbers of rows that are computed at a time, so that intermediate results fit into a cache
 PART_ON_GPU = 1 << 25
 

@@ -14,15 +14,19 @@ M_MMAP_THRESHOLD = -3
 M_MMAP_MAX = -4
 
 LARGE_MODEL = 16 << 20  # bytes of a model above which its memory is returned to the system when it is free
+LARGE_STATE = 128 << 20  # the same for the models of all nodes together
 
 
-def fit_memory_to(model_bytes: int) -> None:
+def fit_memory_to(model_bytes: int, nodes: int = 1) -> None:
     """Return the freed memory of large models to the system, but keep that of small ones in the process.
 
     Large blocks leave gaps that are too small for the next ones. A process would otherwise take several times the
     memory that it uses. The time for new pages is short compared with a gradient of a large model.
+
+    Args:
+        nodes: the number of models that every round replaces.
     """
-    if model_bytes < LARGE_MODEL:
+    if model_bytes < LARGE_MODEL and nodes * model_bytes < LARGE_STATE:
         set_allocator({M_MMAP_MAX: 0})
     else:
         set_allocator({M_MMAP_MAX: 1 << 16, M_MMAP_THRESHOLD: LARGE_MODEL})

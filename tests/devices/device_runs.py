@@ -13,6 +13,8 @@ import traceback
 from pathlib import Path
 
 import far
+import torch
+from torch import nn
 
 far.install()
 
@@ -20,6 +22,7 @@ from device_cases import CASES  # noqa: E402
 
 import fedsim  # noqa: E402
 from fedsim.testing import devices  # noqa: E402
+from fedsim.testing.device_cases import MLP, network  # noqa: E402
 
 
 def differences(name, folder):
@@ -42,10 +45,45 @@ def slow_process(folder):
     fedsim.run({**case, **sections, "algorithm": algorithm}, schedule={"horizon": 1}, folder=folder / "slow")
 
 
+def transfers(folder):
+    """Return the models that are copied to the host, and the waits, in a round of many nodes with its observation."""
+    results = {}
+    for name in ("dsgd-replayed", "dsgd-norm", "top-k", "choco-qsgd", "choco-sign", "choco-int4", "fedavg"):
+        case = CASES[name]
+        problem = {**MLP, "hidden": [600], "partition": "iid"}
+        if callable(case["problem"]):
+            problem = network(lambda: nn.Sequential(nn.Linear(6, 900), nn.BatchNorm1d(900), nn.Linear(900, 3)))()
+        nodes = 8 if callable(case["problem"]) else 24
+        sections = {"topology": {**case["topology"], "n": nodes}, "problem": problem, "algorithm": case["algorithm"]}
+        seen = []
+        result = fedsim.run(
+            **sections,
+            engine={"device": "cuda"},
+            schedule={"horizon": 3},
+            folder=folder / f"transfers {name}",
+            progress=lambda *_, seen=seen: seen.append(far.COUNTS.copy()),
+        )
+        last = seen[-1] - seen[-2]
+        results[name] = {"models": last["downloaded"] / result.facts["problem"]["dim"], "waits": last["waits"]}
+    return results
+
+
+def doctor(_folder):
+    """Return the problems that `fedsim doctor --gpu` finds if the device computes a wrong tanh."""
+    run = far._run
+    wrong = torch.ops.aten.tanh.default
+    far._run = lambda operation, *rest: run(torch.ops.aten.sin.default if operation is wrong else operation, *rest)
+    try:
+        return devices.compare_devices(print, {name: CASES[name] for name in ("step-attributes", "frozen")})["problems"]
+    finally:
+        far._run = run
+
+
 def main(folder, names):
     results = {}
     for name in names:
-        results[name] = (slow_process(folder) or "") if name == "slow" else differences(name, folder)
+        special = {"slow": slow_process, "transfers": transfers, "doctor": doctor}.get(name)
+        results[name] = (special(folder) or "") if special else differences(name, folder)
         if results[name]:
             print(f"=== {name}\n{results[name]}", flush=True)
     if os.environ.get("RANK", "0") == "0":

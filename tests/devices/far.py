@@ -12,6 +12,7 @@ It does not imitate Triton, CUDA graphs, streams, limits of memory, or autocast.
 
 import contextlib
 import types
+from collections import Counter
 
 import torch
 import torch.distributed as dist
@@ -23,6 +24,9 @@ PRODUCTS = {"mm", "bmm", "addmm", "mv", "addmv", "baddbmm", "dot"}
 # Compiled code that reads such an address ends the process, as it would with an address of a GPU.
 UNREADABLE = 1 << 60
 _libraries = []
+# The host waits for the device in every copy between them, and whenever it reads a value.
+COUNTS = Counter()  # waits, and numbers that were copied to the host
+READS = {"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "bincount"}
 
 
 class Far(torch.Tensor):
@@ -58,11 +62,13 @@ class Far(torch.Tensor):
         super().__setitem__(_without_lists(index), value)
 
     def tolist(self):
+        COUNTS.update(waits=1, downloaded=self.inner.numel())
         return self.inner.tolist()
 
     def numpy(self, force=False):
         if not force:
             raise TypeError(f"cannot convert a tensor on {NAME} to NumPy")
+        COUNTS.update(waits=1, downloaded=self.inner.numel())
         return self.inner.numpy(force=True)
 
     def __array__(self, *_, **__):
@@ -114,10 +120,24 @@ def _run(operation, args, kwargs):
     if name == "_to_copy":
         options = {**options, "non_blocking": False}
     result = operation(*tree_map(inner, args), **tree_map(inner, options))
+    _count(name, args, to)
     if name.endswith("_") or "out" in kwargs:
         return kwargs.get("out", args[0])
     is_far = any_far if to is None else torch.device(to).type == "far"
     return tree_map(lambda t: Far(t) if is_far and isinstance(t, torch.Tensor) else t, result)
+
+
+def _count(name, args, to):
+    """Count an operation if it makes the host wait."""
+    if name == "copy_":
+        source, stays = args[1], isinstance(args[0], Far) == isinstance(args[1], Far)
+    elif name == "_to_copy":
+        source, stays = args[0], to is None or isinstance(args[0], Far) == (torch.device(to).type == "far")
+    else:
+        COUNTS["waits"] += name in READS
+        return
+    if not stays:
+        COUNTS.update(waits=1, downloaded=source.inner.numel() if isinstance(source, Far) else 0)
 
 
 def _imitate_cudnn():

@@ -72,3 +72,13 @@ def test_the_device_rejects_what_cuda_rejects():
     """Otherwise the other tests would prove nothing."""
     done = python("-c", "import far, torch; far.install(); torch.ones(3).to(far.NAME) + torch.ones(3)")
     assert "far:0 and cpu" in done.stderr
+
+
+@pytest.mark.slow
+@needs_far
+def test_models_stay_on_the_device_and_doctor_finds_a_fault(tmp_path):
+    """Of a round and its observation, only mean models reach the host. A wrong operation fails its case."""
+    results = differences(tmp_path, names=("transfers", "doctor", "moe_training"))
+    assert max(counts["models"] for counts in results["transfers"].values()) < 3
+    assert [problem.partition(":")[0] for problem in results["doctor"]] == ["frozen"]
+    assert results["moe_training"] == ""

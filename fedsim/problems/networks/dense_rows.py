@@ -13,6 +13,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 
+from fedsim.api.rows import empty_rows
 from fedsim.problems.networks.layout import ModelLayout
 from fedsim.problems.networks.losses import PerRecord, cross_entropy
 from fedsim.system.kernels import njit
@@ -36,7 +37,7 @@ class DenseRows:
 
     def __call__(self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
         """Return the gradients at `x [rows, dim]` for the record numbers `places` and their `weights`, `[rows, m]`."""
-        g = torch.empty_like(x, memory_format=torch.contiguous_format)
+        g = empty_rows(x)
         given = x.contiguous(), places, weights, g
         _gradients(*self._network, *self._records, *(part.numpy(force=True) for part in given))
         return g
