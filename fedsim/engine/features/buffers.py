@@ -204,13 +204,13 @@ class Buffers(_Averaged):
             self._receive(means)
 
     def complete(self, x: torch.Tensor) -> torch.Tensor:
-        return torch.cat([x, self._rows()], dim=1)
+        return torch.cat([x, self._rows().to(x.device)], dim=1)
 
     def fields(self) -> Mapping[str, NDArray]:
-        return {BUFFERS: self._rows().numpy()}
+        return {BUFFERS: self._rows().numpy(force=True)}
 
     def _rows(self) -> torch.Tensor:
-        return torch.cat([oracle.buffers for oracle in self._oracles]).cpu()
+        return torch.cat([oracle.buffers for oracle in self._oracles])
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
         rows = np.ascontiguousarray(saved[f"state.{BUFFERS}"])

@@ -268,7 +268,9 @@ class LocalNetwork:
         if weight is None and mask is None and 1 < self._layout.size == self._layout.n and self._sums_in_place(values):
             total = self.total(values[0])[None]
         else:
-            total = sum_columns(values, lambda part: self.total(weighted(part, weight, mask)))
+            nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
+        rows = max(1, nodes // self._layout.size)
+        total = sum_columns(values, lambda part: self.total(weighted(part, weight, mask)), rows)
         size = total.nbytes
         if mean:
             mass = self._mass(weight, mask, requests[0].rows)

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Model, SyncAlgorithm
-from fedsim.api.rows import joined, repeated
+from fedsim.api.rows import joined, moved, repeated
 from fedsim.columns import Counts
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine import states
 from fedsim.engine.features.order import STANDALONE, Features
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import drive
+from fedsim.engine.rounds.state_blocks import pieces_of_clients
+from fedsim.engine.row_blocks import Models, RowBlocks, are_large
 from fedsim.engine.sums import total
 from fedsim.errors import RunError
 
@@ -42,43 +45,57 @@ class Outputs:
         self._streams = streams
         self._is_built_in = comes_with_fedsim(run.problem) and comes_with_fedsim(run.algorithm)
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
-        # These oracles do not add to the counts of the run.
-        self._oracles = [BlockOracle(run.problem, f.nodes, streams, Counts()) for f in run.oracles]
-        for oracle in self._oracles:
-            oracle.hooks = STANDALONE
+        self._row_bytes = run.problem.dim * run.start.element_size()
+        self._oracles = [self._oracle_of(f.nodes) for f in run.oracles]
 
-    def models(self, blocks: Sequence[Any], name: str | None = None) -> torch.Tensor:
+    def _oracle_of(self, nodes: NDArray[np.int64]) -> BlockOracle:
+        """Return an oracle that does not add to the counts of the run."""
+        f = BlockOracle(self._run.problem, nodes, self._streams, Counts())
+        f.hooks = STANDALONE
+        return f
+
+    def models(self, blocks: Sequence[Any], name: str | None = None) -> Models:
         """Return every node's model with its buffers, `[rows, dim + buffers]`: the one that it uses, or a named one.
 
-        If all nodes have the server's model, the result is one row, expanded to all of them.
+        If all nodes have the server's model, the result is one row, expanded to all of them. Large models, and those on
+        a device, stay in their blocks.
         """
         algorithm = self._run.algorithm
         problem = self._run.problem
-        if named := algorithm.models():
-            model = algorithm.local_model if name is None else named[name]
-            if iscoroutinefunction(model):
-                return self._features.complete(torch.cat(self._requested(blocks, model)).cpu())
-            models = self._computed(blocks, model)
-            if problem.node_states is not None:
-                problem.node_states.undo()
-            return models
-        x = self._parameters(blocks)
-        if problem.buffers and x.shape[1] == problem.dim + problem.buffers:
-            return x
-        return self._features.complete(x)
+        if not (named := algorithm.models()):
+            return self._usual(blocks)
+        model = algorithm.local_model if name is None else named[name]
+        if iscoroutinefunction(model):
+            return self._completed(self._requested(blocks, model))
+        models = self._computed(blocks, model)
+        if problem.node_states is not None:
+            problem.node_states.undo()
+        return models
 
-    def _computed(self, blocks: Sequence[Any], model: Model) -> torch.Tensor:
+    def _usual(self, blocks: Sequence[Any]) -> Models:
+        """Return the models of an algorithm that names no further ones."""
+        algorithm = self._run.algorithm
+        if type(algorithm).final_model is not SyncAlgorithm.final_model:
+            return self._completed(self._requested(blocks, algorithm.final_model))
+        parts = []
+        for _, s, f in self._pieces(blocks):
+            x = algorithm.local_model(s, f)
+            if algorithm.plays_in_cohorts and states.is_shared(x, blocks[0]):
+                return self._of_server(x.detach())
+            parts.append(x.detach() if x.requires_grad else x)
+        return self._completed(parts)
+
+    def _computed(self, blocks: Sequence[Any], model: Model) -> Models:
         """Return models that may train during the observation, on copies of the nodes' layers and buffers."""
         problem = self._run.problem
-        rows = self._run.layout.rows
         device = self._run.start.device
         parts = []
-        stored = self._features.complete(repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), rows))
-        sizes = [len(f.nodes) for f in self._oracles]
-        for s, before, own in zip(self._views(blocks), self._oracles, stored.split(sizes), strict=True):
+        zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
+        stored = self._features.complete(zeros)
+        for rows, s, before in self._pieces(blocks):
+            own = stored[rows]
             # A new oracle samples the same batches in every observation, and other ones than the training.
-            f = BlockOracle(problem, before.nodes, self._streams, Counts())
-            f.hooks = STANDALONE
+            f = self._oracle_of(before.nodes)
             f.draws = OBSERVATION
             f.buffers = own[:, problem.dim :].to(device)
             if problem.local_dim and self._run.algorithm.plays_in_cohorts:
@@ -90,12 +107,52 @@ class Outputs:
                     "or one row for all"
                 )
             if states.is_shared(x, blocks[0]) and (len(x) == 1 or x.stride(0) == 0):
-                x = repeated(x[:1].to("cpu", copy=not self._is_built_in), rows)
-                if x.shape[1] == problem.dim:
-                    return self._features.complete(x)
-                return x
-            parts.append((f.whole(x) if x.shape[1] == problem.dim else x.expand(len(own), -1)).cpu())
-        return torch.cat(parts)
+                return self._of_server(x)
+            parts.append(f.whole(x) if x.shape[1] == problem.dim else x.expand(len(own), -1))
+        return self._gathered(parts)
+
+    def _pieces(self, blocks: Sequence[Any]) -> Iterator[tuple[slice, Any, BlockOracle]]:
+        """Yield ranges of this rank's rows, each with its state and an oracle."""
+        run = self._run
+        if run.algorithm.plays_in_cohorts and are_large(run.layout.rows, self._row_bytes):
+            copies = not comes_with_fedsim(run.algorithm)
+            for rows, s in pieces_of_clients(blocks[0], run.layout.rows, self._row_bytes, copies):
+                yield rows, s, self._oracle_of(run.layout.nodes[rows])
+            return
+        begin = 0
+        for s, f in zip(self._views(blocks), self._oracles, strict=True):
+            yield slice(begin, begin + len(f.nodes)), s, f
+            begin += len(f.nodes)
+
+    def _of_server(self, x: torch.Tensor) -> torch.Tensor:
+        """Return the models of nodes that all use the first row of x."""
+        rows = repeated(x[:1].to("cpu", copy=not self._is_built_in), self._run.layout.rows)
+        return self._features.complete(rows) if self._lacks_buffers(x) else rows
+
+    def _lacks_buffers(self, x: torch.Tensor) -> bool:
+        """Return whether features must complete these rows."""
+        problem = self._run.problem
+        is_whole = problem.buffers and x.shape[1] == problem.dim + problem.buffers
+        return bool(self._features.hooks.complete) and not is_whole
+
+    def _completed(self, parts: list[torch.Tensor]) -> Models:
+        """Return the whole models of all nodes, given their parameters by block."""
+        if self._lacks_buffers(parts[0]):
+            x = joined(parts)
+            parts = [self._features.complete(x.cpu() if self._run.algorithm.plays_in_cohorts else x)]
+        return self._gathered(parts)
+
+    def _gathered(self, parts: list[torch.Tensor]) -> Models:
+        """Return the models of all nodes, given by block."""
+        if self._run.algorithm.plays_in_cohorts:
+            parts = [moved(part, "cpu") for part in parts]
+        # The metrics of a custom problem could change the models.
+        if not comes_with_fedsim(self._run.problem):
+            return torch.cat(parts).cpu()
+        if not parts[0].is_cpu or are_large(self._run.layout.rows, self._row_bytes):
+            return RowBlocks(parts)
+        # So could the next round of a custom algorithm.
+        return joined(parts) if self._is_built_in else torch.cat(parts)
 
     def _requested(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
         """Return the models of each block from a coroutine. Its requests do not belong to the run."""
@@ -105,23 +162,6 @@ class Outputs:
             models = drive([model(s, f) for s, f in pairs], run.network)
         self._features.call("discard_steps")
         return models
-
-    def _parameters(self, blocks: Sequence[Any]) -> torch.Tensor:
-        algorithm = self._run.algorithm
-        run = self._run
-        pairs = zip(self._views(blocks), self._oracles, strict=True)
-        if type(algorithm).final_model is not SyncAlgorithm.final_model:
-            models = self._requested(blocks, algorithm.final_model)
-        else:
-            models = [x.detach() if (x := algorithm.local_model(s, f)).requires_grad else x for s, f in pairs]
-            if algorithm.plays_in_cohorts and states.is_shared(models[0], blocks[0]):
-                return repeated(models[0][:1].to("cpu", copy=not self._is_built_in), run.layout.rows)
-        # The metrics of a custom problem, or the next round of a custom algorithm, could change the models.
-        if self._is_built_in:
-            x = joined(models)
-        else:
-            x = torch.cat(models)
-        return x if x.is_cpu else x.cpu()
 
     def metrics(self, blocks: Sequence[Any]) -> dict[str, float | None]:
         """Return the means over all nodes of the algorithm's own metrics."""

@@ -39,6 +39,8 @@ from fedsim.engine.rounds.outputs import Outputs
 from fedsim.engine.rounds.per_cell import is_built_in
 from fedsim.engine.rounds.rules import CheckedPlayer
 from fedsim.engine.rounds.stack import SMALL, TRIAL, Siblings, Stack, play_together
+from fedsim.engine.rounds.state_blocks import fields_in_blocks
+from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor
 from fedsim.engine.runner import Runner
 from fedsim.engine.sampling import check
 from fedsim.engine.streams import START, Streams
@@ -312,9 +314,12 @@ class Rounds(Runner):
 
     def outputs(self) -> torch.Tensor:
         """Return every node's model with its buffers, `[rows, dim + buffers]`; see `Outputs.models`."""
-        return self._outputs.models(self._states)
+        return as_tensor(self.models())
 
     def named_outputs(self, name: str) -> torch.Tensor:
+        return as_tensor(self.models(name))
+
+    def models(self, name: str | None = None) -> Models:
         return self._outputs.models(self._states, name)
 
     def state_metrics(self) -> dict[str, float | None]:
@@ -368,6 +373,9 @@ class Rounds(Runner):
 
     def fields(self) -> dict[str, NDArray | Kept]:
         return states.fields_of(self._states) | self._features.merged("fields")
+
+    def hashed_fields(self) -> dict[str, NDArray | Kept | RowBlocks]:
+        return fields_in_blocks(self._states, self._layout.rows) | self._features.merged("fields")
 
     def save(self) -> dict[str, NDArray]:
         """Return the state, the round, the number of draws, and the counts of all ranks. All ranks call this."""

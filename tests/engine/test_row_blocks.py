@@ -1,0 +1,82 @@
+"""Large models stay in their blocks, which changes no number."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+import fedsim
+from fedsim.api.rows import repeated
+from fedsim.engine import row_blocks
+from fedsim.engine.client_rows import Store
+from fedsim.engine.rounds import state_blocks
+from fedsim.engine.row_blocks import RowBlocks
+from fedsim.engine.sums import tree_sum
+
+DATA = {"kind": "synthetic_classification", "samples": 8, "dim": 4, "classes": 3}
+NETWORK = {"kind": "module", "hidden": [3], "data": DATA, "partition": {"kind": "iid", "held_out": 0.3}}
+LOCAL = {"participants": 3, "local_steps": 2, "lr": 0.1, "batch": {"size": 2}}
+SERVER = {"topology": {"kind": "server", "n": 21}, "problem": NETWORK}
+CASES = {
+    "ditto": {
+        **SERVER,
+        "algorithm": {"kind": "ditto", "tune_steps": 2, **LOCAL},
+        "adversary": {"nodes": [2, 9]},
+        "record": {"metrics": ["consensus", "loss", "own_test_loss", "tuned.own_test_loss", "tuned.consensus"]},
+    },
+    "scaffold": {**SERVER, "algorithm": {"kind": "scaffold", **LOCAL}},
+    "fedrep": {**SERVER, "problem": {**NETWORK, "local": ["2"]}, "algorithm": {"kind": "fedrep", **LOCAL}},
+    "ring": {
+        "topology": {"kind": "ring", "n": 11},
+        "problem": NETWORK,
+        "algorithm": {"kind": "gradient_tracking", "eta": 0.1},
+        "engine": {"block": 3},
+    },
+}
+
+
+@pytest.fixture
+def in_blocks(monkeypatch):
+    """Return a function that makes all models count as large."""
+
+    def begin():
+        monkeypatch.setattr(row_blocks, "LONG_ROW", 0)
+        monkeypatch.setattr(row_blocks, "LARGE", 0)
+        monkeypatch.setattr(state_blocks, "PIECE", 1000)
+
+    return begin
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_runs_in_blocks_equal_those_with_one_tensor(name, in_blocks, tmp_path):
+    """Digest, metrics and saved models are identical bit for bit."""
+    whole = fedsim.run(CASES[name], schedule={"horizon": 2}, folder=tmp_path / "whole")
+    in_blocks()
+    apart = fedsim.run(CASES[name], schedule={"horizon": 2}, folder=tmp_path / "apart")
+    assert apart.digest == whole.digest
+    assert apart.metrics.drop(columns="wall_seconds").equals(whole.metrics.drop(columns="wall_seconds"))
+    for file in whole.folder.glob("*.npy"):
+        assert (apart.folder / file.name).read_bytes() == file.read_bytes()
+
+
+def test_metrics_and_digest_copy_no_personal_models(in_blocks, monkeypatch, tmp_path):
+    """No step of Ditto takes more rows from the store than a round has clients."""
+    take = Store.take
+    counts = []
+    monkeypatch.setattr(Store, "take", lambda store, rows: counts.append(len(rows)) or take(store, rows))
+    monkeypatch.delattr(Store, "kept")
+    in_blocks()
+    fedsim.run(CASES["ditto"], schedule={"horizon": 2}, folder=tmp_path / "run")
+    assert max(counts) == 3
+
+
+def test_sums_of_blocks_follow_the_tree():
+    """This holds for any borders of the blocks, also with expanded rows."""
+    generator = np.random.default_rng(0)
+    shared = torch.from_numpy(generator.normal(size=(1, 5)))
+    for _ in range(20):
+        sizes = generator.integers(1, 12, 6).tolist()
+        blocks = [repeated(shared, m) if m % 3 else torch.from_numpy(generator.normal(size=(m, 5))) for m in sizes]
+        layout = SimpleNamespace(n=sum(sizes), ranges=[0, sum(sizes)], lo=0, rank=0, size=1)
+        np.testing.assert_array_equal(RowBlocks(blocks).total(layout), tree_sum(torch.cat(blocks)))
