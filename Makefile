@@ -7,7 +7,7 @@ PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
 ASIDE  := -n 2 --dist worksteal --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
-.PHONY: quickstart check test test-slow test-long search search-methods lint docs bench clean
+.PHONY: quickstart check test test-slow test-long search search-methods mutants lint docs bench clean
 
 # A stamp, so that the environment is made once and refreshed when the pins change.
 $(VENV)/.installed: pyproject.toml constraints.txt
@@ -48,6 +48,11 @@ search: $(VENV)/.test
 
 search-methods: $(VENV)/.test
 	PYTHONPATH=tests $(BIN)/python -m search.methods $(SEARCH)
+
+# Small wrong changes of the code, which the quick tests must notice.
+mutants: $(VENV)/.test
+	@$(PIP) --constraint constraints.txt coverage
+	$(BIN)/python tests/mutants.py $(MUTANTS)
 
 # The short loop of a contributor: the linter, and the stored numbers of every method.
 check: $(VENV)/.test
