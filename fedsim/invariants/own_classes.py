@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 import torch
@@ -26,6 +26,8 @@ from fedsim.system.debuggers import unseen
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
+
+AnyAlgorithm = TypeVar("AnyAlgorithm", bound=Algorithm)
 
 # These sizes are enough to find a last bit that differs in one of a hundred numbers.
 ROWS = 7
@@ -51,7 +53,7 @@ def broken_bits(p: Prepared) -> str | None:
     return None
 
 
-def _separate(algorithm: Algorithm) -> Algorithm:
+def _separate(algorithm: AnyAlgorithm) -> AnyAlgorithm:
     """Return a copy with its own containers and arrays, so that the trial leaves nothing in those of the real run."""
     mutable = list | dict | set | deque | np.ndarray | torch.Tensor
     copies = {}
