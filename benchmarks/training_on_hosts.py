@@ -1,7 +1,8 @@
 """Seconds of the guide's training script to its target loss: `python -m benchmarks.training_on_hosts`, as root.
 
 Three virtual hosts (`launch/limited-hosts.sh`) with slow links run the script before and after the guide's changes. The
-prediction is a simulation of the same model, data and method, with the nominal speed of the links.
+prediction is a simulation of the same model, data and method, with the nominal speed of the links. Its gradients take
+as long as the script's steps on fast links, which include the evaluations and the sharing of the machine's cores.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import fedsim
 ROOT = Path(__file__).parents[1]
 HOSTS = 3
 MBIT = 4
+FAST = 100_000  # Mbit/s of links that do not limit the script
 STEPS = 20  # of an epoch, after which the script tests its loss
 INNER = {"kind": "adamw", "weight_decay": 0.01}
 METHODS: dict[str, dict[str, Any]] = {
@@ -38,7 +40,7 @@ def script(is_changed: bool) -> str:
     return "\n".join(line[1:] for line in changes.splitlines() if line[:1] != ("-" if is_changed else "+"))
 
 
-def predicted(method: dict[str, Any], folder: Path) -> tuple[int, float]:
+def predicted(method: dict[str, Any], gradient_seconds: float, folder: Path) -> tuple[int, float]:
     """Return the simulated epochs and seconds to the target."""
     digits = load_digits()
     records = torch.tensor(digits.data / 16, dtype=torch.float32), torch.tensor(digits.target)
@@ -53,7 +55,7 @@ def predicted(method: dict[str, Any], folder: Path) -> tuple[int, float]:
         topology={"kind": "server", "n": HOSTS},
         problem=fedsim.Network(model, records),
         algorithm=method | {"lr": 0.003, "batch": {"size": 30, "kind": "epoch"}},
-        cluster={"compute": {"gradient_seconds": "measured"}, "network": network},
+        cluster={"compute": {"gradient_seconds": gradient_seconds}, "network": network},
         schedule={"horizon": 50 * rounds},
         record={"every": rounds, "metrics": ["loss"]},
         stop={"loss": 0.05},
@@ -62,10 +64,10 @@ def predicted(method: dict[str, Any], folder: Path) -> tuple[int, float]:
     return round(result.last("round") / rounds), result.last("cluster_seconds")
 
 
-def measured(is_changed: bool, folder: Path) -> tuple[int, float]:
+def measured(is_changed: bool, mbit: int, folder: Path) -> tuple[int, float]:
     """Return the epochs and seconds that the script prints on the hosts."""
     (folder / "train.py").write_text(script(is_changed))
-    command = [ROOT / "launch/limited-hosts.sh", str(HOSTS), str(MBIT), folder / "train.py"]
+    command = [ROOT / "launch/limited-hosts.sh", str(HOSTS), str(mbit), folder / "train.py"]
     job = subprocess.run(command, env=os.environ | {"PYTHON": sys.executable}, capture_output=True, text=True)
     printed = re.search(r"after (\d+) epochs and (\S+) s", job.stdout)
     if job.returncode or not printed:
@@ -75,12 +77,15 @@ def measured(is_changed: bool, folder: Path) -> tuple[int, float]:
 
 def main() -> None:
     """Print the table."""
-    print("| script | predicted epochs | s | measured epochs | s | ratio |\n|---|---|---|---|---|---|", flush=True)
+    print("| script | predicted epochs | s | measured epochs | s | ratio | per epoch |", flush=True)
+    print("|---|---|---|---|---|---|---|")
     with TemporaryDirectory() as folder:
         for name, method in METHODS.items():
-            planned_epochs, planned = predicted(method, Path(folder))
-            epochs, seconds = measured(name == "DiLoCo", Path(folder))
-            row = name, planned_epochs, f"{planned:.1f}", epochs, f"{seconds:.1f}", f"{seconds / planned:.2f}"
+            epochs, computing = measured(name == "DiLoCo", FAST, Path(folder))
+            planned_epochs, planned = predicted(method, computing / (epochs * STEPS), Path(folder))
+            epochs, seconds = measured(name == "DiLoCo", MBIT, Path(folder))
+            ratios = f"{seconds / planned:.2f}", f"{seconds / planned * planned_epochs / epochs:.2f}"
+            row = name, planned_epochs, f"{planned:.1f}", epochs, f"{seconds:.1f}", *ratios
             print(f"| {' | '.join(map(str, row))} |", flush=True)
 
 

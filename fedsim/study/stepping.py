@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import atexit
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -22,6 +25,8 @@ from fedsim.study.loading import Source, study_of
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
     from fedsim.runtime.prepared import Prepared
+
+_UNFINISHED: WeakSet[Generator[Step]] = WeakSet()
 
 
 @dataclass(frozen=True)
@@ -79,10 +84,20 @@ def steps(
     prepared = prepare(study.runs[0])
     if not prepared.kind.has_models:
         raise InputError("steps: only a Flower app knows its state. Use fedsim.run")
-    return _steps(prepared)
+    loop = _steps(prepared)
+    _UNFINISHED.add(loop)
+    return loop
 
 
-def _steps(p: Prepared) -> Iterator[Step]:
+@atexit.register
+def _close_unfinished() -> None:
+    """End the loops that a script has left, while the modules that they need still exist."""
+    for loop in list(_UNFINISHED):
+        with suppress(ValueError):  # Another thread is running it.
+            loop.close()
+
+
+def _steps(p: Prepared) -> Generator[Step]:
     with with_user_traceback():
         runner = p.runner()
         try:

@@ -1,0 +1,41 @@
+"""Messages of large models, with one node in each process. They are sent without copies."""
+
+import numpy as np
+import pytest
+import torch
+from threads import in_ranks
+
+from fedsim.api.requests import Mean, Mix
+from fedsim.columns import Counts
+from fedsim.engine.network.answers import LocalNetwork
+from fedsim.parallel.layout import Layout
+from fedsim.topology.build import build
+from fedsim.topology.mixing import mixing_matrix
+
+DIM = 600_001
+REQUESTS = {
+    "mix": lambda x, nodes: Mix(x),
+    "mean": lambda x, nodes: Mean(x),
+    "weighted": lambda x, nodes: Mean(x, torch.from_numpy(nodes + 1.0)),
+}
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+@pytest.mark.parametrize("size", [2, 5])
+def test_long_rows_have_the_bits_of_one_process(name, size):
+    """The rows stay unchanged, and a sum sends no more than a ring all-reduce."""
+    topology = build(f"path:n={size}")
+    rows = torch.from_numpy(np.random.default_rng(0).standard_normal((size, DIM)))
+
+    def answer(transport):
+        layout = Layout(topology, transport=transport)
+        network = LocalNetwork(layout, [slice(0, layout.rows)], {"W": mixing_matrix(topology)}, Counts())
+        x = rows[layout.nodes]
+        (result,) = network.answer([REQUESTS[name](x, layout.nodes)])
+        assert torch.equal(x, rows[layout.nodes])
+        return result.expand_as(x), layout.transport.moved
+
+    results, sent = zip(*in_ranks(size, answer), strict=True)
+    assert torch.equal(torch.cat(results), answer(None)[0])
+    if name != "mix":
+        assert sum(sent) == 2 * (size - 1) * rows[0].nbytes
