@@ -190,6 +190,12 @@ CASES: dict[str, Case] = {
     "own_client": case({"kind": "own_client", "client": train}),
     "proxskip": case({"kind": "proxskip", "eta": 0.1, "probability": 0.5}, RING),
     "dlm": case({"kind": "dlm", "eta": 0.1}, RING),
+    "hierarchical-sampled": case(
+        {**SAMPLED, "kind": "hierarchical_fedavg", "group": 2, "compress": TOP, "server": {**SGD, "momentum": 0.5}},
+        {**RING, "kind": "complete"},
+    ),
+    "ifca-server": case({**SAMPLED, "kind": "ifca", "server": {**SGD, "momentum": 0.5}}, problem=network(normed)),
+    "ditto-local": case({**SAMPLED, "kind": "ditto"}, problem=mlp(hidden=[4], local=["2"])),
     "fedavg-epochs": case({"kind": "fedavg", "epochs": 1, "batch": {"size": 5}, "optimiser": SGD, "clip_grad": 0.1}),
     "fedavg-poisson": case({**FEDAVG, "participants": {"kind": "poisson", "rate": 0.2}}),
     "fedavg-yogi": case({**FEDAVG, "server": {"kind": "yogi", "step": 0.01}}),
