@@ -3,6 +3,7 @@
 import logging
 import pdb
 import sys
+from bdb import BdbQuit
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -559,6 +560,19 @@ def test_prints_and_breakpoints_show_only_the_run(tmp_path, capsys, caplog, monk
     fedsim.check(algorithm=Doing(talk, 0), **PLAIN)
     fedsim.run(algorithm=Doing(talk, 0), folder=tmp_path, **PLAIN)
     assert (capsys.readouterr().out, caplog.messages, stops) == (f"{N}\n", ["here"], ["breakpoint", "pdb"])
+
+
+def test_quitting_the_debugger_ends_a_study(tmp_path):
+    """It is no failure of one run, which the study would repeat."""
+    stops = []
+
+    async def quit_debugger(s, f, rng):
+        stops.append(f.nodes)
+        raise BdbQuit
+
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.run(algorithm=Doing(quit_debugger), seeds=2, folder=tmp_path, **PLAIN)
+    assert len(stops) == 1
 
 
 def test_a_display_learns_of_the_debugger():

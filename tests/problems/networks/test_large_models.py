@@ -13,8 +13,6 @@ ADAM = {"kind": "adamw", "step": 0.01}
 
 def models_in_memory(size):
     """Return the number of bytes of all large tensors, divided by the size of a model."""
-    # Otherwise, the count would depend on the thresholds of the collector, which other tests change.
-    gc.collect()
     storages = {}
     for value in gc.get_objects():
         if type(value) in (torch.Tensor, torch.nn.Parameter) and value.untyped_storage().nbytes() > size / 2:
@@ -33,6 +31,8 @@ def test_a_run_holds_few_copies_of_a_large_model(tmp_path, monkeypatch):
 
     monkeypatch.setattr(ModuleProblem, "gradient", counted)
     model = torch.nn.Sequential(torch.nn.Linear(300, 1000), torch.nn.GELU(), torch.nn.Linear(1000, 3))
+    # Otherwise, the garbage of other tests would count.
+    gc.collect()
     before = models_in_memory(4 * sum(parameter.numel() for parameter in model.parameters()))
     fedsim.run(
         topology={"kind": "server", "n": 3},
