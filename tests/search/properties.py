@@ -8,17 +8,21 @@ import re
 import tempfile
 import warnings
 from collections import Counter
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pandas as pd
 import yaml
 from launching import cli
+from scipy.sparse import csr_array
 from search.scenarios import HORIZON, Draft, changed
 
 import fedsim
 from fedsim.columns import COUNTS, column_of, recorded_as
+from fedsim.data.source import Source
 from fedsim.engine.rounds.stack import Siblings
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
@@ -26,6 +30,7 @@ from fedsim.study.check import describe
 from fedsim.study.single_run import run_one
 from fedsim.study.variants import map_variants
 
+LINEAR = ("least_squares", "ridge", "logistic", "nonconvex_logistic", "multinomial")
 SEEN = Counter()  # outcomes of all examples so far
 _BUILT = {}  # graphs and problems of plain scenarios
 
@@ -229,6 +234,22 @@ def can_be_tuned(scenario, folder):
         assert single.digest == reported.digest, "baselines: another digest"
 
 
+def does_not_depend_on_the_storage(scenario, result, folder):
+    """Sparse features give the table of the same dense ones, up to the rounding of the constants and the optimum."""
+    load = Source.load
+
+    def as_sparse(data):
+        return data and replace(data, features=csr_array(data.features), held_out=as_sparse(data.held_out), room=[])
+
+    with mock.patch.object(Source, "load", lambda source, around: as_sparse(load(source, around))):
+        actual = table(run(scenario, folder))
+    SEEN["sparse"] += 1
+    expected = table(result)
+    assert actual.keys() == expected.keys(), "sparse features: other columns"
+    for name, column in expected.items():
+        np.testing.assert_allclose(actual[name], column, rtol=1e-6, atol=1e-12, err_msg=f"sparse features: {name}")
+
+
 def command(*words, cwd):
     done = cli(*words, cwd=cwd)
     assert done.returncode == 0, f"fedsim {words[0]}: {done.stderr}"
@@ -272,6 +293,8 @@ def check_all(draft, figures_every=20):
             SEEN["finished"] += 1
             ends_for_a_reason(scenario, result)
             does_not_depend_on_the_engine(scenario, result, folder)
+            if scenario["problem"]["kind"] in LINEAR:
+                does_not_depend_on_the_storage(scenario, result, folder)
             if scenario["seed"] % 2:
                 can_be_extended(scenario, result, folder)
             if (result.folder / "activity.npz").exists() and not load_study(scenario).runs[0].depends_on_cluster:
