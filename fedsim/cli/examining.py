@@ -237,12 +237,24 @@ def calibrate(
     print(f"{out}   (use it: cluster: {{file: {out.name}}})")
 
 
-def doctor(as_json: Json = False) -> None:
+def doctor(
+    as_json: Json = False,
+    gpu: Annotated[
+        bool, typer.Option("--gpu", help="Instead, compare small runs on the GPU with the CPU. This takes minutes.")
+    ] = False,
+) -> None:
     """Check this installation: versions, launchers, devices and missing components."""
-    from fedsim.tools.doctor import examine
+    if gpu:
+        from fedsim.testing.devices import compare_devices as examine
+    else:
+        from fedsim.tools.doctor import examine
 
-    facts = examine(None if as_json else lambda line: print(line, flush=True))
-    if as_json:
+    def show(line: str) -> None:
+        if leads() and not as_json:
+            print(line, flush=True)
+
+    facts = examine(show)
+    if as_json and leads():
         print(to_json(facts))
     if facts["problems"]:
         sys.exit(1)
