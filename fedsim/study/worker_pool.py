@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import astuple
 from functools import partial
@@ -93,6 +93,19 @@ def play_all(
         )
 
 
+def _next_run(
+    waiting: Waiting[Path], families: Families, family: Sequence[Path], other_families: Iterable[Sequence[Path]]
+) -> tuple[Path, Sequence[Path]]:
+    """Take the next run for a worker, preferably of its last `family`. Return it with those that share its stack."""
+    of_others = set(chain.from_iterable(other_families))
+    folder = waiting.take(family, of_others)
+    if folder in of_others:
+        return folder, [folder]
+    if folder in family:
+        return folder, family
+    return folder, [folder, *(other for other in families.get(folder, ()) if other in waiting)]
+
+
 def _play_in_parallel(
     folders: Sequence[Path],
     ended: Ended | None,
@@ -123,12 +136,9 @@ def _play_in_parallel(
         while waiting or busy:
             while waiting and free:
                 worker = free.pop()
-                family = reserved.pop(worker, ())
-                of_others = set(chain.from_iterable(reserved.values()))
-                folder = busy[worker] = waiting.take(family, of_others)
-                if folder not in family:
-                    family = [folder, *(other for other in families.get(folder, ()) if other in waiting)]
-                reserved[worker] = family = [folder] if folder in of_others else family
+                folder, family = _next_run(waiting, families, reserved.pop(worker, ()), reserved.values())
+                busy[worker] = folder
+                reserved[worker] = family
                 question = [str(folder), until, list(map(str, family)), astuple(code)]
                 threading.Thread(target=_ask, args=(worker, question, answers), daemon=True).start()
             try:
