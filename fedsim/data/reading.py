@@ -148,17 +148,22 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
         why = watch and (watch.reason() or _why_different(read, inputs, labels))
         if not why:
             return Pairs(_in_memory(inputs), labels, notes)
-    if why == UNSEEDED or (watch and watch.has_own_generator()):
-        notes += (
-            f"the records of {which} change without the global generators of torch, NumPy or Python, so the seed "
-            "does not repeat this run. Use these generators in the Dataset",
-        )
+    notes += _repetition_notes(which, why, watch)
     labels = _stored_labels(dataset, record, keys.label) if is_large else None
     if labels is None:
         labels = as_labels([record(place)[1] for place in every])
     elif not is_constant:
         notes += (f"{which} is large, so partitions use its stored labels, even if its transform changes some",)
     return Pairs(_batches(read, count, first, why), labels, notes)
+
+
+def _repetition_notes(which: str, why: str, watch: _Watch | None) -> tuple[str, ...]:
+    if why != UNSEEDED and not (watch and watch.has_own_generator()):
+        return ()
+    return (
+        f"the records of {which} change without the global generators of torch, NumPy or Python, so the seed does not "
+        "repeat this run. Use these generators in the Dataset",
+    )
 
 
 def _is_constant(dataset: Any) -> bool:

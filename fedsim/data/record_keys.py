@@ -59,27 +59,37 @@ class Keys:
     def _choose(self, item: Mapping[str, Any], which: str) -> None:
         answer = next((key for key in (LABELS if self.label is None else (self.label,)) if key in item), None)
         others = [key for key in item if key != answer and key not in self._drop]
-        names, is_open = self._accepted or ((), False)
-        candidates = [key for key in (*names[:1], *INPUTS, *names) if key in others]
-        # A tokenized data set often still has its texts.
-        candidates.sort(key=lambda key: (isinstance(item[key], str), key not in names[:1], key in self._stored))
-        if not candidates and len(others) == 1:
-            candidates = others
+        names = self._accepted.names if self._accepted else ()
+        candidates = self._candidates(item, others, names)
         if answer is None or not candidates:
             raise InputError(
                 f"{which}: records with the keys {', '.join(map(str, item))}; an input (one of {', '.join(INPUTS)}, or"
                 " the only other one) and a label are needed: name it by label=, or use step"
             )
         question = candidates[0]
-        tokens = TOKENS if question == "input_ids" and (is_open or not names) else ()
-        arrays = [key for key in others if is_open and _is_array(item[key])]
-        further = [key for key in dict.fromkeys((*TOKENS, *others)) if key in others and key != question]
-        further = [key for key in further if key in (*tokens, *names, *arrays)]
+        further = self._further(item, others, question)
         # The first argument gets the input, whatever its name is.
         first = question if question in names or not names or names[0] in further else names[0]
         self._answer = answer
         self._arguments = {question: first, **{key: key for key in further}}
         self.left_out = tuple(key for key in others if key not in self._arguments)
+
+    def _further(self, item: Mapping[str, Any], others: list[str], question: str) -> list[str]:
+        """Return the keys that the network gets in addition to its main input, `question`."""
+        names, is_open = self._accepted or ((), False)
+        tokens = TOKENS if question == "input_ids" and (is_open or not names) else ()
+        arrays = [key for key in others if is_open and _is_array(item[key])]
+        further = [key for key in dict.fromkeys((*TOKENS, *others)) if key in others and key != question]
+        return [key for key in further if key in (*tokens, *names, *arrays)]
+
+    def _candidates(self, item: Mapping[str, Any], others: list[str], names: tuple[str, ...]) -> list[str]:
+        """Return the keys that could be the main input, the most likely one first."""
+        candidates = [key for key in (*names[:1], *INPUTS, *names) if key in others]
+        # A tokenized data set often still has its texts.
+        candidates.sort(key=lambda key: (isinstance(item[key], str), key not in names[:1], key in self._stored))
+        if not candidates and len(others) == 1:
+            candidates = others
+        return candidates
 
     def notes(self) -> list[str]:
         """Return a note if another key could have been the input."""

@@ -68,13 +68,7 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
     """
     runs = observed(said.result.runs)
     pool = _Pool()
-    recorded = dict.fromkeys(name for run in runs for name in run.columns)
-    if runs:
-        metrics = [*dict.fromkeys([said.metric, *_metrics(runs, [*recorded])])][:METRICS]
-    else:
-        metrics = []
-    moving = [c for c in (*CLOCKS, *COSTS) if any(r.has(c) and r.column(c)[-1] > r.column(c)[0] for r in runs)]
-    costs = [*dict.fromkeys([said.cost, *moving])] if runs else []
+    metrics, costs = _menus(said, runs) if runs else ([], [])
     columns = {name: _column([run for run in runs if run.has(name)], name) for name in (*metrics, *costs)}
     if runs:
         columns[said.metric]["higher"] = said.question.highest
@@ -105,6 +99,15 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
     if said.question.budget is not None:
         data["budget"] = {"cost": said.cost, "amount": said.question.budget}
     return {**data, "tuning": swept and _tuning(swept, select, said.question, looks), "pool": pool.lists}
+
+
+def _menus(said: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]]:
+    """Return the metrics and the costs that the page offers, each beginning with that of the question."""
+    recorded = dict.fromkeys(name for run in runs for name in run.columns)
+    metrics = [*dict.fromkeys([said.metric, *_metrics(runs, [*recorded])])][:METRICS]
+    moving = [c for c in (*CLOCKS, *COSTS) if any(r.has(c) and r.column(c)[-1] > r.column(c)[0] for r in runs)]
+    costs = [*dict.fromkeys([said.cost, *moving])]
+    return metrics, costs
 
 
 def _look_key(name: str, runs: Sequence[Result]) -> str:

@@ -46,20 +46,11 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     groups = grouped("compare", results)[""]
     ended = {name: [run for run in runs if run.status == "finished"] for name, runs in groups.items()}
     kinds = {name: runs[0].facts.get("algorithm") for name, runs in ended.items() if runs}
-    alone = next((name for name, kind in kinds.items() if kind == ALONE), None)
-    if alone is None:
-        raise InputError(
-            "compare --clients: no finished run trains every client alone. Add a variant with algorithm.kind:"
-            f" {ALONE}, and the other keys of your federated method"
-        )
+    alone = _alone(kinds)
     by_seed = {name: {run.seed: run.clients for run in ended[name]} for name in kinds}
     first = next(iter(by_seed[alone].values()))
     _refuse_other_clients(first, by_seed)
-    recorded = [name for name in first.columns if name not in ("records", "tests")]
-    asked = stated(results)
-    if metric is None and asked and asked.metric in recorded:
-        metric = asked.metric
-    chosen = _metric(metric, recorded)
+    chosen = _client_metric(metric, first, results)
     values = {
         name: {seed: table[chosen].to_numpy(float) for seed, table in own.items()} for name, own in by_seed.items()
     }
@@ -70,11 +61,7 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         common = [seed for seed in own if seed in values[alone]]
         if name == alone or not common:
             continue
-        pairs = np.stack([own[seed] - values[alone][seed] for seed in common])
-        difference = pairs.mean(axis=0)
-        error = np.full(len(first), np.nan)
-        if len(common) > 1:
-            error = pairs.std(axis=0, ddof=1) / math.sqrt(len(common))
+        difference, error = _mean_with_error(np.stack([own[seed] - values[alone][seed] for seed in common]))
         columns[f"{name}_vs"] = difference
         columns[f"{name}_vs_error"] = error
         if kinds[name] not in (ALONE, CENTRAL):
@@ -84,6 +71,35 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     frame.attrs = {"metric": chosen, "alone": alone, "benefits": benefits}
     frame.attrs["notes"] = [_conclusion(name, count, len(frame), alone) for name, count in benefits.items()]
     return frame
+
+
+def _mean_with_error(pairs: Values) -> tuple[Values, Values]:
+    """Return the mean of `pairs [seeds, clients]` over the seeds, and its standard error, which one seed lacks."""
+    difference = pairs.mean(axis=0)
+    error = np.full(len(difference), np.nan)
+    if len(pairs) > 1:
+        error = pairs.std(axis=0, ddof=1) / math.sqrt(len(pairs))
+    return difference, error
+
+
+def _client_metric(metric: str | None, clients: pd.DataFrame, results: Sequence[Any]) -> str:
+    """Return the metric to compare, by default that of the study's question."""
+    recorded = [name for name in clients.columns if name not in ("records", "tests")]
+    asked = stated(results)
+    if metric is None and asked and asked.metric in recorded:
+        metric = asked.metric
+    return _metric(metric, recorded)
+
+
+def _alone(kinds: Mapping[str, Any]) -> str:
+    """Return the first variant in which every client trains alone."""
+    alone = next((name for name, kind in kinds.items() if kind == ALONE), None)
+    if alone is None:
+        raise InputError(
+            "compare --clients: no finished run trains every client alone. Add a variant with algorithm.kind:"
+            f" {ALONE}, and the other keys of your federated method"
+        )
+    return alone
 
 
 def _metric(metric: str | None, known: Sequence[str]) -> str:

@@ -93,18 +93,9 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
         return "it needs a server"
     if topology.is_server and isinstance(algorithm.traits, Traits) and algorithm.traits.graph != "both ways or server":
         return "it needs a graph"
-    if study.baselines["asked"] == "all":
-        score = score_in(question.metric)
-        if isinstance(algorithm, PrivateAlgorithm) and run.privacy is None:
-            return "it is for scenarios with privacy"
-        if kind in ROBUST and run.adversary is None:
-            return "it is for scenarios with an adversary"
-        if kind in PERSONALISED and not (score and score["scope"] in ("own_", "pooled_")):
-            return "it is for scores of personal models, such as own_validation_accuracy"
-        if WORK.get(kind) == "queries" and problem.has_gradient and question.cost != "queries":
-            return "it is for problems without gradients"
-        if WORK.get(kind) == "dual_gradients" and question.cost == "cluster_seconds":
-            return "a cluster does not know the time of its exact local solutions"
+    reason = _other_purpose(run, algorithm, kind, question, problem.has_gradient)
+    if reason and study.baselines["asked"] == "all":
+        return reason
     try:
         prepared = prepare(run, shared)
         refuse_unrecorded(study, prepared)
@@ -116,6 +107,22 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
             raise
         return without_place(str(error), run.origin.file)
     return _unspent(prepared, kind, count_of(question.cost) or recorded_as(question.cost))
+
+
+def _other_purpose(run: Scenario, algorithm: Any, kind: str, question: Question, has_gradient: bool) -> str:
+    """Return the reason why `all` leaves out a method that is for other scenarios, or an empty text."""
+    score = score_in(question.metric)
+    if isinstance(algorithm, PrivateAlgorithm) and run.privacy is None:
+        return "it is for scenarios with privacy"
+    if kind in ROBUST and run.adversary is None:
+        return "it is for scenarios with an adversary"
+    if kind in PERSONALISED and not (score and score["scope"] in ("own_", "pooled_")):
+        return "it is for scores of personal models, such as own_validation_accuracy"
+    if WORK.get(kind) == "queries" and has_gradient and question.cost != "queries":
+        return "it is for problems without gradients"
+    if WORK.get(kind) == "dual_gradients" and question.cost == "cluster_seconds":
+        return "a cluster does not know the time of its exact local solutions"
+    return ""
 
 
 def _unspent(prepared: Prepared, kind: str, cost: str) -> str:

@@ -234,10 +234,7 @@ class ShortForm(Form):
         is_single = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
         is_binary = bool(((every == 0) | (every == 1) | (every == loss.ignored)).all())
         has_numbers = labels.is_floating_point() or (is_single and not is_binary)
-        # Binary cross-entropy asks a separate question for each class.
-        is_one_hot = is_single and is_binary and every.dim() > 1 and every.shape[1] > 1
-        is_one_hot = is_one_hot and output.shape == labels.shape and bool((every.sum(dim=1) == 1).all())
-        is_one_hot = is_one_hot and not (loss.function in BINARY or type(loss.function) in BINARY or predict)
+        is_one_hot = is_single and is_binary and predict is None and self._has_one_hot(output, labels, every)
 
         def compared(outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
             if is_one_hot:
@@ -253,6 +250,15 @@ class ShortForm(Form):
         # Losses of torch need two classes as the numbers 0.0 and 1.0. Such labels have scores such as the AUC.
         rule = classes_of(output, labels.long(), loss, None) if is_single and is_binary else None
         return Task(compared, rule, has_numbers=has_numbers)
+
+    def _has_one_hot(self, output: torch.Tensor, labels: torch.Tensor, every: torch.Tensor) -> bool:
+        """Return whether labels of 0 and 1, of which `every` has all, mark one class of each record."""
+        function = self._loss.function
+        # Binary cross-entropy asks a separate question for each class.
+        if function in BINARY or type(function) in BINARY:
+            return False
+        has_columns = every.dim() > 1 and every.shape[1] > 1
+        return has_columns and output.shape == labels.shape and bool((every.sum(dim=1) == 1).all())
 
     def _omissions(self, model: torch.nn.Module) -> Iterator[str]:
         """Yield notes on the parts of a model that the run leaves out."""

@@ -54,6 +54,11 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
         return _marked({titles[r.folder]: [line for line in lines if line.source is r] for r in results})
     if by == reported_axis(results) and all("reported_as" in line.runs[0].facts for line in lines):
         return _reported(lines)
+    return _by_key(command, lines, by)
+
+
+def _by_key(command: str, lines: Sequence[_Line], by: str) -> dict[str, Lines]:
+    """Return the lines for each value of a key of their scenarios."""
     values = {run.folder: value_of(run, by) for line in lines for run in line.runs}
     if not any(values.values()):
         known = [FOLDER, *dict.fromkeys(key for line in lines for key, _ in nested(line.runs[0].settings))]

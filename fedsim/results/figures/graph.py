@@ -56,6 +56,23 @@ def plot_graph(
         file = Path(out)
     else:
         file = results[0].folder / "plots" / "graph"
+    graphs = _graphs(results, variants)
+    if at and not all(0 <= clock < np.inf for clock in at):
+        raise InputError(f"plot: at: got {list(at)}. Give rounds or times of at least 0")
+    drawings = []
+    if file.suffix != ".gif":
+        drawings.append(_draw(graphs, at or [np.inf], width, lambda figure, _: save(figure, file, FORMATS)))
+    if file.suffix not in FORMATS:
+        if file.suffix == ".gif":
+            film = file
+        else:
+            film = file.with_name(f"{file.name}.gif")
+        drawings.append(_draw(graphs, [np.inf], width, lambda figure, show: _animate(figure, show, graphs, film)))
+    return Drawing([path for drawing in drawings for path in drawing], drawings[0].figure)
+
+
+def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, tuple[Frames, str]]:
+    """Return the frames of the variants to draw, each with the name of its clock."""
     lines = {name.removesuffix(EDGE): runs for name, runs in grouped("plot", results)[""].items()}
     for name in (name for name in variants or () if name not in lines):
         raise InputError(
@@ -70,18 +87,7 @@ def plot_graph(
             f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
             " they have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
         )
-    if at and not all(0 <= clock < np.inf for clock in at):
-        raise InputError(f"plot: at: got {list(at)}. Give rounds or times of at least 0")
-    drawings = []
-    if file.suffix != ".gif":
-        drawings.append(_draw(graphs, at or [np.inf], width, lambda figure, _: save(figure, file, FORMATS)))
-    if file.suffix not in FORMATS:
-        if file.suffix == ".gif":
-            film = file
-        else:
-            film = file.with_name(f"{file.name}.gif")
-        drawings.append(_draw(graphs, [np.inf], width, lambda figure, show: _animate(figure, show, graphs, film)))
-    return Drawing([path for drawing in drawings for path in drawing], drawings[0].figure)
+    return graphs
 
 
 def _draw(
