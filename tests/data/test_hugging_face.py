@@ -172,8 +172,8 @@ def test_formats_and_types_keep_their_meaning():
 def test_a_partitioner_that_cuts_sorted_records_gets_a_note():
     """Flower shuffles the records before it calls `IidPartitioner`."""
     partition, parts = FlowerPartition(), np.split(np.arange(24), 3)
-    assert "Shuffle them first" in partition.described(as_data((PIXELS, np.sort(LABELS))), parts).notes[-1]
-    assert not partition.described(as_data((PIXELS, LABELS)), parts).notes
+    assert "Shuffle them first" in partition.described(as_data((PIXELS / 255, np.sort(LABELS))), parts).notes[0]
+    assert not partition.described(as_data((PIXELS / 255, LABELS)), parts).notes
 
 
 def test_categories_are_matched_in_inputs_and_in_the_common_test_records():
