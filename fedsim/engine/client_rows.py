@@ -158,7 +158,7 @@ class ClientRows:
             assert store.version == self._version - 1, "a state was read after a later one"
             store.write(self._rows, self.latest)
             store.version = self._version
-            self.latest = ()  # The store has them now.
+            self.latest = []  # The store has them now.
         return store
 
 

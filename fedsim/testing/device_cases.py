@@ -167,7 +167,9 @@ CASES: dict[str, Case] = {
     "fednl": case({"kind": "fednl", "rank": 15}),
     "heterofl": case({"kind": "heterofl", "eta": 0.1, "rates": [1, 0.5], "participants": 3}, problem=mlp(hidden=[4])),
     "hierarchical_fedavg": case({"kind": "hierarchical_fedavg", "eta": 0.05, "group": 2}, {**RING, "kind": "complete"}),
-    "fzoos": case({"kind": "fzoos", "features": 40, "local_steps": 3, "candidates": 9, "server_candidates": 9}),
+    "fzoos": case(
+        {"kind": "fzoos", "features": 40, "candidates": 9, "server_candidates": 9, "server_active": 5, "local_steps": 3}
+    ),
     "fedprox_zo": case({"kind": "fedprox_zo", "local_steps": 3}),
     "cbo": case({"kind": "cbo", "alpha": 5, "dt": 0.1, "sigma": 1}),
     "zo_rank_sgd": case({"kind": "zo_rank_sgd", "eta": 0.05, "mu": 0.01, "m": 4, "k": 2}),

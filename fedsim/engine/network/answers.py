@@ -269,8 +269,8 @@ class LocalNetwork:
             total = self.total(values[0])[None]
         else:
             nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
-        rows = max(1, nodes // self._layout.size)
-        total = sum_columns(values, lambda part: self.total(weighted(part, weight, mask)), rows)
+            rows = max(1, nodes // self._layout.size)
+            total = sum_columns(values, lambda part: self.total(weighted(part, weight, mask)), rows)
         size = total.nbytes
         if mean:
             mass = self._mass(weight, mask, requests[0].rows)

@@ -32,6 +32,7 @@ from fedsim.system.generators import seeded
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
+    from fedsim.engine.row_blocks import Models
     from fedsim.parallel.layout import Layout
 
 Cache = dict[tuple[str, ...], Any]  # the predictions of some models by scope and records, and their scores
@@ -227,7 +228,7 @@ class Scores:
         return not over or (scope in ("own_", "node_") and (not over.isdigit() or int(over) < problem.n))
 
     def __call__(
-        self, name: str, x: torch.Tensor, common: torch.Tensor, left_out: NDArray[np.bool_], cache: Cache
+        self, name: str, x: Models, common: torch.Tensor, left_out: NDArray[np.bool_], cache: Cache
     ) -> float | None:
         """Return a metric, or None if it is undefined.
 
@@ -277,7 +278,7 @@ class Scores:
                 return float(ranked.std()) if np.isfinite(ranked).all() else math.inf
         return float(ranked.mean())
 
-    def of_nodes(self, name: str, x: torch.Tensor, cache: Cache) -> torch.Tensor:
+    def of_nodes(self, name: str, x: Models, cache: Cache) -> torch.Tensor:
         """Return the score of each of this rank's nodes, `[rows]`, with nan where it is undefined."""
         scope, records, score, _ = self._parts(name)
         if (scope, records, score) not in cache:
@@ -295,7 +296,7 @@ class Scores:
             return scope, f"test_{test_set}", rest, over
         return scope, records, score, over
 
-    def _predictions(self, scope: str, records: str, x: torch.Tensor, cache: Cache) -> list[Predictions]:
+    def _predictions(self, scope: str, records: str, x: Models, cache: Cache) -> list[Predictions]:
         if (scope, records) not in cache:
             states = self._problem.node_states
             answers = []
