@@ -213,7 +213,7 @@ class FZooS(Federated):
         )
 
     def state_metrics(self, s: FZooSState, f: Oracle) -> dict[str, torch.Tensor]:
-        """Return how often a surrogate needed more noise to stay positive definite."""
+        """Return the number of times that a surrogate needed more noise to stay positive definite."""
         return {"noise_raised": s.raised.double()}
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> FZooSState:

@@ -40,8 +40,9 @@ def weights_in_order(problem: Problem) -> list[str]:
                 name = names.get(id(getattr(operation, "variable", None)))
                 sources = [weights_of(source) for source, _ in operation.next_functions]
                 weights = known[operation] = frozenset([name] if name else []).union(*sources)
-                for weight in weights if len(sources) > 1 else ():
-                    needed[weight] = min(needed.get(weight, weights), weights, key=len)
+                if len(sources) > 1:
+                    for weight in weights:
+                        needed[weight] = min(needed.get(weight, weights), weights, key=len)
             return known[operation]
 
         with torch.enable_grad():

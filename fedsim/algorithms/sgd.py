@@ -76,7 +76,7 @@ class AllReduceSGD(Aggregating):
         return super().resolve(setting).derived(optimiser=optimiser, _common=setting.common_start)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return how many parameters Muon trains."""
+        """Return the number of parameters that Muon trains."""
         return self.optimiser.constants()
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ModelState:

@@ -1,4 +1,4 @@
-"""What fedsim tunes in each method, and the problems for which each method is a baseline."""
+"""The search space of each method, and the problems for which each method is a baseline."""
 
 from __future__ import annotations
 

@@ -165,12 +165,13 @@ else:
 def by_round(part: Any, rounds: int) -> dict[str, Callable[[int], Any]]:
     """Return the scheduled fields of a component, by name, as functions of the round."""
     found: dict[str, Callable[[int], Any]] = {}
-    for name in [f.name for f in fields(part)] if is_dataclass(part) else ():
-        value = getattr(part, name, None)
-        if isinstance(value, Schedule | Listed):
-            found[name] = partial(value.value, rounds=rounds)
-        elif is_dataclass(value) and (inner := by_round(value, rounds)):
-            found[name] = partial(_in_round, value, inner)
+    if is_dataclass(part):
+        for name in [f.name for f in fields(part)]:
+            value = getattr(part, name, None)
+            if isinstance(value, Schedule | Listed):
+                found[name] = partial(value.value, rounds=rounds)
+            elif is_dataclass(value) and (inner := by_round(value, rounds)):
+                found[name] = partial(_in_round, value, inner)
     return found
 
 

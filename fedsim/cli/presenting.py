@@ -96,8 +96,9 @@ def plot(
     if graph:
         print(*fedsim.plot_graph(results, at=at, variants=variant, out=out, width=width), sep="\n")  # type: ignore[arg-type]
         return
-    for run in [run for result in results for run in result.runs] if certified else []:
-        _add_certified_slope(run)
+    if certified:
+        for run in [run for result in results for run in result.runs]:
+            _add_certified_slope(run)
     options: Any = {"metric": metric, "against": against, "out": out, "theory": theory, "width": width}
     for file in fedsim.results.plots.plot(results, **options, panels=panels, ylim=ylim or None, notes=notes):
         print(file)

@@ -37,7 +37,7 @@ def factors(seed, nodes, before, gradients, jitter, probability, multiple):  # p
 
 @njit(cache=True)
 def finished(time, usual, seed, nodes, before, gradients, jitter, probability, multiple):  # pragma: no cover - compiled
-    """Return how many of its `gradients` each node ends within `time [nodes]` s; one usually takes `usual`."""
+    """Return the number of its `gradients` that each node finishes within `time [nodes]` s, at `usual` s each."""
     found = np.zeros(len(nodes), np.int64)
     for place in range(len(nodes)):
         node = nodes[place]

@@ -154,8 +154,9 @@ def _candidates(name: str, origin: Origin) -> Iterator[dict[str, Path]]:
         spec = importlib.util.find_spec(origin.package.replace("-", "_"))
     else:
         spec = None
-    for root in (spec.submodule_search_locations or []) if spec else []:
-        yield {Path(inside).name: Path(root).parent / inside for inside in origin.files}
+    if spec:
+        for root in spec.submodule_search_locations or []:
+            yield {Path(inside).name: Path(root).parent / inside for inside in origin.files}
 
 
 def _sha256(file: str, content: bytes) -> str:

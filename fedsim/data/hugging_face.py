@@ -1,4 +1,4 @@
-"""What the features and the format of a Dataset of Hugging Face mean: names of classes, missing labels and columns."""
+"""The features and the format of a Hugging Face Dataset: names of classes, missing labels and columns."""
 
 from __future__ import annotations
 

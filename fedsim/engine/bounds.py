@@ -1,4 +1,4 @@
-"""How a run, or one of its rounds, ends early. Features raise these exceptions, on all ranks at the same point."""
+"""Exceptions that end a run or a round early. Features raise them on all ranks at the same point."""
 
 from __future__ import annotations
 

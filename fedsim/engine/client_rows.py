@@ -242,7 +242,7 @@ class Store:
         return torch.from_numpy(values).to(self.device)
 
     def kept(self) -> Kept:
-        """Return what was written: the memory itself if that is everything, or else a copy."""
+        """Return the written part: the memory itself if it is full, or else a copy."""
         if self.nodes == 1 and not self._written[0]:
             # A checkpoint contains the value of other rows only once, and this row may differ from it.
             return Kept(np.zeros(1, np.int64), self._first, self._first)

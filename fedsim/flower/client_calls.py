@@ -45,7 +45,7 @@ class Call(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """What a client returns.
+    """The reply of a client.
 
     Attributes:
         message: the encoded reply.

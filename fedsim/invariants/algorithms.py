@@ -360,9 +360,10 @@ def _watch_for_changes(player: Player) -> None:
         watched.clear()
         for f in oracles:
             f.may_overwrite = False
-        for state in given if step != START else ():
-            for name, value, _ in parts_of(state):
-                watch(f"{type(state).__name__}.{name}", value)
+        if step != START:
+            for state in given:
+                for name, value, _ in parts_of(state):
+                    watch(f"{type(state).__name__}.{name}", value)
         states = play(step, begin, given, oracles)
         when = "at the start" if step == START else f"in round {step}"
         for name, part, version, bits in watched:
@@ -385,7 +386,7 @@ def _parts(answer: Any) -> list[torch.Tensor | NDArray[Any]]:
 
 
 def _version(array: torch.Tensor | NDArray[Any]) -> int:
-    """Return how often torch has modified a tensor."""
+    """Return the number of times that torch has modified a tensor."""
     return array._version if isinstance(array, torch.Tensor) else 0
 
 

@@ -53,10 +53,11 @@ def check_problem(problem: Problem, seed: int) -> Report:
         for name, rows in subject.quantities().items():
             _same(name, rows(nodes), before[name][torch.from_numpy(nodes)], nodes, f"in the block of nodes {nodes}")
     report.held.append(f"{', '.join(before)} have the same bits in any block and order of rows")
-    for claim in CLAIMS if problem.has_gradient else ():
-        held = claim(subject)
-        if held:
-            report.held.append(held)
+    if problem.has_gradient:
+        for claim in CLAIMS:
+            held = claim(subject)
+            if held:
+                report.held.append(held)
     return report
 
 

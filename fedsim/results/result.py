@@ -227,7 +227,7 @@ class Result(_Folder):
         return [self]
 
     def summary(self) -> dict[str, Any]:
-        """Return what `fedsim run --json` prints."""
+        """Return the output of `fedsim run --json`."""
         rows = self._table.slice(max(self._table.num_rows - 1, 0)).to_pylist()
         last = {name: float("nan") if value is None else value for row in rows for name, value in row.items()}
         totals = {name: last[name] for name in COSTS if name in last}
@@ -321,7 +321,7 @@ class StudyResult(_Folder):
         return self.facts.get("digest")
 
     def summary(self) -> dict[str, Any]:
-        """Return what `fedsim run --json` prints."""
+        """Return the output of `fedsim run --json`."""
         return {
             "folder": str(self.folder),
             "status": self.status,

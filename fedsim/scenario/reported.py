@@ -113,9 +113,10 @@ def _fits(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors) 
                         way = "Remove it here, or from report"
                     errors.add(source, text + way)
             swept = part.merged.get("sweep")
-            for axis in swept if isinstance(swept, Mapping) else ():
-                if path[: axis.count(".") + 1] == tuple(str(axis).split(".")):
-                    errors.add(("report", key), "is in sweep as well. Tune over it, or report each value")
+            if isinstance(swept, Mapping):
+                for axis in swept:
+                    if path[: axis.count(".") + 1] == tuple(str(axis).split(".")):
+                        errors.add(("report", key), "is in sweep as well. Tune over it, or report each value")
     return len(errors.found) == count
 
 

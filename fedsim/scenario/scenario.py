@@ -162,7 +162,7 @@ class Scenario:
         return {**own, **cell, **objects, **warnings, **reported}
 
     def marks(self) -> dict[str, Any]:
-        """Return what must not change before a run is resumed: hashes of files, the digest, and recorded metrics."""
+        """Return the marks that a resumed run must keep: hashes of files, the digest, and recorded metrics."""
         marks = {"files": self._hashes(), "scenario_digest": self.digest(), "record": dict(self.record or {})}
         optional = {"cluster": self.cluster, "modules": self.modules}
         return marks | {name: dict(value) for name, value in optional.items() if value}
@@ -262,13 +262,14 @@ def files_of_section(key: str, values: Any, component: Any, base: Path) -> tuple
 
 
 def _graph_files(values: Any, base: Path) -> Iterator[str]:
-    for key, value in values.items() if isinstance(values, Mapping) else ():
-        yield from _graph_files(value, base)
-        if key in OF_GRAPH_FILES and isinstance(value, str):
-            place = find(value, base)
-            # The other places belong to fedsim.
-            names = value, f"{value}.yaml", f"topologies/{value}", f"topologies/{value}.yaml"
-            yield from (name for name in names if base / name == place)
+    if isinstance(values, Mapping):
+        for key, value in values.items():
+            yield from _graph_files(value, base)
+            if key in OF_GRAPH_FILES and isinstance(value, str):
+                place = find(value, base)
+                # The other places belong to fedsim.
+                names = value, f"{value}.yaml", f"topologies/{value}", f"topologies/{value}.yaml"
+                yield from (name for name in names if base / name == place)
 
 
 def named_files(value: Any, base: Path) -> Iterator[str]:

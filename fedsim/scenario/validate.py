@@ -149,9 +149,10 @@ class ValidationErrors:
         """Name the variant in errors about unknown keys of overrides, since other variants may have these keys."""
         count = len(self.found)
         yield
-        for text in list(self.found)[count:] if variant else ():
-            if text.startswith("override: ") and ": unknown key" in text:
-                self.found[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
+        if variant:
+            for text in list(self.found)[count:]:
+                if text.startswith("override: ") and ": unknown key" in text:
+                    self.found[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
 
     def raise_if_any(self) -> None:
         if self.found:

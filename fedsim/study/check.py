@@ -115,7 +115,7 @@ def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, An
 
 
 def _table(p: Prepared) -> dict[str, Any]:
-    """Return how the records of a table were read, if there is one."""
+    """Describe the table of the records, if there is one."""
     from fedsim.data.table import summary
 
     found = summary(getattr(p.problem, "data", None))

@@ -99,8 +99,9 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
     try:
         yield from load_study(**study.source, cells={variant: [cell] for variant, cell in cells.items()}).tuning
     except InputError:
-        for variant, cell in cells.items() if len(cells) > 1 else ():
-            yield from _tuning_runs(study, {variant: cell})
+        if len(cells) > 1:
+            for variant, cell in cells.items():
+                yield from _tuning_runs(study, {variant: cell})
 
 
 def _scores(

@@ -143,10 +143,11 @@ def reduced_steps(study: Study) -> dict[str | None, str]:
     for variant, run in _firsts(study).items():
         data_seeds = {other.data_seed for other in (*study.tuning, *study.runs) if other.of == variant}
         step = step_key(type(run.provided.algorithm or run.components["algorithm"]))
-        for key in (LR, f"algorithm.{step}") if len(data_seeds) > 1 else ():
-            axis = study.axes[variant].get(key)
-            if isinstance(axis, Around) and not axis.low:
-                keys[variant] = key
+        if len(data_seeds) > 1:
+            for key in (LR, f"algorithm.{step}"):
+                axis = study.axes[variant].get(key)
+                if isinstance(axis, Around) and not axis.low:
+                    keys[variant] = key
     return keys
 
 
@@ -190,8 +191,9 @@ def _described(axis: Axis) -> str:
 
 def announce(study: Study, has_plan: bool, notes: Sequence[str] = ()) -> None:
     """Print the warnings of a study before its first run, and if it `has_plan`, also the plan and the `notes`."""
-    for label, line in plan_lines(study) if has_plan else ():
-        say(label, line)
+    if has_plan:
+        for label, line in plan_lines(study):
+            say(label, line)
     warnings = study_notes(study)
     for note in dict.fromkeys(note for note in notes if has_plan and note not in warnings):
         say("note", note)

@@ -46,7 +46,7 @@ TIMED_STEPS = 15  # number of last steps whose median is the duration of a rank'
 
 
 class _Progress(NamedTuple):
-    """What a rank reports between two windows.
+    """The report of a rank between two windows.
 
     Attributes:
         steps: its number of gradients.

@@ -84,11 +84,12 @@ class LoopModel:
         if any(other != own for other in job.meet("a new optimiser", own)):
             raise InputError("model: the ranks have different parameters. Create the same model on every rank")
         transport = job.transport
-        for tensor in tensors if transport.size > 1 else ():
-            if tensor.numel():
-                data = tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy()
-                arrived = torch.from_numpy(transport.broadcast(data if transport.rank == 0 else None))
-                tensor.copy_(arrived.view(tensor.dtype).view(tensor.shape))
+        if transport.size > 1:
+            for tensor in tensors:
+                if tensor.numel():
+                    data = tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy()
+                    arrived = torch.from_numpy(transport.broadcast(data if transport.rank == 0 else None))
+                    tensor.copy_(arrived.view(tensor.dtype).view(tensor.shape))
 
     @property
     def _statistics(self) -> list[torch.Tensor]:

@@ -139,7 +139,7 @@ class Adversary(Feature):
         return node in self._attack.nodes
 
     def at_server(self, updates: torch.Tensor, clients: Nodes, n: int, version: int) -> torch.Tensor:
-        """Return what clients of an asynchronous server send instead of `updates`. They are in ascending order."""
+        """Return the messages that clients of an asynchronous server send for `updates`, in ascending order."""
         # Every process has all these rows, so the attack needs no network.
         alone: Any = SimpleNamespace(total=tree_sum, everyone=lambda v, nodes: (v.clone(), nodes))
         self._network = alone

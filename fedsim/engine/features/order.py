@@ -170,8 +170,9 @@ class Features:
     def _connect(self) -> None:
         """Fill `hooks` with the methods that the features define."""
         self._active = {entry.name: self._active[entry.name] for entry in FEATURES if entry.name in self._active}
-        for hook in HOOKS if self._active else ():
-            setattr(self.hooks, hook, tuple(getattr(f, hook) for f in self._active.values() if _defines(f, hook)))
+        if self._active:
+            for hook in HOOKS:
+                setattr(self.hooks, hook, tuple(getattr(f, hook) for f in self._active.values() if _defines(f, hook)))
         for entry in self._waiting.values():
             assert entry.waits_for is not None
             setattr(self.hooks, entry.waits_for, (partial(self._join_late, entry),))

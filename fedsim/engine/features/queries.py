@@ -54,7 +54,7 @@ class Queries:
         return twin
 
     def allowed(self, mask: NDArray[np.bool_] | None, count: int) -> Ints:
-        """Return how many of `count` points each node may still query, int64 `[n]` (0 outside the mask).
+        """Return the number of points, at most `count`, that each node of the mask may still query, `[n]`.
 
         If the budget ends within a call, nodes get one point each in turn, in the order of their numbers.
         """

@@ -152,8 +152,9 @@ class Clients:
         else:
             members = None
         oracles = [everybody.among(cohort.nodes[rows], members) for rows in blocks]
-        for oracle in oracles if before is not None else ():
-            oracle.server = getattr(shared_fields(before), "x", None)
+        if before is not None:
+            for oracle in oracles:
+                oracle.server = getattr(shared_fields(before), "x", None)
         for prepare in network.hooks.begin_blocks:
             prepare(oracles, cohort)
         try:

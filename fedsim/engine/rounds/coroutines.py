@@ -60,7 +60,7 @@ class Player:
         return RoundDraws(self._streams, nodes, step, self._run.start.device, self._run.problem.dtype)
 
     def kept_safe(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return what the algorithm gets of a tensor that is needed again. Built-in methods never change one."""
+        """Return a tensor that is needed again, for the algorithm. Built-in methods never change one."""
         return tensor
 
     def for_round(self, k: int) -> SyncAlgorithm:

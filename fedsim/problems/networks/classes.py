@@ -1,4 +1,4 @@
-"""How the outputs of a network predict classes. The loss decides this, so fedsim asks it with made-up outputs."""
+"""Classes from the outputs of a network. The loss defines them, so fedsim calls it with made-up outputs."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ def close(expected: torch.Tensor, actual: torch.Tensor, tolerance: float, floor:
 
 
 def difference(expected: Sequence[Summary], actual: Sequence[Summary], tolerance: float) -> str | None:
-    """Return what differs by more than rounding between the summaries of the same steps, or None."""
+    """Describe a difference beyond rounding between two summaries of the same steps, or return None."""
     for plain, other in zip(expected, actual, strict=True):
         # Tensors with small gradients count, too.
         is_lost = (plain.norms - other.norms).abs() > tolerance * (plain.norms + 0.1 * plain.norms.norm() + 1e-3)

@@ -37,7 +37,7 @@ class Feed(ABC):
 
 
 class LabelForm(NamedTuple):
-    """How the labels of a table become those that a loss gets.
+    """The conversion of the labels of a table to those that a loss gets.
 
     Attributes:
         ignored: the label that the loss ignores.

@@ -1,4 +1,4 @@
-"""What the outputs of a step mean, and the predictions that follow from the outcomes of some batches."""
+"""The meaning of the outputs of a step, and the predictions that follow from the outcomes of some batches."""
 
 from __future__ import annotations
 

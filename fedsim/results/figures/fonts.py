@@ -56,12 +56,13 @@ def _others(missing: str) -> tuple[str, ...]:
     found = []
     left = set(missing)
     files = sorted(font_manager.findSystemFonts(), key=lambda file: ("Regular" not in file, file))
-    for file in files if left else ():  # matplotlib's list of fonts may be outdated.
-        there = left & _characters(file)
-        if there:
-            font_manager.fontManager.addfont(file)
-            found.append(font_manager.get_font(file).family_name)
-            left -= there
+    if left:
+        for file in files:  # matplotlib's list of fonts may be outdated.
+            there = left & _characters(file)
+            if there:
+                font_manager.fontManager.addfont(file)
+                found.append(font_manager.get_font(file).family_name)
+                left -= there
     if left:
         shown = "".join(sorted(left)[:10])
         eastern = any(unicodedata.name(c, "").startswith(EAST_ASIAN) for c in left)
