@@ -230,7 +230,10 @@ def can_be_tuned(scenario, folder):
     (choice,), (reported,) = study.facts["select"]["choices"], study.runs
     assert str(fedsim.answer(study))
     if reported.status == "finished":
-        single = run(scenario, folder, overrides=choice["cell"])
+        # A tuned key may belong to a section that the scenario leaves to its default.
+        sections = {key.split(".")[1] for key in choice["cell"] if key.count(".") > 1}
+        kinds = {f"algorithm.{name}": reported.settings["algorithm"][name] for name in sections}
+        single = run(scenario, folder, overrides=kinds | choice["cell"])
         assert single.digest == reported.digest, "baselines: another digest"
 
 
