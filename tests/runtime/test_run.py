@@ -174,7 +174,7 @@ def test_a_diverging_run_stops_with_its_cause_and_keeps_its_metrics(tmp_path):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"algorithm": {"kind": "continuized"}, "problem": BATCHES["problem"] | {"kind": "multinomial"}}, "dual gradi"),
+        ({"algorithm": {"kind": "continuized"}, "problem": BATCHES["problem"] | {"kind": "module"}}, "dual gradi"),
         ({"problem": BATCHES["problem"] | {"l2": 0.0}}, "strong convexity"),
         ({"record": {"metrics": ["distanc"]}}, "'distanc' is unknown.*did you mean 'distance'"),
         ({"start": {"kind": "given", "value": [1.0]}}, r"got the shape \(1,\). Use \[3\]"),

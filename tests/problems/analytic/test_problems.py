@@ -163,23 +163,22 @@ def test_the_dual_gradient_inverts_the_gradient(name):
 
 
 def test_dual_gradients_are_refused_by_name_where_there_are_none():
-    """Multinomial regression and rank-deficient least squares say which problems have dual gradients."""
-    with pytest.raises(Unsupported, match="'multinomial' has no dual gradient"):
-        made("multinomial").dual_gradient(torch.zeros(N, 30).double(), np.arange(N))
+    """Nonconvex regression and rank-deficient least squares say which problems have dual gradients."""
+    with pytest.raises(Unsupported, match="'nonconvex_logistic' has no dual gradient"):
+        made("nonconvex").dual_gradient(torch.zeros(N, 30).double(), np.arange(N))
     poor = build({"kind": "least_squares", "data": {"kind": "diabetes"}}, 200, 0, Path())
     with pytest.raises(Unsupported, match="not of full column rank"):
         poor.dual_gradient(torch.zeros(200, 10).double(), np.arange(200))
 
 
 @pytest.mark.parametrize("kind", ["msda", "continuized"])
-@pytest.mark.parametrize("problem", ["module", "multinomial"])
-def test_methods_of_dual_gradients_say_that_they_miss_them_first(kind, problem):
+def test_methods_of_dual_gradients_say_that_they_miss_them_first(kind):
     """A problem without dual gradients is rejected for that, not for an L or mu that would not help."""
-    with pytest.raises(InputError, match=f"{kind} needs dual gradients, which problem '{problem}' does not have"):
+    with pytest.raises(InputError, match=f"{kind} needs dual gradients, which problem 'module' does not have"):
         fedsim.check(
             {
                 "topology": {"kind": "ring", "n": N},
-                "problem": SPECS[problem] | {"l2": 0.0},
+                "problem": SPECS["module"] | {"l2": 0.0},
                 "algorithm": {"kind": kind},
                 "schedule": {"horizon": 1},
             }
