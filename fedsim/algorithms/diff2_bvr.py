@@ -30,8 +30,7 @@ class DIFF2BVRLSGD(DIFF2GD):
 
     In every step, l2 y is added to u. The workers take turns, so a record only uses privacy budget in the rounds of its
     own worker. Sums are divided by the expected batch size q n_p. The actual batch size is secret. Sampling is Poisson,
-    which needs the privacy relation `zero_out` or `add_remove`, and the package dp-accounting. With K = 1, the method
-    is `diff2_gd`.
+    which needs the package dp-accounting. With K = 1, the method is `diff2_gd`.
 
     Attributes:
         local_steps: number of local steps per round, K.

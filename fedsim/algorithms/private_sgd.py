@@ -77,8 +77,8 @@ class DPSGD(DPGD):
 
         x -= eta (sum_p w_p (1/(q n_p)) sum_{i in B_p} clip(grad l(x, z_i), C) + noise + l2 x)
 
-    The privacy accounting uses privacy loss distributions for Poisson sampling. The privacy relation must therefore be
-    `zero_out`, which is the default for this method, or `add_remove`.
+    The privacy accounting uses privacy loss distributions for Poisson sampling. This needs the package
+    dp-accounting.
 
     Attributes:
         batch_rate: probability q that a record is in the batch.

@@ -56,7 +56,11 @@ def _epsilon(true: int, positives: int, false: int, negatives: int, delta: float
 
 
 def simulated_delta(
-    releases: Iterable[tuple[float, float]], epsilon: float, draws: int, rng: np.random.Generator
+    releases: Iterable[tuple[float, float]],
+    epsilon: float,
+    draws: int,
+    rng: np.random.Generator,
+    replaced: bool = False,
 ) -> tuple[float, float]:
     """Return a Monte Carlo estimate of delta for Gaussian releases at a given epsilon, and its standard error.
 
@@ -68,16 +72,28 @@ def simulated_delta(
         epsilon: epsilon of the privacy guarantee.
         draws: number of samples.
         rng: random generator.
+        replaced: whether the second data set has the opposite record, and not one that contributes nothing.
     """
+    # The contribution of the record in each data set, in units of the sensitivity.
+    first, second = (0.5, -0.5) if replaced else (1.0, 0.0)
     with_record = np.zeros(draws)
     without = np.zeros(draws)
     for z, rate in releases:
         noise = rng.standard_normal(draws) * z
-        there = rng.random(draws) < rate
-        for losses, seen, sign in ((with_record, noise + there, 1.0), (without, noise, -1.0)):
-            losses += sign * np.logaddexp(np.log1p(-rate) if rate < 1 else -np.inf, np.log(rate) + (seen - 0.5) / z**2)
+        is_sampled = rng.random(draws) < rate
+        for losses, own, other in ((with_record, first, second), (without, second, first)):
+            seen = noise + own * is_sampled
+            losses += _log_density(seen, own, z, rate) - _log_density(seen, other, z, rate)
     found = [np.maximum(0.0, -np.expm1(epsilon - losses)) for losses in (with_record, without)]
     return max((float(part.mean()), float(part.std() / math.sqrt(draws))) for part in found)
+
+
+def _log_density(seen: NDArray[np.float64], contribution: float, z: float, rate: float) -> NDArray[np.float64] | float:
+    """Return the log density of a release to which a record contributes at a `rate`, relative to that of the noise."""
+    if not contribution:
+        return 0.0
+    absent = np.log1p(-rate) if rate < 1 else -np.inf
+    return np.logaddexp(absent, np.log(rate) + contribution * (seen - contribution / 2) / z**2)
 
 
 def separation(statistic: NDArray[np.float64], upper: NDArray[np.bool_]) -> float:

@@ -20,12 +20,6 @@ def multipliers(privacy: Privacy, plan: Sequence[Planned]) -> dict[str, float]:
         InputError: the user has set multipliers for other kinds of releases, or accounting does not support the
             combination of options.
     """
-    sampled = any(kind.rate < 1 for kind in plan)
-    if sampled and privacy.relation == "replace_one":
-        raise InputError(
-            "privacy.relation: replace_one has no accountant for Poisson sampling together with "
-            "other releases. Use zero_out (sizes stay public) or add_remove"
-        )
     if privacy.multipliers is not None:
         return _given(privacy.multipliers, plan)
     assert privacy.epsilon is not None

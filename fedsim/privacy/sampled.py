@@ -2,8 +2,7 @@
 
 Only this module imports the optional package dp-accounting. Its replace-one relation has two meanings: in its RDP
 accountant, z is the standard deviation divided by the sensitivity, and in its PLD accountant divided by the clipping
-norm. In fedsim, z always refers to the sensitivity. This module therefore only uses the relations add-or-remove-one and
-replace-special (zero-out).
+norm. In fedsim, z always refers to the sensitivity, which is two clipping norms if a unit is replaced.
 """
 
 from __future__ import annotations
@@ -32,13 +31,14 @@ def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
         from dp_accounting.privacy_accountant import NeighboringRelation
     except ModuleNotFoundError:
         raise InputError("Poisson sampling needs the package dp-accounting. Run `pip install dp-accounting`") from None
-    meaning = {
-        "add_remove": NeighboringRelation.ADD_OR_REMOVE_ONE,
-        "zero_out": NeighboringRelation.REPLACE_SPECIAL,
+    meaning, radii = {
+        "add_remove": (NeighboringRelation.ADD_OR_REMOVE_ONE, 1),
+        "zero_out": (NeighboringRelation.REPLACE_SPECIAL, 1),
+        "replace_one": (NeighboringRelation.REPLACE_ONE, 2),
     }[relation]
     accountant = PLDAccountant(meaning, value_discretization_interval=GRID)
     for z, rate, count in events:
-        event: dp_event.DpEvent = dp_event.GaussianDpEvent(z)
+        event: dp_event.DpEvent = dp_event.GaussianDpEvent(radii * z)
         if rate < 1:
             event = dp_event.PoissonSampledDpEvent(rate, event)
         if count:

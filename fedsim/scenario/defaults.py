@@ -1,4 +1,4 @@
-"""Defaults that depend on the methods of all variants: the weights of the nodes, and the relation of privacy."""
+"""Defaults that depend on the methods of all variants: the weights of the nodes."""
 
 from __future__ import annotations
 

@@ -3,13 +3,16 @@
 import json
 import math
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from scipy.stats import norm
 
 from fedsim.api.privacy import Privacy
 from fedsim.errors import InputError, RunError
 from fedsim.privacy.advisor import advise
+from fedsim.privacy.bounds import simulated_delta
 from fedsim.privacy.gaussian import delta_of, epsilon_of, mu_of
 from fedsim.privacy.ledger import FILE, Entry, Ledger, read
 from fedsim.privacy.noise_multipliers import Planned, multipliers, paper
@@ -177,10 +180,21 @@ def test_the_published_local_schedule_costs_three():
     assert 2.999 < epsilon_of_events(events, DELTA, "zero_out") <= 3.0
 
 
-def test_replacement_has_no_accountant_with_sampling():
-    """Poisson sampling under replace_one is rejected with what to use instead."""
-    with pytest.raises(InputError, match=r"replace_one has no accountant for Poisson .* Use zero_out"):
-        multipliers(Privacy(DELTA, 3.0), (Planned("gradient", 10, rate=0.1),))
+def test_replacement_with_sampling_has_the_delta_of_its_two_densities():
+    """One sampled release has the hockey-stick divergence of records at +C and -C. The sensitivity is 2 C."""
+    z = multipliers(Privacy(1e-3, 1.5), (Planned("gradient", 1, rate=0.2),))["gradient"]
+    x, step = np.linspace(-20, 20, 400_001, retstep=True)
+    up, down = (0.8 * norm.pdf(x, 0, 2 * z) + 0.2 * norm.pdf(x, record, 2 * z) for record in (1, -1))
+    assert np.maximum(up - math.exp(1.5) * down, 0).sum() * step == pytest.approx(1e-3, rel=0.01)
+
+
+def test_replacement_composes_sampled_releases_with_others():
+    """Releases without sampling cost as much as their closed formula says, and a mixture as much as a simulation."""
+    assert epsilon_of_events(((10.0, 1.0, 100),), DELTA, "replace_one") == pytest.approx(4.3772, abs=1e-3)
+    epsilon = epsilon_of_events(((3.0, 1.0, 2), (0.6, 0.1, 10)), 0.01, "replace_one")
+    releases = [(3.0, 1.0)] * 2 + [(0.6, 0.1)] * 10
+    delta, error = simulated_delta(releases, epsilon, 100_000, np.random.default_rng(0), replaced=True)
+    assert delta == pytest.approx(0.01, abs=4 * error)
 
 
 def test_given_multipliers_are_checked_by_name():

@@ -19,6 +19,7 @@ USER = {"unit": "user"}
 CASES = {
     "all records, replaced": (SGD | {"batch_rate": 1}, {"relation": "replace_one"}, 2 / (WORKERS * RECORDS)),
     "sampled records": (SGD, {}, 1 / (0.2 * WORKERS * RECORDS)),
+    "sampled records, replaced": (SGD, {"relation": "replace_one"}, 2 / (0.2 * WORKERS * RECORDS)),
     "secure aggregation": (SGD, {"trust": "secagg"}, 1 / (0.2 * WORKERS * RECORDS)),
     "two honest workers": (SGD, {"trust": "secagg", "honest": 2}, (WORKERS / 2) ** 0.5 / (0.2 * WORKERS * RECORDS)),
     "local": (SGD, {"trust": "local"}, 1 / (0.2 * RECORDS)),

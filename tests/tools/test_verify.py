@@ -101,11 +101,11 @@ def test_a_job_that_fails_is_a_difference_with_its_own_words(scenario):
 def test_a_job_that_fails_says_why(scenario):
     """An error in a job is reported with the line of the scenario, and not only with the number of errors."""
     sampled = {"kind": "dp_fedavg", "eta": 0.2, "clip_model": 0.5, "client_rate": 0.5}
-    private = {"epsilon": 4.0, "delta": 1e-5, "unit": "user"}
+    private = {"epsilon": 4.0, "delta": 1e-5, "unit": "user", "trust": "secagg"}
     scenario.write_text(json.dumps({**private_run(sampled, privacy=private), "seeds": 2}))
     found = verify.verify(scenario, "local,torch:2")
     assert len(found) == 1
-    assert "replace_one has no accountant" in str(found[0].difference)
+    assert "client_rate: got 0.5 with trust" in str(found[0].difference)
 
 
 @pytest.mark.slow

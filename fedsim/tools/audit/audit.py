@@ -109,7 +109,7 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
     from fedsim.runtime.build import prepare
 
     result = Result(folder)
-    if "privacy" not in result.facts or not (folder / FILE).exists():
+    if not (folder / FILE).is_file() or "privacy" not in result.facts:
         raise InputError(f"{folder}: this run has no privacy guarantee. Give the folder of a single run with a ledger")
     prepare_machine()
     p = prepare(saved_scenario(result))
@@ -230,7 +230,8 @@ def _too_cheap(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
     another.write(ledger.entries)
     said = another.epsilon()
     draws = int(min(1e6, DRAWS / max(1, len(releases))))
-    delta, error = simulated_delta(releases, said, draws, np.random.default_rng(seed))
+    replaced = ledger.relation == "replace_one"
+    delta, error = simulated_delta(releases, said, draws, np.random.default_rng(seed), replaced)
     if delta - 5 * error <= 1.02 * DELTA:
         return []
     return [f"the accountant is wrong: for epsilon {said:.4g} it claims delta {DELTA:g}, but delta is {delta:.3g}"]

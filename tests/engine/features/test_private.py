@@ -316,7 +316,6 @@ REFUSED = [
     ({"kind": "dp_fedavg", "eta": 1.0, "clip_model": 1.0}, {"epsilon": 1.0}, "protects single users. Set unit: user"),
     (CLIPPED, {"epsilon": 1.0, "trust": "secagg", "honest": 9}, "got 9 with trust 'secagg' and 5 workers"),
     (CLIPPED, {"epsilon": 1.0, "honest": 2}, "honest: got 2 with trust 'central'"),
-    (BVR, {"epsilon": 1.0}, "replace_one has no accountant for Poisson sampling"),
     ({**BVR, "clip_local": None}, {"epsilon": 1.0, "relation": "zero_out"}, "clip_local: missing"),
     (
         {"kind": "dp_fedavg", "eta": 1.0, "clip_model": 1.0, "client_rate": 0.5},
