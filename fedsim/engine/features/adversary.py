@@ -60,6 +60,7 @@ class Adversary(Feature):
         self._has_statistics = False
         self._custom_method: str | None = None
         self._forges_uploads = False
+        self._server: torch.Tensor | None = None  # the server's model in a round of a custom method
 
     def join(self, run: Run) -> None:
         self._network = run.network
@@ -73,7 +74,17 @@ class Adversary(Feature):
         self._requests = self._covered = 0
         self._seen = {}
 
+    def begin_blocks(self, oracles: Sequence[Any], cohort: Any) -> None:
+        self._server = oracles[0].server if self._custom_method else None
+
+    def _look_like_models(self, uploads: torch.Tensor) -> bool:
+        """Return whether uploads are much nearer to the server's model than to 0. This only leads to a note."""
+        if self._server is None or uploads.shape[1] != self._dim:
+            return False
+        return bool(4 * (uploads - self._server[:, : self._dim]).norm() < uploads.norm())
+
     def end_round(self) -> None:
+        self._server = None
         self._known |= self._seen
 
     def save(self) -> Mapping[str, NDArray]:
@@ -111,7 +122,7 @@ class Adversary(Feature):
             return pass_on(self._routed(requests))
         # A compressed difference updates the copies that neighbours keep, so the attack replaces these.
         values = [visible(request) for request in requests]
-        if isinstance(first, ToServer) and self._round >= 0 and values[0].shape[1] >= self._dim:
+        if isinstance(first, ToServer) and self._look_like_models(values[0]):
             self._forges_uploads = True
         if isinstance(first, Mix | Gather) and "receiver" in self._wanted:
             return self._by_receiver(first, torch.cat(values), pass_on(requests))
