@@ -124,7 +124,8 @@ def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
     """
     quality = who.quality(sizes)
     if quality.delta is None or isinstance(who, Sign):
-        return float((who.usual_omega(sizes) or 0.0) < 0.65)
+        is_accurate = (who.usual_omega(sizes) or 0.0) < 0.65
+        return 1.0 if is_accurate else 0.0
     return min(1.0, quality.delta * (2.5 if isinstance(who, TopK) else 1.0))
 
 

@@ -52,6 +52,7 @@ class RecordLists(Sequence[NDArray[np.int64]]):
     def ascending(self) -> RecordLists:
         """Return the lists with the records of each node in ascending order."""
         falls = np.flatnonzero(self.records[1:] < self.records[:-1]) + 1
+        # The lists are already sorted if the numbers only fall where the next node's list begins.
         if (self.ends[np.searchsorted(self.ends, falls)] == falls).all():
             return self
         return RecordLists(self.records[np.lexsort((self.records, self.owners))], self.sizes)

@@ -308,7 +308,8 @@ class StudyResult(_Folder):
     @property
     def status(self) -> str:
         """`"finished"` if all runs are, and else the first other status. During tuning, it is that of the tuning."""
-        if self.facts.get("select", {"choices": True})["choices"]:
+        is_tuning = "select" in self.facts and not self.facts["select"]["choices"]
+        if not is_tuning:
             states = [run.status for run in self.runs]
         else:
             tuning = self.tuning.runs if self.tuning else []

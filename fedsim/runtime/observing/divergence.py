@@ -34,10 +34,11 @@ class Growth:
     """
 
     def __init__(self, p: Prepared, names: Sequence[str]) -> None:
+        self._p = p
         errors = [name for name in names if not p.scenario.higher_is_better(name)]
         # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
-        self._p = p
-        self._metric = min(errors, key=lambda name: name == "consensus", default="")
+        preferred = [name for name in errors if name != "consensus"] or errors
+        self._metric = preferred[0] if preferred else ""
         self._first = math.nan
         self._lowest = math.inf
         self._lowest_at = 0.0

@@ -221,11 +221,13 @@ def _too_cheap(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
     """Compare the accountant's epsilon with simulated losses, and with the privacy guarantee."""
     if privacy.epsilon is not None and ledger.epsilon() > privacy.epsilon * (1 + 1e-6):
         return [f"the schedule uses epsilon {ledger.epsilon():.4g}, but privacy.epsilon is {privacy.epsilon:g}"]
-    there = int(np.argmax(ledger.exposure))
-    own = [entry for entry in ledger.entries if entry.worker in (None, there)]
+    most_exposed = int(np.argmax(ledger.exposure))
+    entries = [entry for entry in ledger.entries if entry.worker in (None, most_exposed)]
+    releases = [(entry.z, entry.rate) for entry in entries if entry.rate < 1]
     # Several independent Gaussian releases are equivalent to a single one.
-    plain = sum(entry.z**-2 for entry in own if entry.rate == 1)
-    releases = [(entry.z, entry.rate) for entry in own if entry.rate < 1] + ([(plain**-0.5, 1.0)] if plain else [])
+    precision = sum(entry.z**-2 for entry in entries if entry.rate == 1)
+    if precision:
+        releases.append((precision**-0.5, 1.0))
     another = Ledger(DELTA, ledger.relation, ledger.exposure.tolist())
     another.write(ledger.entries)
     said = another.epsilon()
