@@ -34,7 +34,8 @@ ROWS = 7
 POINTS = 4
 SEEDS = 32
 ROUNDS = 4
-LATE_ROUNDS = 1000
+LATE_ROUNDS = (16, 64, 256, 1000)  # lengths of the longer trials
+LATE_SECONDS = 4.0  # a longer trial only starts if the last one predicts less time than this
 CALLS, SECONDS = 4, 2.0  # number of gradients per row and point, and time limit for checking a problem
 SMALL = 100_000  # largest state (in numbers) of a problem for checking an algorithm; otherwise use the default problem
 
@@ -120,8 +121,16 @@ def _of_late_rounds(p: Prepared) -> str | None:
     is_large = p.problem.n * p.problem.dim * p.problem.dtype.itemsize > p.problem.block_bytes
     if not (p.layout.size > 1 or (is_large if block == "auto" else block < p.problem.n)):
         return None
-    rounds = min(math.ceil(p.scenario.schedule["horizon"]), LATE_ROUNDS)
-    return _words(partial(check_rounds, _separate(p.algorithm), default_problem(), rounds, blocks=(7,)))
+    horizon = math.ceil(p.scenario.schedule["horizon"])
+    seconds_per_round = 0.0
+    for rounds in sorted({min(horizon, length) for length in LATE_ROUNDS}):
+        if rounds * seconds_per_round > LATE_SECONDS:
+            break
+        begun = time.perf_counter()
+        if finding := _words(partial(check_rounds, _separate(p.algorithm), default_problem(), rounds, blocks=(7,))):
+            return finding
+        seconds_per_round = (time.perf_counter() - begun) / max(rounds, 1)
+    return None
 
 
 def _words(look: Callable[[], object]) -> str | None:

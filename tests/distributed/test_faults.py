@@ -39,11 +39,13 @@ class Slow(SyncAlgorithm):
         return State(x0)
 
     async def round(self, s, k, f, rng):
-        time.sleep(self.nap)
-        if k == self.fails and 2 in f.nodes:
-            raise ValueError("boom")
-        if k == self.hangs and 2 in f.nodes:
-            time.sleep(100)
+        # Trials before the run have more nodes. The faults belong to the run itself.
+        if f.n == 3:
+            time.sleep(self.nap)
+            if k == self.fails and 2 in f.nodes:
+                raise ValueError("boom")
+            if k == self.hangs and 2 in f.nodes:
+                time.sleep(100)
         return State(await Mix(s.x + 0.01 * rng.normal("noise", s.x.shape[1])))
 """
 SLOW = {
@@ -55,6 +57,7 @@ SLOW = {
     "record": {"every": 1, "metrics": ["consensus"]},
     "engine": {"timeout": 3, "block": 3},
 }
+HANGING = "algorithm.hangs=30", "schedule.horizon=40"
 
 
 @pytest.fixture
@@ -210,7 +213,7 @@ def test_a_job_that_was_suspended_goes_on_when_it_wakes(here):
 @slow
 def test_a_rank_that_is_stuck_in_its_own_code_ends_the_job_by_name(here):
     """A rank that neither moves nor waits for others while they wait for it is named."""
-    process = start("mpi", 3, "run", "s.yaml", "algorithm.hangs=30", "--folder", "out", "--json", cwd=here)
+    process = start("mpi", 3, "run", "s.yaml", *HANGING, "--folder", "out", "--json", cwd=here)
     said = ended(process, here / "out", 40)
     assert "rank 2 made no progress for 3 s and is not blocked in communication" in said
 
@@ -220,7 +223,7 @@ def test_a_rank_that_is_stuck_in_its_own_code_ends_the_job_by_name(here):
 @pytest.mark.long
 def test_a_rank_that_is_stopped_while_it_works_is_not_called_stuck(here):
     """Silence is called silence, also of a rank that last showed no progress: its code is not to blame."""
-    process = start("mpi", 3, "run", "s.yaml", "algorithm.hangs=30", "--folder", "out", "--json", cwd=here)
+    process = start("mpi", 3, "run", "s.yaml", *HANGING, "--folder", "out", "--json", cwd=here)
     stopped = under_way(here / "out", 2, rows=30)
     time.sleep(1.5)  # some signs show no progress, too few to be given up for it
     os.kill(stopped, signal.SIGSTOP)
