@@ -53,7 +53,9 @@ def metis(file: str, text: str) -> ListedGraph | None:
     head = _metis_header(lines)
     if head is None:
         return None
-    nodes, edges, flags, vertex_weights = [*head, *(0, 1)[len(head) - 2 :]]
+    nodes, edges = head[:2]
+    flags = head[2] if len(head) > 2 else 0
+    vertex_weights = head[3] if len(head) > 3 else 1
     neighbours = _metis_neighbours(lines[1:], nodes, flags, vertex_weights)
     if neighbours is None:
         return None
