@@ -88,7 +88,7 @@ def _update() -> int:
         for name, outcome in new.items()
     }
     GOLDEN.write_text(json.dumps({"made with": made, "cases": kept}, indent=1) + "\n")
-    print(f"{GOLDEN.name} is written; say in CHANGELOG.md, under 'Bits that changed', which numbers moved and why")
+    print(f"{GOLDEN.name} is written; say in CHANGELOG.md, under 'Changed results', which numbers moved and why")
     return 0
 
 
