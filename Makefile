@@ -7,6 +7,9 @@ PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
 ASIDE  := -n 2 --dist worksteal --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
+# Hundreds of tests start processes, which would compile the project anew.
+unexport PYTHONDONTWRITEBYTECODE
+
 .PHONY: quickstart check test test-slow test-long search search-methods mutants lint docs bench clean
 
 # A stamp, so that the environment is made once and refreshed when the pins change.

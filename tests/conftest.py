@@ -13,6 +13,7 @@ os.environ.setdefault("FEDSIM_CORES", "1")  # tests run beside each other: their
 
 from fedsim.parallel.machine import prepare
 
+gc.set_threshold(50_000, 20, 100)  # Imports and the compiler create millions of objects.
 prepare()
 
 settings.register_profile("the same every time", derandomize=True, deadline=None)  # on a busy machine, too
@@ -21,6 +22,14 @@ settings.load_profile("the same every time")
 
 def pytest_collection_finish():
     """What was imported and collected stays: the garbage collector need not look through it again and again."""
+    gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _small_heap():
+    """The same holds for the libraries and the compiled functions that the tests of a file have loaded."""
+    yield
+    gc.collect()
     gc.freeze()
 
 

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, fields, is_dataclass, make_dataclass, replace
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from inspect import signature
 from numbers import Real
 from pathlib import Path
@@ -206,10 +206,16 @@ def _is_list_of_numbers(value: Any) -> bool:
     return getattr(value, "ndim", None) == 1
 
 
+@lru_cache(maxsize=1024)
+def _annotations(cls: type) -> dict[str, Any]:
+    """Return the evaluated annotations of a class. Evaluating them takes longer than building a component."""
+    return get_type_hints(cls, include_extras=True)
+
+
 def _hints_of(made: Any, names: Collection[str]) -> dict[str, Any]:
     """Return the annotations of an object, if any are needed. A class in a function may use unknown names in them."""
     with suppress(NameError):
-        return get_type_hints(type(made), include_extras=True) if names else {}
+        return _annotations(type(made)) if names else {}
     return {}
 
 
@@ -230,7 +236,7 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
     if not is_dataclass(cls):
         raise refusal([(at, f"{cls.__name__} has no keys that a sweep can change. Sweep over a list of objects")])
     names = dict(zip(_keys(cls), (one.name for one in fields(cls) if one.init), strict=True))
-    hints = get_type_hints(cls, include_extras=True)
+    hints = _annotations(cls)
     values = {}
     for key in dict.fromkeys(dotted.partition(".")[0] for dotted in changes):
         if key not in names:
@@ -414,7 +420,7 @@ def _of_wrong_value(item: dict[str, Any]) -> str:
 
 def _keys(cls: type) -> Iterator[str]:
     """Yield the keys of a dataclass with their names in scenarios."""
-    hints = get_type_hints(cls, include_extras=True)
+    hints = _annotations(cls)
     for one in fields(cls):
         names = [part.alias for part in get_args(hints[one.name]) if isinstance(part, FieldInfo) and part.alias]
         yield from (names or [one.name]) if one.init else ()
@@ -424,7 +430,7 @@ def _dataclasses_at(cls: type, loc: Sequence[str | int]) -> list[type]:
     """Return the dataclasses to which the last key of a location may refer."""
     classes = [cls]
     for part in loc:
-        hints = [get_type_hints(one, include_extras=True).get(str(part)) for one in classes]
+        hints = [_annotations(one).get(str(part)) for one in classes]
         inner = [found for hint in hints for found in dataclasses_in(hint)]
         classes = inner or [one for one in classes if part in (one.__name__, *kinds_of(one))] or classes
     return classes

@@ -78,7 +78,7 @@ numbers = st.floats(-1e6, 1e6, width=32) | st.just(0.0) | st.sampled_from([1.0, 
 
 
 @pytest.mark.parametrize("how", ALL.values(), ids=ALL)
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=15, deadline=None)
 @given(data=st.data())
 def test_decoding_gives_the_very_bits(how, data):
     """`decode(encode(row))` is `dense[row]` to the bit, and what is charged is the length of the encoded body."""

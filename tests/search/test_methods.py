@@ -4,7 +4,7 @@ import pytest
 from search import methods, recipes
 
 
-@pytest.mark.parametrize("number", range(8, 14))
+@pytest.mark.parametrize("number", [8, 9, *(pytest.param(k, marks=pytest.mark.slow) for k in range(10, 14))])
 def test_generated_methods_equal_a_plain_loop(number):
     """Traits that begin in any round do what the code says, step by step, in a run and in a sweep, with any blocks."""
     methods.compare(number)

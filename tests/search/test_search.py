@@ -19,10 +19,13 @@ from fedsim.study.timeline import timeline
 
 # The step is coprime to the number of kinds, so that the quick test has methods of all families.
 NUMBERS = [7 * k if len(KINDS) % 7 else 11 * k for k in range(len(KINDS))]
-QUICK = 16
+QUICK = 4
+IN_CI = 16
 
 
-@pytest.mark.parametrize("number", NUMBERS[:QUICK])
+@pytest.mark.parametrize(
+    "number", [*NUMBERS[:QUICK], *(pytest.param(n, marks=pytest.mark.slow) for n in NUMBERS[QUICK:IN_CI])]
+)
 def test_random_scenarios_have_all_properties(number):
     """A scenario is rejected by `check` and `run`, diverges, or ends for a reason and does not depend on the engine."""
     explore(number, shrinks=False, figures_every=50)
@@ -34,7 +37,7 @@ def test_random_scenarios_have_all_properties(number):
 @pytest.mark.long
 def test_random_scenarios_do_not_depend_on_the_processes(size):
     """All other methods have these properties, too, and give the same digests and metrics under mpirun."""
-    outcomes = [outcome for number in NUMBERS[QUICK + size % 2 :: 2] if (outcome := explore(number, shrinks=False))]
+    outcomes = [outcome for number in NUMBERS[IN_CI + size % 2 :: 2] if (outcome := explore(number, shrinks=False))]
     assert len(outcomes) > 20
     compare_processes(outcomes, size)
 

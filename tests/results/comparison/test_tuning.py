@@ -1,9 +1,7 @@
 """How the cell of a variant is selected, tested with written results."""
 
-import sys
-from pathlib import Path
-
 import pytest
+from written_results import run
 
 import fedsim
 from fedsim.errors import InputError
@@ -11,9 +9,6 @@ from fedsim.results.comparison.tuning import as_facts, choose
 from fedsim.results.result import Result
 from fedsim.scenario.load import load_study
 from fedsim.scenario.selection import Select
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "results"))
-from written_results import run
 
 
 def pick(folder, cells, metric="distance", **select):
