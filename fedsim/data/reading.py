@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -41,6 +41,20 @@ def is_pair(data: Any) -> bool:
 
 def _has_axis(labels: Any) -> bool:
     return isinstance(labels, list | tuple) or bool(np.ndim(labels))
+
+
+def refuse_moved_columns(splits: Iterable[Any]) -> None:
+    """Raise an InputError if pairs of frames have a column at different positions. Their names are not used later."""
+    positions: dict[tuple[int, Any], int] = {}
+    for pair in filter(is_pair, splits):
+        for side, frame in enumerate(pair):
+            own_positions = {name: place for place, name in enumerate(getattr(frame, "columns", ()))}
+            for name, place in own_positions.items():
+                if (first := positions.setdefault((side, name), place)) != place:
+                    raise InputError(
+                        f"data: {name!r} is column {first} of one split or client, and column {place} of another. "
+                        "Give all the same order, as with test[train.columns]"
+                    )
 
 
 def pairs_of(given: Any, which: str, keys: Keys) -> Pairs:

@@ -67,6 +67,8 @@ def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | 
             raise InputError(
                 f"problem.predict: it must return classes in the shape of the labels, {list(label.shape)}: {error}"
             ) from None
+        if torch.as_tensor(predict(output)).double().frac().nan_to_num().any():
+            raise InputError("problem.predict: it returns fractions. Return classes, as with outputs > 0 or argmax")
         return Classes(predict=predict)
     if label.is_floating_point() or not isinstance(output, torch.Tensor):
         return None

@@ -41,6 +41,12 @@ class Task:
         kinds = {"classes": self.rule, "scores": self.rule and self.rule.predict is None, "numbers": self.has_numbers}
         return tuple(kind for kind, applies in kinds.items() if applies) or ("loss",)
 
+    def has_no_label(self, labels: Any) -> bool:
+        """Return whether all labels that `compared` has returned are missing."""
+        if self.rule is not None:
+            return bool((labels == IGNORED).all())
+        return self.has_numbers and bool(labels.isnan().all())
+
 
 def _tensors(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
     if not (isinstance(outputs, torch.Tensor) and isinstance(labels, torch.Tensor)):
@@ -92,11 +98,22 @@ def _of_numbers(outputs: Any, labels: Any) -> Pair:
     return outputs, labels.double()
 
 
+def _with_record_axis(outputs: Any, labels: Any) -> Pair:
+    """Return outputs and labels with the first axis that `squeeze()` removes from a batch of one record."""
+    if not (isinstance(outputs, torch.Tensor) and isinstance(labels, torch.Tensor)):
+        return outputs, labels
+    if not labels.dim():
+        labels = labels[None]
+    if labels.shape == (1,) and outputs.dim() < 2 and outputs.shape != (1,):
+        outputs = outputs[None]
+    return outputs, labels
+
+
 DECLARED: dict[str | None, Task] = {
     "classes": Task(_of_classes, Classes(axis=1), has_accuracy=True),
     "binary": Task(_of_binary, Classes(), has_accuracy=True),
     "numbers": Task(_of_numbers, has_numbers=True),
-    None: Task(lambda outputs, labels: (outputs, labels)),
+    None: Task(_with_record_axis),
 }
 """The tasks of a custom step, by name."""
 
@@ -124,7 +141,7 @@ class Answers:
                 self._outputs.append((outputs.float() if outputs.dtype == torch.bfloat16 else outputs).cpu())
         loss = float(outcome.loss)
         # The mean over no label is nan in torch. Such a batch has no loss, but its model has not diverged.
-        is_undefined = math.isnan(loss) and rule is not None and bool((labels == IGNORED).all())
+        is_undefined = math.isnan(loss) and self._task.has_no_label(labels)
         if float(outcome.count) and not is_undefined:
             self._total += float(outcome.count) * loss
             self._count += float(outcome.count)

@@ -23,12 +23,12 @@ from fedsim.api.problem import Predictions
 from fedsim.columns import SCORED, column_of, score_in
 from fedsim.components import registry
 from fedsim.data.table import IGNORED
-from fedsim.errors import InputError, RunError, did_you_mean, own_line
+from fedsim.errors import InputError, did_you_mean
 from fedsim.parallel.transport import as_bytes
 from fedsim.problems.held_out import accuracy_of, loss_of
+from fedsim.runtime.observing.custom_scores import CustomScore
 from fedsim.scenario.provided_objects import OF_SCRIPT
 from fedsim.scenario.selection import higher_is_better, score_directions
-from fedsim.system.generators import seeded
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -84,8 +84,10 @@ def _auc(p: Predictions) -> float:
 
 
 def _targets(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Return the labels and the outputs of each target that has a label. A missing label is nan."""
+    """Return the labels and the outputs of each target that has a label. A missing label is nan, or an integer -100."""
     labels, outputs = (v.reshape(len(v), -1).double() for v in (p.labels, _outputs(name, p)))
+    if not p.labels.is_floating_point():
+        labels = labels.masked_fill(labels == IGNORED, math.nan)
     if not labels.isnan().any():
         return [(labels, outputs)]
     columns = zip(labels.T, outputs.T, ~labels.T.isnan(), strict=True)
@@ -156,6 +158,7 @@ class Scores:
         self._functions = {name: function for name, (needs, function) in BUILT_IN.items() if needs in kinds}
         self.directions = score_directions({"scores": custom})
         self._guesses: list[str] = []
+        self._custom_scores: list[CustomScore] = []
         for name, score in custom.items():
             function = (objects or {}).get(name, score["function"] if isinstance(score, Mapping) else score)
             if str(function).startswith(OF_SCRIPT):
@@ -170,7 +173,8 @@ class Scores:
                     f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
                     f"other than {', '.join(BUILT_IN)}"
                 )
-            self._functions[name] = partial(_of_user, name, function)
+            self._custom_scores.append(CustomScore(name, function))
+            self._functions[name] = partial(_of_user, name, self._custom_scores[-1])
         self.custom = tuple(custom)
         self._needs_outputs = False
         self._undefined: dict[str, str] = {}
@@ -179,7 +183,8 @@ class Scores:
     @property
     def notes(self) -> list[str]:
         """Notes on guessed directions and definitions, and on the scores that were last undefined."""
-        return [*self._guesses, *self._definitions.values(), *self._undefined.values()]
+        on_shapes = [score.note for score in self._custom_scores if score.note]
+        return [*self._guesses, *on_shapes, *self._definitions.values(), *self._undefined.values()]
 
     def note_guesses(self, deciding: Sequence[str]) -> None:
         """Add a note for each custom score without a direction in these metrics, by which a run decides."""
@@ -350,13 +355,5 @@ class Scores:
         return torch.from_numpy(values[order[counted[every[order]]]])
 
 
-def _of_user(name: str, function: Callable[..., Any], p: Predictions) -> float:
-    outputs = _outputs(name, p)
-    try:
-        with seeded(0):
-            return float(function(outputs.clone(), p.labels.clone()))
-    except Exception as error:
-        raise RunError(
-            f"record.scores.{name}: {type(error).__name__}: {error} ({own_line(error)}). Return one number, or nan if "
-            "the score is undefined"
-        ) from error
+def _of_user(name: str, score: CustomScore, p: Predictions) -> float:
+    return score(_outputs(name, p), p.labels)

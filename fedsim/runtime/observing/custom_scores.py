@@ -1,0 +1,82 @@
+"""Calls of the functions in `record.scores`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
+
+from fedsim.errors import RunError, own_line
+from fedsim.system.generators import seeded
+
+
+class CustomScore:
+    """A function `(outputs, labels) -> number`.
+
+    A single output has the shape `[m, 1]`, whereas its labels are `[m]`. A function that would compare every output
+    with every label is called again with labels `[m, 1]`.
+
+    Attributes:
+        note: a sentence for the user if the function computes with such outputs outside torch, and otherwise empty.
+    """
+
+    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+        self._name = name
+        self._function = function
+        self.note = ""
+
+    def __call__(self, outputs: torch.Tensor, labels: torch.Tensor) -> float:
+        """Return the score. The function gets copies, which it may change."""
+        if len(labels) == 1 or labels.dim() != 1 or outputs.shape != (len(labels), 1):
+            return self._value(outputs.clone(), labels.clone())
+        watched = labels.clone()
+        with _Broadcasts(watched) as watch:
+            value = self._value(outputs.clone(), watched)
+        if watch.has_broadcast:
+            return self._value(outputs.clone(), labels[:, None].clone())
+        if watch.has_left_torch:
+            self.note = (
+                f"record.scores.{self._name}: it converts outputs [N, 1] to NumPy, and the labels are [N]. Flatten the "
+                "outputs first, so that NumPy does not compare every output with every label"
+            )
+        return value
+
+    def _value(self, outputs: torch.Tensor, labels: torch.Tensor) -> float:
+        try:
+            with seeded(0):
+                return float(self._function(outputs, labels))
+        except Exception as error:
+            raise RunError(
+                f"record.scores.{self._name}: {type(error).__name__}: {error} ({own_line(error)}). Return one number, "
+                "or nan if the score is undefined"
+            ) from error
+
+
+class _Broadcasts(TorchFunctionMode):
+    """Notices operations that combine a column `[m, 1]` of outputs with values `[m]` that depend on the labels."""
+
+    def __init__(self, labels: torch.Tensor) -> None:
+        super().__init__()
+        self._count = len(labels)
+        # The tensors are kept, so that no other one gets their ids.
+        self._of_labels = {id(labels): labels}
+        self.has_broadcast = self.has_left_torch = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        m = self._count
+        name = getattr(func, "__name__", "")
+        tensors = [one for one in tree_leaves((args, kwargs)) if isinstance(one, torch.Tensor)]
+        label_shapes = [one.shape for one in tensors if id(one) in self._of_labels]
+        has_column = any(one.shape == (m, 1) for one in tensors if id(one) not in self._of_labels)
+        shape = result.shape if isinstance(result, torch.Tensor) else None
+        if has_column and (m,) in label_shapes and (shape == (m, m) or name.endswith("_loss")):
+            self.has_broadcast = True
+        if has_column and name in ("numpy", "__array__"):
+            self.has_left_torch = True
+        if label_shapes and shape in ((m,), (m, 1)):
+            self._of_labels[id(result)] = result
+        return result

@@ -1,0 +1,107 @@
+"""Outputs meet their own labels, and no setting of a network or of its data is ignored silently."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from problems.networks.test_steps import X, Y, mlp, run, step
+from torch import nn
+from torch.nn import functional as F
+
+import fedsim
+from fedsim.data.in_memory import as_data
+from fedsim.data.source import LoadContext, Source
+from fedsim.errors import InputError
+
+TARGET = X[:, 0] - 2 * X[:, 1]
+FRAME = pd.DataFrame(X.numpy(), columns=list("abcd"))
+
+
+@pytest.mark.filterwarnings("ignore:Using a target size")
+def test_custom_scores_compare_each_output_with_its_label(tmp_path):
+    """Every spelling gives the mean squared error, pairs of records stay pairs, and NumPy gets a note."""
+    squared_errors = {
+        "plain": lambda out, y: (out - y.double()).square().mean(),
+        "functional": lambda out, y: F.mse_loss(out, y),
+        "flat": lambda out, y: (out[:, 0] - y).square().mean(),
+        "column": lambda out, y: (out - y[:, None]).square().mean(),
+        "array": lambda out, y: np.mean((out.numpy().ravel() - y.numpy()) ** 2),
+    }
+    scores = squared_errors | {"pairs": lambda out, y: ((out - out.T) * (y[:, None] - y) > 0).double().mean()}
+    problem = fedsim.Network(mlp(1), (X, TARGET[:, None]), test=(X, TARGET[:, None]), loss=nn.MSELoss())
+    result = run(tmp_path, problem, rounds=1, record={"metrics": [f"test_{name}" for name in scores], "scores": scores})
+    outputs = result.model()(X).detach()
+    for name in squared_errors:
+        assert result.last(f"test_{name}") == pytest.approx(F.mse_loss(outputs[:, 0], TARGET).item())
+    assert result.last("test_pairs") == pytest.approx(scores["pairs"](outputs, TARGET).item())
+    assert [note.partition(":")[0] for note in result.facts["notes"] if "NumPy" in note] == ["record.scores.array"]
+
+
+def test_the_mean_absolute_error_leaves_out_ignored_labels(tmp_path):
+    """It equals the L1 loss of the records with a label."""
+    labels = (3 * TARGET).abs().long().masked_fill(Y == 0, -100)
+    problem = fedsim.Network(mlp(1), (X, labels), test=(X, labels), loss=nn.L1Loss())
+    result = run(tmp_path, problem, rounds=1, record={"metrics": ["test_mae"]})
+    assert result.last("test_mae") == pytest.approx((result.model()(X)[:, 0] - labels)[Y != 0].abs().mean().item())
+
+
+@pytest.mark.parametrize("task", ["numbers", None])
+def test_the_last_batch_may_have_one_record_or_no_label(task):
+    """A squeezed record reaches the scores, and a batch of missing labels is no divergence."""
+
+    def masked(model, batch):
+        outputs, labels = model(batch[0]).squeeze(), batch[1].squeeze()
+        return {"loss": (outputs - labels).square().nanmean(), "outputs": outputs, "labels": labels}
+
+    inputs = X.repeat(6, 1)[:257]
+    labels = inputs[:, 0].clone()
+    if task:
+        labels[-1] = torch.nan
+    problem = fedsim.Network(mlp(1), (X, TARGET), test=(inputs, labels), step=masked, task=task).problem(1, 0, Path())
+    predictions = problem.predictions(problem.initial, "test", None)
+    assert predictions.outputs.shape == predictions.labels.shape == (257,)
+    assert predictions.losses[0].item() == pytest.approx(masked(mlp(1), (inputs, labels))["loss"].item())
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"train": (FRAME, Y), "test": (FRAME[list("bacd")], Y)}, "'b' is column 1 of one split"),
+        ({"clients": [(FRAME, Y), (FRAME[list("bacd")], Y)]}, "'b' is column 1 of one split"),
+        ({"train": {"train": (X, Y), "dev": (X, Y), "validation": (X, Y)}}, "got the splits"),
+        ({"train": (X, Y), "step": step, "missing": "drop"}, "Network.missing"),
+        ({"train": (X, Y), "model": "mlp", "arguments": {"hidden": [7]}}, "mlp takes none"),
+        ({"train": (X, Y > 0), "model": mlp(1), "loss": nn.BCEWithLogitsLoss(), "predict": torch.sigmoid}, "fractions"),
+        ({"train": (X, torch.ones(48, 3, 2)), "model": nn.Sequential(mlp(6), nn.Unflatten(1, (2, 3)))}, "orders"),
+        ({"train": (X, X[:, :3]), "partition": "sorted"}, "one label for each record"),
+    ],
+)
+def test_arguments_that_would_be_misread_or_ignored_are_rejected(options, message):
+    """The error names the mismatch."""
+    with pytest.raises(InputError, match=message):
+        fedsim.Network(**{"model": mlp(), **options}).problem(2, 0, Path())
+
+
+def test_a_seed_for_an_existing_module_gets_a_note():
+    """A function that makes the module gets none."""
+    for model, has_note in ((mlp(), True), (mlp, False)):
+        notes = fedsim.Network(model, (X, Y), seed=1).problem(2, 0, Path()).notes
+        assert any("seed does not change" in note for note in notes) == has_note
+
+
+@dataclass(frozen=True, kw_only=True)
+class Images(Source):
+    def read(self, around):
+        return as_data((X.reshape(48, 1, 2, 2), Y), test=(X[:5].reshape(5, 1, 2, 2), Y[:5]))
+
+
+def test_rows_scales_whole_images_and_a_replaced_test_set_gets_a_note():
+    """Each record has the norm 1, whatever its shape is."""
+    data = Images(normalise="rows").load(LoadContext(Path()))
+    np.testing.assert_allclose(data.features.reshape(48, 4), F.normalize(X))
+    np.testing.assert_allclose(data.held_out.features.reshape(5, 4), F.normalize(X[:5]))
+    assert not data.notes
+    assert "replaces the test records" in Images(held_out=0.25).load(LoadContext(Path())).notes[0]
