@@ -9,10 +9,10 @@ from typing import ClassVar
 import numpy as np
 import torch
 
-from fedsim.algorithms.federated import Memory, OnGradients
+from fedsim.algorithms.federated import Memory, OnGradients, weightless_notes
 from fedsim.algorithms.participation import Participants
 from fedsim.algorithms.server_step import ServerOptimiser
-from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Setting, SyncAlgorithm
+from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Setting
 from fedsim.api.ranges import NonNegativeFloat
 from fedsim.api.requests import Rows
 
@@ -64,7 +64,7 @@ class LocalOnly(OnGradients):
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         # Local training never uses a graph, so the other methods' note about an unused graph would be misleading.
-        return SyncAlgorithm.notes(self, setting)
+        return () if self.pools_records else weightless_notes(setting)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of gradients in a round. There is no communication to report."""

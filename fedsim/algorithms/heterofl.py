@@ -73,7 +73,8 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
             raise InputError(NO_CHAIN)
         kept_inputs = kept * inputs // units
         units = outputs
-        kept = units if weight == order[-1] else math.ceil(rate * units)
+        # Without rounding, 0.55 * 100 would be above 55.
+        kept = units if weight == order[-1] else math.ceil(round(rate * units, 9))
         factor = 1.0 if weight == order[-1] else 1 / rate
         parts[weight][:kept, :kept_inputs] = factor
         bias = weight.removesuffix("weight") + "bias"

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Self
 
+import numpy as np
 import torch
 from pydantic import Field
 from pydantic.json_schema import SkipJsonSchema
@@ -78,6 +79,17 @@ class OwnClient(CommonRound, WithServer):
     def resolve(self, setting: Setting) -> Self:
         """Import the function."""
         return super().resolve(setting).derived(_work=find("client", self.client, setting.base))
+
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        """Return a note if the clients' weights in the objective are not their numbers of records."""
+        records = np.maximum(setting.records, 1)
+        if self.aggregates_robustly or np.allclose(setting.problem.scale, records / records.mean()):
+            return super().notes(setting)
+        return (
+            *super().notes(setting),
+            f"problem.weights only applies to the metrics. The server of {self.called} weights each client by the"
+            " number of samples that your function returns",
+        )
 
     def weight(self, f: Oracle) -> torch.Tensor | None:
         return f.weights if self._samples is None else self._samples

@@ -134,7 +134,9 @@ class Listed:
 
 
 def _round(place: float, rounds: int) -> float:
-    return place * rounds if place < 1 else place
+    """Return the round for a number of rounds, or for a share of the run."""
+    # Without rounding, 0.07 * 100 would be above 7.
+    return round(place * rounds, 7) if place < 1 else place
 
 
 def _form(given: Any) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from fedsim.algorithms.fedavg import DiLoCo
 from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
 from fedsim.problems.parameters import ModelKeys, OnRecords
 from fedsim.scenario.combinations import instead_of_mixing
@@ -26,7 +27,16 @@ OF_MODELS = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", "sof
 def unused_keys(p: Prepared) -> list[str]:
     """Return the notes that are known before the run."""
     notes = [f"{key} has no effect, because {reason}" for key, reason in _with_reasons(p)]
-    return [*notes, *cluster_notes(p.topology, p.platform)]
+    return [*notes, *_share_of_clients(p), *cluster_notes(p.topology, p.platform)]
+
+
+def _share_of_clients(p: Prepared) -> list[str]:
+    """Return a note for `participants: 1.0`, which stands for all clients in papers and in other frameworks."""
+    section = p.scenario.sections.get("algorithm")
+    participants = section.get("participants") if isinstance(section, Mapping) else None
+    if not (isinstance(participants, float) and participants == 1):
+        return []
+    return ["algorithm.participants: 1.0 is one client in each round, and no share. For all clients, remove the key"]
 
 
 def cluster_notes(topology: Topology, platform: Platform | None) -> list[str]:
@@ -61,6 +71,10 @@ def _with_reasons(p: Prepared) -> Iterator[tuple[str, str]]:
     has_node_rates = p.scenario.schedule.get("node_rates") is not None
     if has_node_rates and isinstance(algorithm, DynamicsAlgorithm) and not algorithm.dynamics(p.setting).node_clocks:
         yield "schedule.node_rates", f"the nodes of {name} only act in exchanges"
+    if isinstance(algorithm, DiLoCo) and algorithm.keep and not algorithm.delay:
+        yield "algorithm.keep", "there is no delay"
+    if isinstance(algorithm, DiLoCo) and algorithm.decay != DiLoCo.decay and algorithm.compress is None:
+        yield "algorithm.decay", "there is no compress"
     if isinstance(keys, OnRecords) and keys.partition and keys.partition.unseen and not p.problem.unseen_clients:
         yield "problem.partition.unseen", f"problem {p.problem.kind} uses all clients"
     if isinstance(keys, ModelKeys):

@@ -54,6 +54,19 @@ def same_size(width: int) -> NDArray[np.int64]:
     return np.array([width])
 
 
+def _summable(values: torch.Tensor) -> torch.Tensor:
+    """Return truth values and integers as int64, because their own type may not hold their sum."""
+    return values if values.is_floating_point() or values.is_complex() else values.long()
+
+
+def _senders(weight: torch.Tensor | None, mask: NDArray[np.bool_] | None) -> NDArray[np.bool_] | None:
+    """Return the mask of a sum without the rows of weight 0, whose values may be NaN. None stands for all rows."""
+    if weight is None or bool(weight.all()):
+        return mask
+    has_weight = weight.cpu().numpy() != 0
+    return has_weight if mask is None else mask & has_weight
+
+
 class LocalNetwork:
     """The network of the rows of one process.
 
@@ -256,11 +269,11 @@ class LocalNetwork:
         return self._neighbours(self._plans.of(request.matrix or "row", rows), torch.from_numpy)
 
     def _sum(self, requests: list[Any], mean: bool) -> list[torch.Tensor]:
-        values = [dense(r.v) for r in requests]
+        values = [_summable(dense(r.v)) for r in requests]
         if requests[0].weight is None:
             weight = None
         else:
-            weight = torch.cat([r.weight for r in requests])
+            weight = _summable(torch.cat([r.weight for r in requests]))
         if requests[0].rows is None:
             mask = None
         else:
@@ -270,8 +283,9 @@ class LocalNetwork:
         else:
             nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
             rows = max(1, nodes // self._layout.size)
-            total = sum_columns(values, lambda part: self.total(weighted(part, weight, mask)), rows)
-        size = total.nbytes
+            senders = _senders(weight, mask)
+            total = sum_columns(values, lambda part: self.total(weighted(part, weight, senders)), rows)
+        size = total.numel() * dense(requests[0].v).element_size()
         if mean:
             mass = self._mass(weight, mask, requests[0].rows)
             if mass == 0.0:

@@ -46,10 +46,17 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
         return [tuple(replace(one, values=part) for part in _split(one.values, forms)) for one in answer(requests)]
     if not isinstance(first, Sum | Attacked):
         # Averages of integers are real numbers.
-        forms = [form if form.dtype.is_floating_point else _Form(form.shape, torch.float64) for form in forms]
+        forms = _with_integers_as(torch.float64, forms)
     if isinstance(first, Sum | Mean):
         requests[0] = replace(requests[0], length=_length(first.length, forms))
+    if isinstance(first, Sum):
+        forms = _with_integers_as(torch.int64, forms)
     return [_split(one, forms) for one in answer(requests)]
+
+
+def _with_integers_as(dtype: torch.dtype, forms: Sequence[_Form]) -> list[_Form]:
+    """Return the forms with another type for integers and truth values."""
+    return [form if form.dtype.is_floating_point else _Form(form.shape, dtype) for form in forms]
 
 
 def _length(declared: Callable[[Any], int] | None, forms: Sequence[_Form]) -> Callable[[torch.Tensor], int]:
