@@ -14,6 +14,7 @@ from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Setting
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Positive, Share
 from fedsim.api.requests import Mix, Rows
+from fedsim.api.rows import empty_rows
 from fedsim.api.traits import Traits
 from fedsim.compression.compressors import Compression, Compressor, Quality, Sign, TopK, compressed
 from fedsim.errors import InputError
@@ -107,9 +108,14 @@ class Compressed(WithUpdateRule):
         fedsim mixes the copies themselves. If it added up the received messages, rounding errors would accumulate, and
         the mean of the trackers would drift away from the mean of the gradients.
         """
-        packet = compressed(who, v - copy, rng, name, self._sizes)
-        moved = copy + packet.dense
-        return moved, await Mix(packet, copies=moved, name=name)
+        packet = compressed(who, torch.sub(v, copy, out=empty_rows(v)), rng, name, self._sizes)
+        copy = torch.add(copy, packet.dense, out=empty_rows(v))
+        return copy, await Mix(packet, copies=copy, name=name)
+
+
+def _gossip_step(v: torch.Tensor, gamma: Gamma, mixed: torch.Tensor, copy: torch.Tensor) -> torch.Tensor:
+    """Return `v + gamma (mixed - copy)`, without the memory for intermediate results."""
+    return torch.sub(mixed, copy, out=empty_rows(v)).mul_(float(gamma)).add_(v)
 
 
 def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
@@ -226,11 +232,11 @@ class CDProxSGT(Compressed):
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         h = s.y + g - s.g
         y_hat, y_sum = await self._tell(self.compress_y or self.compress, h, s.y_hat, rng, "compress y")
-        y = h + float(self.gamma_y) * (y_sum - y_hat)
+        y = _gossip_step(h, self.gamma_y, y_sum, y_hat)
         u, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
         half = f.prox(u, self.eta)
         x_hat, x_sum = await self._tell(self.compress, half, s.x_hat, rng, "compress x")
-        x = half + float(self.gamma_x) * (x_sum - x_hat)
+        x = _gossip_step(half, self.gamma_x, x_sum, x_hat)
         return CDProxSGTState(x, y, g, x_hat, y_hat, half, moments)
 
 
@@ -291,13 +297,12 @@ class ChocoSGD(Compressed):
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         u, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
         half = f.prox(u, self.eta)
-        copy = s.x_hat
+        exchange = self._tell(self.compress, half, s.x_hat, rng, "compress x")
         if type(self).round is ChocoSGD.round:
             # Large models need this memory for the exchange. A custom subclass may still read the old state.
             del s.x, s.x_hat, s.half, g, u
-        x_hat, x_sum = await self._tell(self.compress, half, copy, rng, "compress x")
-        del copy
-        return ChocoState(half + float(self.gamma) * (x_sum - x_hat), x_hat, half, moments)
+        x_hat, x_sum = await exchange
+        return ChocoState(_gossip_step(half, self.gamma, x_sum, x_hat), x_hat, half, moments)
 
 
 @dataclass
