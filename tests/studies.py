@@ -7,7 +7,9 @@ import json
 import sys
 from pathlib import Path
 
+import numpy as np
 from private_cases import LOGISTIC, NETWORK, scenario
+from scipy import sparse
 
 import fedsim
 
@@ -199,11 +201,28 @@ PRIVATE = {
     },
 }  # fmt: skip
 STUDIES = {"rounds": ROUNDS, "events": EVENTS, "experts": EXPERTS, "private": PRIVATE}
+SPARSE = {
+    "topology": {"kind": "ring", "n": 5},
+    "algorithm": {"kind": "choco_sgd", "eta": 0.5, "compress": {"kind": "top_k", "ratio": 0.1}},
+    "checkpoint": {},
+}
+
+
+def sparse_records():
+    """Return features that are too many to be stored dense, with three entries in a record, and their labels."""
+    generator = np.random.default_rng(0)
+    entries = np.arange(9000, dtype=np.int32)
+    features = sparse.csr_array((generator.normal(size=9000).round(3), (entries // 3, entries * 7 % 6001)))
+    return features, generator.choice([-1, 1], 3000)
 
 
 def write(folder):
     """Write the studies as files, once for all ranks."""
+    from sklearn.datasets import dump_svmlight_file
+
     (folder / "own.py").write_text(OWN)
+    features, labels = sparse_records()
+    dump_svmlight_file(features, labels, str(folder / "sparse.svm"))
     for name, content in STUDIES.items():
         (folder / f"{name}.yaml").write_text(json.dumps(content))
 
@@ -214,5 +233,16 @@ def play(folder):
         fedsim.run(folder / f"{name}.yaml", folder=folder / name)
 
 
+def play_sparse(folder, resumes):
+    """Run six rounds on sparse features from a file and from a matrix, optionally with a resume after three."""
+    for name, data in (("file", {"kind": "libsvm", "file": str(folder / "sparse.svm")}), ("matrix", sparse_records())):
+        problem = {"kind": "logistic", "l2": 0.1, "data": data}
+        fedsim.run(SPARSE, problem=problem, schedule={"horizon": 3 if resumes else 6}, folder=folder / name)
+        if resumes:
+            objects = {"problem": problem} if name == "matrix" else {}
+            fedsim.resume(folder / name, overrides=["schedule.horizon=6"], **objects)
+
+
 if __name__ == "__main__":
     play(Path(sys.argv[1]))
+    play_sparse(Path(sys.argv[1]), resumes=True)

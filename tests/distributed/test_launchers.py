@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from launching import command, needs_mpi
-from studies import STUDIES, play, write
+from studies import STUDIES, play, play_sparse, write
 
 import fedsim
 from fedsim.privacy.ledger import FILE
@@ -18,6 +18,7 @@ def alone(tmp_path_factory):
     folder = tmp_path_factory.mktemp("alone")
     write(folder)
     play(folder)
+    play_sparse(folder, resumes=False)
     return folder
 
 
@@ -31,7 +32,7 @@ def test_every_launcher_gives_the_results_of_one_process(alone, tmp_path, kind, 
     line = command(kind, size, Path(__file__).parents[1] / "studies.py", tmp_path)
     done = subprocess.run(line, capture_output=True, text=True, env={**os.environ, "OMP_NUM_THREADS": "1"}, timeout=300)
     assert done.returncode == 0, done.stderr[-3000:]
-    for name in STUDIES:
+    for name in (*STUDIES, "file", "matrix"):
         here, there = fedsim.load(alone / name), fedsim.load(tmp_path / name)
         assert {r.variant: r.digest for r in there.runs} == {r.variant: r.digest for r in here.runs}
         columns = [c for c in here.metrics if c != "wall_seconds"]
