@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from fedsim.engine.costs import RoundCosts
     from fedsim.engine.network.answers import LocalNetwork
     from fedsim.engine.oracle import BlockOracle
+    from fedsim.engine.row_blocks import Models
     from fedsim.parallel.layout import Layout
 
     Ints = NDArray[np.int64]
@@ -206,7 +207,7 @@ class Feature:
 
     # State and records
 
-    def complete(self, x: torch.Tensor) -> torch.Tensor:
+    def complete(self, x: torch.Tensor) -> Models:
         """Return whole models, given their parameters `x [rows, dim]`."""
         return x
 

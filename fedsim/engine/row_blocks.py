@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
@@ -16,7 +17,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.rows import alike, joined, repeated, separate
+from fedsim.api.rows import alike, empty_rows, joined, repeated, separate
 from fedsim.engine.sums import finish, intervals, over_ranks, total_of_equal, tree_sum
 
 if TYPE_CHECKING:
@@ -24,11 +25,43 @@ if TYPE_CHECKING:
 
 LONG_ROW = 1 << 14  # bytes of a row from which on a call for each block costs less than a copy
 LARGE = 1 << 22  # bytes of all rows from which on their copy matters
+PIECE = 1 << 26  # bytes of the models of the clients that are computed together in an observation
 
 
 def are_large(rows: int, row_bytes: int) -> bool:
     """Return whether rows of this number and size should stay in their blocks."""
     return row_bytes >= LONG_ROW and rows * row_bytes >= LARGE
+
+
+def rows_of_piece(row_bytes: int) -> int:
+    """Return the number of models of this size that an observation computes together."""
+    return max(2, PIECE // row_bytes)
+
+
+@dataclass(frozen=True)
+class Deferred:
+    """A block whose rows are computed whenever they are read, so that they take no memory in between.
+
+    Attributes:
+        source: the distinct part of each row, `[rows, ...]`.
+        function: returns the whole rows on the CPU, given some rows of the source.
+    """
+
+    source: torch.Tensor
+    function: Callable[[torch.Tensor], torch.Tensor]
+
+    def __len__(self) -> int:
+        return len(self.source)
+
+    def __getitem__(self, rows: slice) -> Deferred:
+        return replace(self, source=self.source[rows])
+
+
+Block = torch.Tensor | Deferred
+
+
+def _computed(block: Block) -> torch.Tensor:
+    return block.function(block.source) if isinstance(block, Deferred) else block
 
 
 class RowBlocks:
@@ -38,9 +71,14 @@ class RowBlocks:
         blocks: consecutive rows, `[rows, ...]` each.
     """
 
-    def __init__(self, blocks: Sequence[torch.Tensor]) -> None:
-        self.blocks = [block for block in blocks if len(block)]
-        self.ends = [0, *accumulate(map(len, self.blocks))]
+    def __init__(self, blocks: Sequence[Block]) -> None:
+        self._blocks = [block for block in blocks if len(block)]
+        self.ends = [0, *accumulate(map(len, self._blocks))]
+
+    @property
+    def blocks(self) -> Iterator[torch.Tensor]:
+        """The rows of one block after another."""
+        return map(_computed, self._blocks)
 
     def __len__(self) -> int:
         return self.ends[-1]
@@ -49,10 +87,13 @@ class RowBlocks:
         return self.between(row, row + 1)[0]
 
     def between(self, begin: int, end: int) -> torch.Tensor:
-        """Return a range of rows. It is a view if they lie in one block."""
-        numbers = range(bisect_right(self.ends, begin) - 1, bisect_right(self.ends, end - 1))
-        parts = [self.blocks[k][max(begin - self.ends[k], 0) : end - self.ends[k]] for k in numbers]
+        """Return a range of rows. It is a view if they lie in one stored block."""
+        parts = [_computed(part) for part in self._parts(begin, end)]
         return parts[0] if len(parts) == 1 else torch.cat(parts)
+
+    def _parts(self, begin: int, end: int) -> list[Block]:
+        numbers = range(bisect_right(self.ends, begin) - 1, bisect_right(self.ends, end - 1))
+        return [self._blocks[k][max(begin - self.ends[k], 0) : end - self.ends[k]] for k in numbers]
 
     def pieces(self) -> Iterator[tuple[slice, torch.Tensor]]:
         """Yield each block with the range of its rows."""
@@ -73,9 +114,10 @@ class RowBlocks:
 
     def without(self, is_left_out: NDArray[np.bool_]) -> RowBlocks:
         """Return these rows with zeros for those in the mask `[rows]`."""
-        zeros = torch.zeros_like(self.blocks[0][:1])
+        zeros = torch.zeros_like(self.between(0, 1))
         ends = np.union1d(self.ends, np.flatnonzero(np.diff(is_left_out)) + 1).tolist()
-        return RowBlocks([repeated(zeros, b - a) if is_left_out[a] else self.between(a, b) for a, b in pairwise(ends)])
+        parts = [repeated(zeros, b - a) if is_left_out[a] else self._parts(a, b)[0] for a, b in pairwise(ends)]
+        return RowBlocks(parts)
 
     def total(self, layout: Layout) -> NDArray:
         """Return the sum over the nodes of all ranks, `[d]`. Only sums of intervals leave a device."""
@@ -92,7 +134,8 @@ class RowBlocks:
         """Return the sum of an interval of the tree. `of_shared` keeps the multiples of shared rows."""
         if bisect_right(self.ends, begin) != bisect_right(self.ends, end - 1):
             middle = begin + (1 << (end - begin - 1).bit_length() - 1)
-            return self._sum(begin, middle, of_shared) + self._sum(middle, end, of_shared)
+            left = self._sum(begin, middle, of_shared)
+            return torch.add(left, self._sum(middle, end, of_shared), out=empty_rows(left))
         rows = self.between(begin, end)
         if len(rows) == 1:
             return rows[0]
@@ -102,6 +145,21 @@ class RowBlocks:
         if key not in of_shared:
             of_shared[key] = total_of_equal(rows[0], len(rows))
         return of_shared[key]
+
+
+def deferred(own: Sequence[torch.Tensor], whole: Callable[[torch.Tensor], torch.Tensor], row_bytes: int) -> RowBlocks:
+    """Return models of this size, which `whole` computes from the blocks `own` when they are read."""
+    blocks: list[Block] = []
+    of_shared: dict[int, torch.Tensor] = {}
+    for rows in filter(len, own):
+        if not alike(rows):
+            blocks += [Deferred(piece, whole) for piece in rows.cpu().split(rows_of_piece(row_bytes))]
+            continue
+        # Shared rows are recognised by their address, so they must stay in memory.
+        if rows.data_ptr() not in of_shared:
+            of_shared[rows.data_ptr()] = whole(rows[:1].cpu())
+        blocks.append(repeated(of_shared[rows.data_ptr()], len(rows)))
+    return RowBlocks(blocks)
 
 
 Models = torch.Tensor | RowBlocks

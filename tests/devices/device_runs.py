@@ -24,6 +24,8 @@ import fedsim  # noqa: E402
 from fedsim.testing import devices  # noqa: E402
 from fedsim.testing.device_cases import MLP, network  # noqa: E402
 
+PERSONAL = {"fedper": ["2.bias"], "fedrep": ["2.bias"], "ditto": []}  # methods and their personal layers
+
 
 def differences(name, folder):
     """Return the columns that differ, or the error of a run. This device has the random numbers of the CPU."""
@@ -48,12 +50,15 @@ def slow_process(folder):
 def transfers(folder):
     """Return the models that are copied to the host, and the waits, in a round of many nodes with its observation."""
     results = {}
-    for name in ("dsgd-replayed", "dsgd-norm", "top-k", "choco-qsgd", "choco-sign", "choco-int4", "fedavg"):
+    for name in ("dsgd-replayed", "dsgd-norm", "top-k", "choco-qsgd", "choco-sign", "choco-int4", "fedavg", *PERSONAL):
         case = CASES[name]
         problem = {**MLP, "hidden": [600], "partition": "iid"}
         if callable(case["problem"]):
             problem = network(lambda: nn.Sequential(nn.Linear(6, 900), nn.BatchNorm1d(900), nn.Linear(900, 3)))()
         nodes = 8 if callable(case["problem"]) else 24
+        if name in PERSONAL:
+            problem |= {"hidden": [2400], "local": PERSONAL[name]}
+            case = {**case, "algorithm": {**case["algorithm"], "participants": 1}}
         sections = {"topology": {**case["topology"], "n": nodes}, "problem": problem, "algorithm": case["algorithm"]}
         seen = []
         result = fedsim.run(

@@ -5,14 +5,17 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from torch import nn
 
 import fedsim
 from fedsim.api.rows import repeated
 from fedsim.engine import row_blocks
 from fedsim.engine.client_rows import Store
-from fedsim.engine.rounds import state_blocks
+from fedsim.engine.features import buffers
+from fedsim.engine.features.buffers import ClientBuffers
 from fedsim.engine.row_blocks import RowBlocks
 from fedsim.engine.sums import tree_sum
+from fedsim.testing.device_cases import network
 
 DATA = {"kind": "synthetic_classification", "samples": 8, "dim": 4, "classes": 3}
 NETWORK = {"kind": "module", "hidden": [3], "data": DATA, "partition": {"kind": "iid", "held_out": 0.3}}
@@ -27,6 +30,19 @@ CASES = {
     },
     "scaffold": {**SERVER, "algorithm": {"kind": "scaffold", **LOCAL}},
     "fedrep": {**SERVER, "problem": {**NETWORK, "local": ["2"]}, "algorithm": {"kind": "fedrep", **LOCAL}},
+    "fedper": {
+        **SERVER,
+        "problem": {**NETWORK, "local": ["2"]},
+        "algorithm": {"kind": "fedper", **LOCAL},
+        "adversary": {"nodes": [2, 9]},
+    },
+    # Of two layers with running statistics, the first one is personal.
+    "statistics": {
+        "topology": {"kind": "server", "n": 7},
+        "problem": network(lambda: nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 3), nn.BatchNorm1d(3)), local=["0"])(),
+        "algorithm": {"kind": "fedrep", "personal": 1, "tune_steps": 1, **LOCAL},
+        "record": {"metrics": ["consensus", "test_loss", "node_test_loss", "tuned.node_test_loss"]},
+    },
     "ring": {
         "topology": {"kind": "ring", "n": 11},
         "problem": NETWORK,
@@ -43,7 +59,7 @@ def in_blocks(monkeypatch):
     def begin():
         monkeypatch.setattr(row_blocks, "LONG_ROW", 0)
         monkeypatch.setattr(row_blocks, "LARGE", 0)
-        monkeypatch.setattr(state_blocks, "PIECE", 1000)
+        monkeypatch.setattr(row_blocks, "PIECE", 1000)
 
     return begin
 
@@ -69,6 +85,18 @@ def test_metrics_and_digest_copy_no_personal_models(in_blocks, monkeypatch, tmp_
     in_blocks()
     fedsim.run(CASES["ditto"], schedule={"horizon": 2}, folder=tmp_path / "run")
     assert max(counts) == 3
+
+
+def test_models_with_personal_layers_are_computed_in_pieces(in_blocks, monkeypatch, tmp_path):
+    """An observation of FedPer joins the common layers with those of at most one piece of clients."""
+    with_own = ClientBuffers._with_own
+    counts = []
+    monkeypatch.setattr(ClientBuffers, "_with_own", lambda *given: counts.append(len(given[-1])) or with_own(*given))
+    monkeypatch.delattr(buffers, "zeros")
+    in_blocks()
+    algorithm = CASES["fedper"]["algorithm"] | {"participants": 21}
+    fedsim.run(CASES["fedper"], algorithm=algorithm, schedule={"horizon": 1}, folder=tmp_path / "run")
+    assert max(counts) == 1000 // (8 * 27)
 
 
 def test_sums_of_blocks_follow_the_tree():

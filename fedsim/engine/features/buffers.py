@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
@@ -21,9 +21,11 @@ from numpy.typing import NDArray
 
 from fedsim.api.requests import Collect, Mean, Mix, OfRows, Route, Serve, Sum
 from fedsim.api.rows import alike, repeated
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.client_rows import ClientRows, Kept, zeros
 from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.network.request_rows import dense
+from fedsim.engine.row_blocks import Models, are_large, deferred
 from fedsim.engine.streams import START
 
 if TYPE_CHECKING:
@@ -287,11 +289,14 @@ class ClientBuffers(_Averaged):
                 rows = [torch.cat(parts, dim=1) for parts in zip(layers, rows, strict=True)]
             self._clients = self._clients.after(cohort.rows, cohort.returned(rows))
 
-    def complete(self, x: torch.Tensor) -> torch.Tensor:
+    def complete(self, x: torch.Tensor) -> Models:
         server = self._server.cpu()
         # One row stands for all clients if they have nothing of their own.
         if alike(x) and not self._stay:
             return repeated(torch.cat([x[:1], server], dim=1), len(x))
+        # The metrics of a custom problem need one tensor.
+        if alike(x) and are_large(len(x), x[:1].nbytes) and comes_with_fedsim(self._run.problem):
+            return deferred(self._clients.blocks(), partial(self._with_own, x[:1], server), x[:1].nbytes)
         clients = self._clients.kept()
         server = server.numpy()
         common = x.shape[1] - self._layers
@@ -302,6 +307,11 @@ class ClientBuffers(_Averaged):
             models[rows, common : x.shape[1]] = values[:, : self._layers]
             models[rows, x.shape[1] + self._sent :] = values[:, self._layers :]
         return torch.from_numpy(models)
+
+    def _with_own(self, x: torch.Tensor, server: torch.Tensor, own: torch.Tensor) -> torch.Tensor:
+        """Return the whole models of some clients, given the server's model and buffers, and their own rows."""
+        parts = x[:, : x.shape[1] - self._layers], own[:, : self._layers], server, own[:, self._layers :]
+        return torch.cat([part.expand(len(own), -1) for part in parts], dim=1)
 
     def fields(self) -> Mapping[str, Kept]:
         clients = self._clients.kept()

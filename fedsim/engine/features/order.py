@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     import torch
     from numpy.typing import NDArray
 
+    from fedsim.engine.row_blocks import Models
+
 
 class Entry(NamedTuple):
     """One feature.
@@ -244,11 +246,12 @@ class Features:
         masks = [mask for find in self.hooks.present if (mask := find()) is not None]
         return np.logical_and.reduce(masks) if masks else None
 
-    def complete(self, x: torch.Tensor) -> torch.Tensor:
+    def complete(self, x: torch.Tensor) -> Models:
         """Return whole models, given their parameters `[rows, dim]`."""
+        models: Models = x
         for complete in self.hooks.complete:
-            x = complete(x)
-        return x
+            models = complete(models)
+        return models
 
     def reached_bound(self) -> Bound | None:
         """Return a bound that the run has exceeded, or else one that it has just reached."""

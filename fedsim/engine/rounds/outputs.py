@@ -15,11 +15,12 @@ from fedsim.api.rows import joined, moved, repeated
 from fedsim.columns import Counts
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine import states
+from fedsim.engine.client_rows import ClientRows
 from fedsim.engine.features.order import STANDALONE, Features
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import drive
 from fedsim.engine.rounds.state_blocks import pieces_of_clients
-from fedsim.engine.row_blocks import Models, RowBlocks, are_large
+from fedsim.engine.row_blocks import Models, RowBlocks, are_large, in_blocks
 from fedsim.engine.sums import total
 from fedsim.errors import RunError
 
@@ -64,6 +65,9 @@ class Outputs:
         problem = self._run.problem
         if not (named := algorithm.models()):
             return self._usual(blocks)
+        field = getattr(algorithm, "_model_field", None) if name is None and self._is_built_in else None
+        if field and are_large(self._run.layout.rows, self._row_bytes):
+            return self._stored(getattr(blocks[0], field))
         model = algorithm.local_model if name is None else named[name]
         if iscoroutinefunction(model):
             return self._completed(self._requested(blocks, model))
@@ -71,6 +75,10 @@ class Outputs:
         if problem.node_states is not None:
             problem.node_states.undo()
         return models
+
+    def _stored(self, field: ClientRows | torch.Tensor) -> Models:
+        """Return the models in a field of the state. A call of `local_model` would copy each one from the device."""
+        return self._gathered(field.blocks()) if isinstance(field, ClientRows) else self._of_server(field)
 
     def _usual(self, blocks: Sequence[Any]) -> Models:
         """Return the models of an algorithm that names no further ones."""
@@ -91,9 +99,9 @@ class Outputs:
         device = self._run.start.device
         parts = []
         zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
-        stored = self._features.complete(zeros)
+        stored = in_blocks(self._features.complete(zeros))
         for rows, s, before in self._pieces(blocks):
-            own = stored[rows]
+            own = stored.between(rows.start, rows.stop)
             # A new oracle samples the same batches in every observation, and other ones than the training.
             f = self._oracle_of(before.nodes)
             f.draws = OBSERVATION
@@ -124,7 +132,7 @@ class Outputs:
             yield slice(begin, begin + len(f.nodes)), s, f
             begin += len(f.nodes)
 
-    def _of_server(self, x: torch.Tensor) -> torch.Tensor:
+    def _of_server(self, x: torch.Tensor) -> Models:
         """Return the models of nodes that all use the first row of x."""
         rows = repeated(x[:1].to("cpu", copy=not self._is_built_in), self._run.layout.rows)
         return self._features.complete(rows) if self._lacks_buffers(x) else rows
@@ -139,7 +147,8 @@ class Outputs:
         """Return the whole models of all nodes, given their parameters by block."""
         if self._lacks_buffers(parts[0]):
             x = joined(parts)
-            parts = [self._features.complete(x.cpu() if self._run.algorithm.plays_in_cohorts else x)]
+            whole = self._features.complete(x.cpu() if self._run.algorithm.plays_in_cohorts else x)
+            parts = list(in_blocks(whole).blocks)
         return self._gathered(parts)
 
     def _gathered(self, parts: list[torch.Tensor]) -> Models:

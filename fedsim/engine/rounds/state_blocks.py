@@ -14,9 +14,7 @@ from numpy.typing import NDArray
 from fedsim.api.rows import moved, repeated
 from fedsim.engine import states
 from fedsim.engine.client_rows import ClientRows, Kept
-from fedsim.engine.row_blocks import RowBlocks, are_large
-
-PIECE = 1 << 26  # bytes of the models of the clients that are computed together in an observation
+from fedsim.engine.row_blocks import RowBlocks, are_large, rows_of_piece
 
 
 def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Kept | RowBlocks]:
@@ -41,7 +39,7 @@ def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> It
     yield slice(0, 1), states.View(state, np.arange(1))
     of_clients = {name: value for name, value, _ in states.parts_of(state) if isinstance(value, ClientRows)}
     fields = {name: RowBlocks(value.blocks()) for name, value in of_clients.items()}
-    ends = {rows, *range(1, rows, max(2, PIECE // row_bytes))}.union(*(field.ends[1:] for field in fields.values()))
+    ends = {rows, *range(1, rows, rows_of_piece(row_bytes))}.union(*(field.ends[1:] for field in fields.values()))
     for begin, end in pairwise(sorted(ends)):
         values = {name: moved(field.between(begin, end), of_clients[name].device) for name, field in fields.items()}
         if copies:

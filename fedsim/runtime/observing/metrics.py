@@ -515,7 +515,7 @@ class Observer:
         if self._private:
             return squares(as_tensor(x)[:, :dim] - points).numpy(force=True)
         blocks = in_blocks(x)
-        return blocks.of_each_row(partial(_squares_from, points.to(blocks.blocks[0].device, torch.float64)))
+        return blocks.of_each_row(partial(_squares_from, points.to(blocks[0].device, torch.float64)))
 
     def _is_of_a_node(self, name: str) -> bool:
         family, _, node = name.partition(".")
