@@ -67,9 +67,10 @@ class Case(ABC):
     def method(self) -> dict[str, Any]:
         """The `algorithm` section of the scenario, with the actual number for each `auto`."""
         given = self.prepared.scenario.make_algorithm()
-        used = self.prepared.algorithm
-        values: dict[str, Any] = {f.name: field_values(used)[f.name] for f in fields(given) if f.init}  # type: ignore[arg-type]
-        auto = {name: value for name, value in values.items() if field_values(given)[name] == "auto"}
+        given_values = field_values(given)
+        resolved_values = field_values(self.prepared.algorithm)
+        keys = [field.name for field in fields(given) if field.init]  # type: ignore[arg-type]
+        auto = {key: resolved_values[key] for key in keys if given_values[key] == "auto"}
         return {**self.prepared.scenario.algorithm, **auto}
 
     @property

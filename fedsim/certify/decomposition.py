@@ -114,6 +114,7 @@ def _smallest(first: Direction, later: Direction) -> Direction:
     """Remove states that are not reachable, and then states that influence neither an operator nor the output."""
     size = later.size
     noise = max(first.noise, later.noise)
+    # Reachable states: grow the space until no further operator gets an input that is not 0.
     used = np.concatenate([[True], _awake(first, identity(1))])
     space = invariant_space(later.next[:, :size], first.next[:, used], noise)
     awake = np.array([])
@@ -124,6 +125,7 @@ def _smallest(first: Direction, later: Direction) -> Direction:
     old = _blocks(space, inputs)
     later = later.over(old, _solved(space, later.next @ old, noise))
 
+    # Observable states: those that an operator or the output can see, now or in a later round.
     size = later.size
     seen = np.stack([later.output, *(row for o in later.operators for row in (o.argument, o.value))])
     observed = invariant_space(later.next[:, :size].T, seen[:, :size].T, noise).T  # the new state from the old
@@ -141,15 +143,17 @@ def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
     size, width = later.next.shape
     gains = np.hstack([later.next - identity(width)[:size], first.next])  # of a part, in a round and at the start
     for kind in ("W", "laplacian"):
-        sides = [[o for o in side.operators if o.kind == kind and o.value.any()] for side in (later, first)]
-        if not sides[0]:
+        of_later = [o for o in later.operators if o.kind == kind and o.value.any()]
+        of_first = [o for o in first.operators if o.kind == kind and o.value.any()]
+        if not of_later:
             continue
-        arguments = _blocks(*(np.array([o.argument for o in side]) for side in sides))
-        values = _blocks(*(np.array([o.value for o in side]) for side in sides))
-        both = np.vstack([_blocks(gains, gains), -np.hstack([arguments, values])])
-        for found in null_space(both.T, later.noise).T:
-            argument, value = (found[part] @ identity(width)[:size] for part in (slice(size), slice(size, 2 * size)))
-            yield Operator(kind, argument, value)
+        arguments = _blocks(np.array([o.argument for o in of_later]), np.array([o.argument for o in of_first]))
+        values = _blocks(np.array([o.value for o in of_later]), np.array([o.value for o in of_first]))
+        # A pair gains the same combination of the arguments and of the values in every round.
+        equations = np.vstack([_blocks(gains, gains), -np.hstack([arguments, values])])
+        states = identity(width)[:size]
+        for solution in null_space(equations.T, later.noise).T:
+            yield Operator(kind, solution[:size] @ states, solution[size : 2 * size] @ states)
 
 
 def _awake(direction: Direction, space: Exact) -> NDArray[np.bool_]:
@@ -191,19 +195,24 @@ def rests_at_optimum(mean: Direction, rest: Direction, spectrum: dict[str, Inter
     number of mixing steps. Therefore, it suffices to check a finite number of eigenvalues.
     """
     composite = any(o.kind == "subgradient" for o in mean.operators)
-    asked = [(1, 0, 0), (0, -1, 1)] if composite else [(1, 0, 0)]
-    return all(_rests(mean, *values, {}) for values in asked) and all(
-        _rests(rest, 0, 1, 0, eigenvalues) for eigenvalues in _some(rest, {} if changing else spectrum)
-    )
+    optima = [(1, 0, 0), (0, -1, 1)] if composite else [(1, 0, 0)]
+    if not all(_rests(mean, *optimum, {}) for optimum in optima):
+        return False
+    samples = _some(rest, {} if changing else spectrum)
+    return all(_rests(rest, 0, 1, 0, eigenvalues) for eigenvalues in samples)
 
 
 def _some(direction: Direction, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
     """Yield a sufficient number of eigenvalues in the intervals of the matrices that the method uses."""
-    used = [kind for kind in spectrum if any(o.kind == kind for o in direction.operators)]
+    kinds = {operator.kind for operator in direction.operators}
+    used = [kind for kind in spectrum if kind in kinds]
     count = len(direction.operators) + len(direction.remembered) + 1
-    shares = [Fraction(k, count) for k in range(count)]
-    values = [[low + (high - low) * share for share in shares] for low, high in (spectrum[kind] for kind in used)]
-    yield from (dict(zip(used, chosen, strict=True)) for chosen in itertools.product(*values))
+    grids = []
+    for kind in used:
+        low, high = spectrum[kind]
+        grids.append([low + (high - low) * Fraction(k, count) for k in range(count)])
+    for eigenvalues in itertools.product(*grids):
+        yield dict(zip(used, eigenvalues, strict=True))
 
 
 def _rests(direction: Direction, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]) -> bool:

@@ -38,10 +38,15 @@ def fractions(values: Any) -> tuple[Exact, Fraction]:
     If all floats represent simple fractions, this magnitude is 0. Other floats are rounded to 12 decimal places. Then
     the sum of c and 1 - c is still exactly 1, but products are inexact.
     """
-    found = [simple(value) for value in np.ravel(values).tolist()]
-    cut = [Fraction(round(value * 10**DIGITS), 10**DIGITS) for value in np.ravel(values).tolist()]
-    used = [c if f is None else f for f, c in zip(found, cut, strict=True)]
-    return _array(used, np.shape(values)), NOISE if None in found else Fraction(0)
+    entries = []
+    noise = Fraction(0)
+    for value in np.ravel(values).tolist():
+        fraction = simple(value)
+        if fraction is None:
+            fraction = Fraction(round(value * 10**DIGITS), 10**DIGITS)
+            noise = NOISE
+        entries.append(fraction)
+    return _array(entries, np.shape(values)), noise
 
 
 def exactly(values: Any) -> Exact:
@@ -106,7 +111,8 @@ def positive_definite(matrix: Exact) -> bool:
     """
     assert all(isinstance(entry, int | Fraction) for entry in matrix.ravel()), "a float would prove nothing"
     for _ in range(TURNS):
-        if all(2 * matrix[i, i] > sum(abs(matrix[i])) for i in range(len(matrix))):
+        is_dominant = all(2 * row[i] > sum(abs(row)) for i, row in enumerate(matrix))
+        if is_dominant:
             return True
         values, axes = np.linalg.eigh(matrix.astype(float))
         if not values[-1] > 0:

@@ -243,12 +243,15 @@ class _Tape:
 
     def recursion(self, algorithm: SyncAlgorithm, state: Any, shared: NDArray[np.bool_]) -> Recursion:
         """Return the simulated rounds. With unit vectors, the numbers are the coefficients of the recursion."""
-        used = len(self.given) if self._size is None else self.width
-        floats = [v for _, v, _ in parts_of(state) if isinstance(v, torch.Tensor) and v.numel()]
-        rows = torch.cat([v.reshape(-1, self.width) for v in floats])
+        columns = len(self.given) if self._size is None else self.width
+        tensors = [v for _, v, _ in parts_of(state) if isinstance(v, torch.Tensor)]
+        rows = torch.cat([v.reshape(-1, self.width) for v in tensors if v.numel()])
         output = algorithm.local_model(state, self)  # type: ignore[arg-type]
-        operators = [Operator(kind, a.numpy()[:used], v.numpy()[:used], d) for kind, a, v, d in self._operators]
-        return Recursion(shared, rows.numpy()[:, :used], output.numpy()[0, :used], tuple(operators))
+        operators = [
+            Operator(kind, argument.numpy()[:columns], value.numpy()[:columns], detail)
+            for kind, argument, value, detail in self._operators
+        ]
+        return Recursion(shared, rows.numpy()[:, :columns], output.numpy()[0, :columns], tuple(operators))
 
     # The following methods replace those that algorithms call.
 

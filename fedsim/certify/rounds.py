@@ -172,8 +172,11 @@ class RoundInequalities:
     def _of_network(self, place: int, kind: str, interval: tuple[Any, Any]) -> Iterator[Multiplier]:
         """Yield the multipliers for a symmetric matrix with these eigenvalues, which may change in every round."""
         play = self.plays[place]
-        every = range(len(play.rounds))
-        for rounds in [slice(k, k + 1) for k in every] if self.claim.changing else [slice(None)]:
+        if self.claim.changing:
+            rounds_of_each_matrix = [slice(k, k + 1) for k in range(len(play.rounds))]
+        else:
+            rounds_of_each_matrix = [slice(None)]
+        for rounds in rounds_of_each_matrix:
             argument, value = play.rows(kind, rounds)
             yield Multiplier(symmetric(len(value)), "definite", {place: between(argument, value, *interval)})
             yield Multiplier(skew(len(value)), "free", {place: symmetry(argument, value)})

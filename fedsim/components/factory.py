@@ -110,11 +110,14 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
     has_base = any(cls.__module__.startswith("fedsim.") for cls in type(value).__mro__)
     if not registry.comes_with_fedsim(value) and (has_base or callable(value)):
         return {"kind": registry.name_of(value, mark(value))}
-    keys = {"kind": vars(type(value))["kind"]} if vars(type(value)).get("kind") else {}
-    for key, one in zip(_keys(type(value)), (one for one in fields(value) if one.init), strict=True):
+    keys = {}
+    if kind := vars(type(value)).get("kind"):
+        keys["kind"] = kind
+    for key, one in zip(_keys(type(value)), _arguments(value), strict=True):
         given = getattr(value, one.name)
-        if given is not None or one.default is not None:
-            keys[key] = given.tolist() if given is not None and hasattr(given, "tolist") else as_data(given, mark)
+        if given is None and one.default is None:
+            continue
+        keys[key] = given.tolist() if hasattr(given, "tolist") else as_data(given, mark)
     return keys
 
 
@@ -185,19 +188,24 @@ def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
     Raises:
         InputError: as `build`.
     """
-    values = {one.name: getattr(made, one.name, None) for one in fields(made)} if is_dataclass(made) else {}
+    if not is_dataclass(made):
+        return {}
+    values = {one.name: getattr(made, one.name, None) for one in fields(made)}
     built = {}
     for name, value in values.items():
-        if is_dataclass(value) and not isinstance(value, type) and (inner := described_in(value, (*at, name))):
+        is_component = is_dataclass(value) and not isinstance(value, type)
+        if is_component and (inner := described_in(value, (*at, name))):
             built[name] = copy(value)
             for key, component in inner.items():
                 object.__setattr__(built[name], key, component)
-    given = {name: value for name, value in values.items() if isinstance(value, dict) or _is_list_of_numbers(value)}
-    hints = _hints_of(made, given)
-    keys = [(name, hints[name]) for name in given if _takes_components(hints.get(name))]
-    if not keys:
+    described = {name: value for name, value in values.items() if isinstance(value, dict) or _is_list_of_numbers(value)}
+    hints = _hints_of(made, described)
+    to_build = {name: value for name, value in described.items() if _takes_components(hints.get(name))}
+    if not to_build:
         return built
-    return built | vars(make(make_dataclass("Keys", keys, frozen=True), {name: given[name] for name, _ in keys}, at=at))
+    # A class with only these fields lets `make` check and build them.
+    keys = make_dataclass("Keys", [(name, hints[name]) for name in to_build], frozen=True)
+    return built | vars(make(keys, to_build, at=at))
 
 
 def _is_list_of_numbers(value: Any) -> bool:
@@ -235,7 +243,7 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
     cls = type(component)
     if not is_dataclass(cls):
         raise refusal([(at, f"{cls.__name__} has no keys that a sweep can change. Sweep over a list of objects")])
-    names = dict(zip(_keys(cls), (one.name for one in fields(cls) if one.init), strict=True))
+    names = {key: one.name for key, one in zip(_keys(cls), _arguments(cls), strict=True)}
     hints = _annotations(cls)
     values = {}
     for key in dict.fromkeys(dotted.partition(".")[0] for dotted in changes):
@@ -243,6 +251,7 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
             raise refusal([((*at, key), f"unknown key{did_you_mean(key, names)}; known: {', '.join(names)}")])
         name = names[key]
         inner = {dotted.partition(".")[2]: v for dotted, v in changes.items() if dotted.startswith(f"{key}.")}
+        # A class with only this field lets `make` check and build its value.
         checked = make_dataclass("Keys", [(name, hints[name])], frozen=True)
         value = getattr(component, name)
         if key in changes:
@@ -421,9 +430,15 @@ def _of_wrong_value(item: dict[str, Any]) -> str:
 def _keys(cls: type) -> Iterator[str]:
     """Yield the keys of a dataclass with their names in scenarios."""
     hints = _annotations(cls)
-    for one in fields(cls):
-        names = [part.alias for part in get_args(hints[one.name]) if isinstance(part, FieldInfo) and part.alias]
-        yield from (names or [one.name]) if one.init else ()
+    for one in _arguments(cls):
+        marks = [part for part in get_args(hints[one.name]) if isinstance(part, FieldInfo)]
+        aliases = [mark.alias for mark in marks if mark.alias]
+        yield from aliases or [one.name]
+
+
+def _arguments(dataclass_or_object: Any) -> list[Any]:
+    """Return the fields that the constructor of a dataclass takes."""
+    return [one for one in fields(dataclass_or_object) if one.init]
 
 
 def _dataclasses_at(cls: type, loc: Sequence[str | int]) -> list[type]:
@@ -432,7 +447,9 @@ def _dataclasses_at(cls: type, loc: Sequence[str | int]) -> list[type]:
     for part in loc:
         hints = [_annotations(one).get(str(part)) for one in classes]
         inner = [found for hint in hints for found in dataclasses_in(hint)]
-        classes = inner or [one for one in classes if part in (one.__name__, *kinds_of(one))] or classes
+        # In a union, the location also has the name or the kind of the member.
+        members = [one for one in classes if part in (one.__name__, *kinds_of(one))]
+        classes = inner or members or classes
     return classes
 
 

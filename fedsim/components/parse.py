@@ -201,16 +201,14 @@ def _words(error: yaml.YAMLError) -> str:
         if not isinstance(error.character, str):
             return error.reason
         return f"the character {error.character!r} is not allowed"
+    message = str(error)
     if isinstance(error, yaml.MarkedYAMLError):
-        parts = (error.context, error.problem)
-    else:
-        parts = ()
-    found = ", ".join(part for part in parts if part) or str(error)
-    if r"'\t'" in found:
-        hint = ". Indent with spaces, not with tabs"
-    else:
-        hint = ""
-    return found + (". Put Windows paths into single quotes" if " escape " in found else hint)
+        message = ", ".join(filter(None, (error.context, error.problem))) or message
+    if " escape " in message:
+        return f"{message}. Put Windows paths into single quotes"
+    if r"'\t'" in message:
+        return f"{message}. Indent with spaces, not with tabs"
+    return message
 
 
 def _walk(node: yaml.Node, path: tuple[str, ...], lines: Lines, name: str, inside: tuple[int, ...]) -> None:

@@ -152,10 +152,12 @@ def _search_in(base: Path) -> None:
 
 
 def _search_path(base: Path) -> list[str]:
+    """Return the usual folders of Python, then the scenario's folder, and then those of other scenarios."""
     here = str(base.resolve())
-    usual = [folder for folder in sys.path if folder not in _bases]
-    others = [folder for folder in sys.path if folder in _bases and folder != here]
-    return [*usual, *([] if here in usual else [here]), *others]
+    path = [folder for folder in sys.path if folder not in _bases]
+    if here not in path:
+        path.append(here)
+    return path + [folder for folder in sys.path if folder in _bases and folder != here]
 
 
 def _forget_outdated(module: str, base: Path) -> None:
@@ -260,8 +262,11 @@ def _spec(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> ModuleS
         spec = _found_in(name, _search_path(base))
         with suppress(ImportError, ValueError):  # Editable installations have their own finders.
             spec = spec or importlib.util.find_spec(name)
-    places = [spec.origin, *(spec.submodule_search_locations or ())] if spec else []
-    known[name] = spec if any(isinstance(place, str) and _is_own(name, place) for place in places) else None
+    known[name] = None
+    if spec:
+        places = [spec.origin, *(spec.submodule_search_locations or ())]
+        if any(_is_own(name, place) for place in places if isinstance(place, str)):
+            known[name] = spec
     return known[name]
 
 
@@ -280,7 +285,8 @@ def _imports(source: bytes, package: str) -> tuple[str, ...]:
     except (SyntaxError, ValueError):  # The import reports this error, with its file.
         return ()
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
-    for node in (node for node in nodes if isinstance(node, ast.ImportFrom)):
+    from_imports = [node for node in nodes if isinstance(node, ast.ImportFrom)]
+    for node in from_imports:
         with suppress(ImportError):
             module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
             names += [module, *(f"{module}.{alias.name}" for alias in node.names)]

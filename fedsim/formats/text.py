@@ -79,8 +79,10 @@ def rows(file: str, text: str, other: str = "", keep_empty: bool = False) -> lis
     table = [(number, split_row(f"{file}:{number}", line, between)) for number, line in lines]
     if not keep_empty:
         table = _without_empty_cells(table)
-    if any("," in cell or " " in cell or "'" in cell for _, cells in table for cell in cells):
-        point = decimal_point(file, (cell for _, cells in table for cell in cells), between)
+    all_cells = [cell for _, cells in table for cell in cells]
+    may_have_separators = any("," in cell or " " in cell or "'" in cell for cell in all_cells)
+    if may_have_separators:
+        point = decimal_point(file, all_cells, between)
         table = [(number, [_plain(cell, point) for cell in cells]) for number, cells in table]
     return table
 
@@ -107,15 +109,15 @@ def records(file: str, text: str, needed: Collection[str]) -> list[tuple[int, di
         InputError: a row has more cells than there are column names, or `rows` raises it.
     """
     table = rows(file, text)
-    heads = [["_".join(cell.lower().split()) for cell in cells] for _, cells in table]
-    top = next((place for place, names in enumerate(heads) if {*needed} <= {*names}), 0)
-    names = heads[top] if heads else []
-    for number, cells in table[top + 1 :]:
+    as_names = [["_".join(cell.lower().split()) for cell in cells] for _, cells in table]
+    header = next((place for place, names in enumerate(as_names) if set(needed) <= set(names)), 0)
+    names = as_names[header] if as_names else []
+    named_rows = []
+    for number, cells in table[header + 1 :]:
         refuse_surplus(f"{file}:{number}", cells, names)
-    return [
-        (number, {name: cell for name, cell in zip(names, cells + [""] * len(names), strict=False) if name})
-        for number, cells in table[top + 1 :]
-    ]
+        padded = cells + [""] * len(names)
+        named_rows.append((number, {name: cell for name, cell in zip(names, padded, strict=False) if name}))
+    return named_rows
 
 
 def refuse_surplus(where: str, cells: Sequence[str], names: Sequence[str]) -> None:
@@ -147,16 +149,19 @@ def split_row(where: str, line: str, between: str | None) -> list[str]:
         return [cell.strip() for cell in next(csv.reader([line], delimiter=between, skipinitialspace=True))]
     if not re.search(r'["{(]', line):
         return [cell for part in line.split() if (cell := part.strip(","))]
-    found = []
+    cells = []
     rest = line
     while rest:
         field = FIELD.match(rest)
         if field is None:
             raise InputError(f"{where}: cannot be read from here: {rest!r}")
         quoted, python, word = field.groups()
-        found.append(quoted.replace('""', '"') if quoted is not None else python or word)
+        if quoted is not None:
+            cells.append(quoted.replace('""', '"'))
+        else:
+            cells.append(python or word)
         rest = rest[field.end() :].lstrip(", \t\r\f\v")
-    return found
+    return cells
 
 
 def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
@@ -201,13 +206,14 @@ def _plain(cell: str, point: str) -> str:
 
 def whole_names(names: Iterable[str]) -> dict[str, str]:
     """Return the label of each name. If all are whole numbers, 1.0 becomes 1, since pandas and NumPy write 1.0."""
-    given = {name: name for name in names}
+    unchanged = {name: name for name in names}
     try:
-        numbers = {name: float(name) for name in given}
+        numbers = {name: float(name) for name in unchanged}
     except ValueError:
-        return given
-    if all(map(str.isdecimal, given)) or not all(x.is_integer() and abs(x) < 2**53 for x in numbers.values()):
-        return given
+        return unchanged
+    are_whole = all(x.is_integer() and abs(x) < 2**53 for x in numbers.values())
+    if all(map(str.isdecimal, unchanged)) or not are_whole:
+        return unchanged
     return {name: str(int(number)) for name, number in numbers.items()}
 
 

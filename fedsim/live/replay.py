@@ -143,7 +143,8 @@ def _messages_first(kind, edge, number, by_node, begins, edges):  # pragma: no c
         begins: int64 `[n + 1]`, start of the entries of each node in `by_node`.
         edges: the number of edges.
     """
-    n, count = len(begins) - 1, len(begins) - 1
+    n = len(begins) - 1
+    count = n  # of the nodes on the stack `ready`
     result = np.empty(len(kind), np.int64)
     done = 0
     place = begins[:-1].copy()

@@ -38,6 +38,7 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
     Args:
         edges: the edges to each rank on this host, in ascending order.
     """
+    # Each message starts at a new cache line.
     width = -(-dim * dtype.itemsize // LINE) * LINE
     sizes = {rank: LINE + 2 * width * len(own) for rank, own in edges.items()}
     wanted = {rank for rank in edges if dim * dtype.itemsize > SHORT and sizes[rank] <= ROOM}
@@ -58,10 +59,13 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
             # Processes that have opened the file can still use it.
             file.unlink()
     slots: Slots = {}
-    for rank in (rank for rank in memory if transport.rank in opened[rank]):
-        places = [np.frombuffer(memory[rank], dtype, dim, LINE + width * k) for k in range(2 * len(edges[rank]))]
-        mine = int(rank < transport.rank)
-        slots |= {e: (places[2 * k + mine], places[2 * k + 1 - mine]) for k, e in enumerate(edges[rank])}
+    for rank in memory:
+        if transport.rank not in opened[rank]:
+            continue
+        buffers = [np.frombuffer(memory[rank], dtype, dim, LINE + width * k) for k in range(2 * len(edges[rank]))]
+        for k, edge in enumerate(edges[rank]):
+            of_lower, of_higher = buffers[2 * k : 2 * k + 2]
+            slots[edge] = (of_higher, of_lower) if rank < transport.rank else (of_lower, of_higher)
     return slots
 
 

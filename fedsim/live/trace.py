@@ -66,7 +66,8 @@ def load(root: Path, parts: int) -> Trace:
         raise InputError(
             f"{root}: there is no complete trace. Only finished runs in real time have one (schedule: {{kind: live}})"
         )
-    return Trace(*(np.concatenate(columns) for columns in zip(*map(_read, places), strict=True)))
+    pieces_by_column = zip(*map(_read, places), strict=True)
+    return Trace(*map(np.concatenate, pieces_by_column))
 
 
 def _read(source: Path) -> Trace:

@@ -42,8 +42,9 @@ class Clients:
             taking_part = np.ones(f.n, dtype=bool)
         else:
             taking_part = np.isin(np.arange(f.n), f.cohort)
-        kept = np.minimum(counts, np.inf if memory is None else max(0, memory - asks)).astype(np.int64)
-        kept = np.where(taking_part, kept, counts)
+        # Participating clients drop their oldest points, to make room for the new ones.
+        most_kept = np.inf if memory is None else max(0, memory - asks)
+        kept = np.where(taking_part, np.minimum(counts, most_kept).astype(np.int64), counts)
         self.counts: NDArray[np.int64] = kept + asks * taking_part
         room = int(self.counts.max())
         self.points = points.new_zeros((len(f.nodes), room, points.shape[2]))

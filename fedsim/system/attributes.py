@@ -63,6 +63,7 @@ class Attributes:
             self._find(root, name)
         self._holders = self._tables | self._containers | self._values
         self._initial = {path: _content(holder) for path, holder in self._holders.items()}
+        # With these lengths and items, `changed` sees at once that no table or container has changed.
         self._sized = [*self._tables.values(), *self._containers.values()]
         self._lengths = list(map(len, self._sized))
         filled = filter(len, self._sized)
@@ -102,8 +103,11 @@ class Attributes:
 
     def _find_in_module(self, module: torch.nn.Module, path: str) -> None:
         self._tables[path] = vars(module)
-        # TorchScript keeps these tables outside of Python.
-        self._tables |= {f"{path}.{name}": t for name in _TABLES if isinstance(t := getattr(module, name), dict)}
+        for name in _TABLES:
+            table = getattr(module, name)
+            # TorchScript keeps these tables outside of Python.
+            if isinstance(table, dict):
+                self._tables[f"{path}.{name}"] = table
         for name, part in (*vars(module).items(), *module._buffers.items(), *module._modules.items()):
             if name not in _UNWATCHED:
                 self._find(part, f"{path}.{name}")
@@ -173,11 +177,13 @@ def name_of(key: tuple[str, str]) -> str:
 
 def _slots_of(value: Any) -> list[str]:
     """Return the attributes of an object of the user that has `__slots__`."""
-    kinds = [kind for kind in type(value).__mro__ if kind.__module__.partition(".")[0] not in sys.stdlib_module_names]
-    members = (name for kind in kinds for name, one in vars(kind).items() if isinstance(one, MemberDescriptorType))
-    if hasattr(value, "__dict__") or not any("__slots__" in vars(kind) for kind in kinds):
+    classes = [cls for cls in type(value).__mro__ if cls.__module__.partition(".")[0] not in sys.stdlib_module_names]
+    if hasattr(value, "__dict__") or not any("__slots__" in vars(cls) for cls in classes):
         return []
-    return [name for name in members if hasattr(value, name)]
+    slots = []
+    for cls in classes:
+        slots += [name for name, member in vars(cls).items() if isinstance(member, MemberDescriptorType)]
+    return [name for name in slots if hasattr(value, name)]
 
 
 def _is_writable(array: Any) -> bool:

@@ -66,7 +66,8 @@ def _restorer(with_torch: bool) -> Callable[[], None]:
     """Return a function that gives the global generators their current states again."""
     python = random.getstate()
     numpy = np.random.get_state()  # noqa: NPY002
-    of_torch = [(generator, generator.get_state()) for generator in (_of_torch() if with_torch else ())]
+    generators = _of_torch() if with_torch else ()
+    of_torch = [(generator, generator.get_state()) for generator in generators]
 
     def restore() -> None:
         random.setstate(python)

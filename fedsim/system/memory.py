@@ -73,7 +73,8 @@ def group_limits(root: Path = Path("/")) -> list[int]:
     limits = []
     # The second version of control groups has one tree for all resources, and the first one has one for memory.
     for controller, name in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
-        group = Path(next((path for _, names, path in entries if controller in names.split(",")), "/").lstrip("/"))
+        paths = [path for _, controllers, path in entries if controller in controllers.split(",")]
+        group = Path(paths[0].lstrip("/") if paths else "")
         for folder in (group, *group.parents):
             with suppress(OSError, ValueError):
                 limits.append(int((root / "sys/fs/cgroup" / controller / folder / name).read_text(encoding="utf-8")))

@@ -31,7 +31,9 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
     """
     memo: dict[int, Any] = {}
     for p in model.parameters():
-        if (share_frozen or p.layout != torch.strided) and not p.requires_grad and type(p) is torch.nn.Parameter:
+        is_frozen = not p.requires_grad and type(p) is torch.nn.Parameter
+        is_sparse = p.layout != torch.strided
+        if is_frozen and (share_frozen or is_sparse):
             memo[id(p)] = torch.nn.Parameter(on_write(p.detach()), requires_grad=False)
     hooks = [(p._backward_hooks or {}, p._post_accumulate_grad_hooks or {}) for p in model.parameters()]
     owners = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
@@ -39,7 +41,8 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
     memo |= {id(value): value for value in others}
     # `deepcopy` returns functions as they are, unless it has a copy already.
     functions = [value for value in referring if isinstance(value, FunctionType)]
-    memo |= {id(function): _blank(function, {id(value) for value in referring}) for function in functions}
+    referring_ids = {id(value) for value in referring}
+    memo |= {id(function): _blank(function, referring_ids) for function in functions}
     with DetachedCopies():
         twin, twin_loss, twin_hooks = deepcopy((model, loss, hooks), memo)
         for function in functions:

@@ -72,9 +72,11 @@ class NodeStates:
             self._states[node] = state
         else:
             self._states.pop(node, None)
-        # Libraries install hooks and note settings as text, which would only clutter the note.
-        named = (key for key, value in state.items() if not (key[0].endswith(HOOKS) or isinstance(value, str)))
-        self._names |= dict.fromkeys(map(name_of, named))
+        for key, value in state.items():
+            path, _ = key
+            # Libraries install hooks and note settings as text, which would only clutter the note.
+            if not path.endswith(HOOKS) and not isinstance(value, str):
+                self._names[name_of(key)] = None
         self._lowest = None
         self.version += 1
 
@@ -116,8 +118,10 @@ class NodeStates:
     def apply_to(self, model: torch.nn.Module, node: int | None) -> None:
         """Give a copy of the initial model the attributes of a node, or those of the common model."""
         attributes = Attributes({"model": model})
+        of_model = {(path, name): value for (path, name), value in self.of(node).items() if path.startswith("model")}
+        # Encoding replaces objects of the trained model by their paths, and decoding finds those of the copy.
         paths = {id(value): path for path, value in self.attributes.objects.items()}
-        entries = self._entries({key: v for key, v in self.of(node).items() if key[0].startswith("model")}, paths)
+        entries = self._entries(of_model, paths)
         attributes.put({(path, name): _decoded(value, attributes.objects) for path, name, value in entries})
 
     def saved(self) -> Bytes | None:
@@ -133,10 +137,13 @@ class NodeStates:
             self._set(node, {(path, name): _decoded(value, objects) for path, name, value in entries})
 
     def _encoded(self, nodes: Iterable[int]) -> Bytes:
-        states = [(node, self.of(node)) for node in sorted(nodes)]
-        paths = {id(value): path for path, value in self.attributes.objects.items()} if states else {}
-        entries = [(node, self._entries(state, paths)) for node, state in states]
-        return np.frombuffer(json.dumps([entries, list(self._unsent)]).encode(), np.uint8).copy()
+        """Return the states of these nodes, and the names that could not be encoded, as the bytes of JSON."""
+        entries = []
+        if ordered := sorted(nodes):
+            paths = {id(value): path for path, value in self.attributes.objects.items()}
+            entries = [(node, self._entries(self.of(node), paths)) for node in ordered]
+        text = json.dumps([entries, list(self._unsent)])
+        return np.frombuffer(text.encode(), np.uint8).copy()
 
     def _entries(self, state: State, paths: dict[int, str]) -> list[Any]:
         # Libraries install hooks in their first pass, and set a flag. Without its hooks, a model must lose the flag.

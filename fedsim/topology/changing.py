@@ -144,14 +144,16 @@ def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.b
 
 def decomposed(topology: Topology) -> list[NDArray[np.bool_]]:
     """Divide the edges into matchings `[m]`. Each edge belongs to the first matching in which both nodes are free."""
-    ends: list[set[int]] = []
-    place = np.empty(topology.m, np.int64)
+    busy_nodes: list[set[int]] = []  # of each matching
+    matching_of = np.empty(topology.m, np.int64)
     for edge, (u, v) in enumerate(topology.edges.tolist()):
-        place[edge] = next((i for i, busy in enumerate(ends) if u not in busy and v not in busy), len(ends))
-        if place[edge] == len(ends):
-            ends.append(set())
-        ends[place[edge]] |= {u, v}
-    return [place == i for i in range(len(ends))]
+        free = (i for i, busy in enumerate(busy_nodes) if u not in busy and v not in busy)
+        matching = next(free, len(busy_nodes))
+        if matching == len(busy_nodes):
+            busy_nodes.append(set())
+        busy_nodes[matching] |= {u, v}
+        matching_of[edge] = matching
+    return [matching_of == i for i in range(len(busy_nodes))]
 
 
 def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> WeightSequence:

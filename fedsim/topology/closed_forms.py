@@ -30,6 +30,7 @@ def extreme_eigenvalues(topology: Topology) -> tuple[float, float] | None:
     factors = _factors(kind, p)
     if factors is None:
         return None
+    # The eigenvalues of a product of graphs are the sums of one eigenvalue of each factor.
     spectra = [_eigenvalues(shape, size) for shape, size in factors if size > 1]
     return float(min(s[1] for s in spectra)), float(sum(s[-1] for s in spectra))
 
@@ -108,11 +109,17 @@ def _eigenvalues(shape: str, size: int) -> Vector:
 
 def _torus_resistances(sides: Sequence[int]) -> list[Vector]:
     """Return one resistance for each direction: `R_d = (1/n) sum_k |1 - e^{i k_d}|^2 / lambda(k)`."""
-    gains = [4 * np.sin(np.pi * np.arange(s) / s) ** 2 for s in sides]
-    waves = [g / 2 if s == 2 else g for g, s in zip(gains, sides, strict=True)]
-    total = reduce(np.add.outer, waves, np.zeros(()))
-    total[(0,) * len(sides)] = np.inf
-    return [np.array([(_along(axis, g, len(sides)) / total).mean()]) for axis, g in enumerate(gains) if sides[axis] > 1]
+    gains = [4 * np.sin(np.pi * np.arange(side) / side) ** 2 for side in sides]
+    # A ring of two nodes has one edge instead of two.
+    of_rings = [gain / 2 if side == 2 else gain for gain, side in zip(gains, sides, strict=True)]
+    eigenvalues = reduce(np.add.outer, of_rings, np.zeros(()))
+    eigenvalues[(0,) * len(sides)] = np.inf  # The sum leaves out k = 0.
+    resistances = []
+    for axis, gain in enumerate(gains):
+        if sides[axis] > 1:
+            terms = _along(axis, gain, len(sides)) / eigenvalues
+            resistances.append(np.array([terms.mean()]))
+    return resistances
 
 
 def _along(axis: int, values: Vector, dims: int) -> NDArray[np.float64]:
@@ -123,14 +130,15 @@ def _grid_resistances(sides: Sequence[int]) -> list[Vector] | None:
     """Return the resistances of all edges of a grid, computed from its cosine eigenvectors."""
     if len(sides) != 2 or max(sides) > SIDE:
         return None
-    total = np.add.outer(*[_eigenvalues("path", s) for s in sides])
-    total[0, 0] = np.inf
-    vectors = [_cosines(s) for s in sides]
-    found = []
-    for axis in (0, 1):
-        tables = [np.diff(v, axis=0) ** 2 if a == axis else v**2 for a, v in enumerate(vectors)]
-        found.append(reduce(np.matmul, [tables[0], 1 / total, tables[1].T]))
-    return found
+    height, width = sides
+    eigenvalues = np.add.outer(_eigenvalues("path", height), _eigenvalues("path", width))
+    eigenvalues[0, 0] = np.inf  # The constant eigenvector does not count.
+    down = _cosines(height)
+    across = _cosines(width)
+    # The resistance of an edge is the sum over the eigenvectors of (difference of its ends)^2 / eigenvalue.
+    vertical = np.diff(down, axis=0) ** 2 @ (1 / eigenvalues) @ (across**2).T
+    horizontal = down**2 @ (1 / eigenvalues) @ (np.diff(across, axis=0) ** 2).T
+    return [vertical, horizontal]
 
 
 def _cosines(size: int) -> NDArray[np.float64]:

@@ -175,19 +175,24 @@ def _read(file: str, topology: Topology, base: Path) -> list[csr_array]:
         if ending in (".csv", ".tsv", ".txt"):
             return [csr_array(_of_text(name, rows(name, decoded(data, name), keep_empty=True), topology))]
         content = formats.array(name, data)
-        return [csr_array(part) for part in (content if content.ndim == 3 else [content])]
+        stack = content if content.ndim == 3 else [content]
+        return [csr_array(matrix) for matrix in stack]
     except (InputError, ValueError) as error:
         raise InputError(f"mixing: cannot read {file!r}: {error}") from None
 
 
 def _of_text(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.float64]:
     """Return the matrix in a text table, over node numbers. Node names in the table can be in any order."""
-    found = matrices.find(file, [cells for _, cells in table], always=True)
-    if found is None:
+    matrix = matrices.find(file, [cells for _, cells in table], always=True)
+    if matrix is None:
         raise InputError("a row and a column of numbers are needed for each node")
-    values = np.nan_to_num(found.values, posinf=0.0)
-    names = found.names
-    if names is None or names in (tuple(str(place + first) for place in range(len(names))) for first in (0, 1)):
+    values = np.nan_to_num(matrix.values, posinf=0.0)
+    names = matrix.names
+    if names is None:
+        return values
+    from_zero = tuple(map(str, range(len(names))))
+    from_one = tuple(map(str, range(1, len(names) + 1)))
+    if names in (from_zero, from_one):
         return values
     number = {name: node for node, name in enumerate(topology.names)}
     if strange := [name for name in names if name not in number]:

@@ -64,8 +64,10 @@ def write_rates(place: Path, topology: Topology, rates: Vector) -> None:
     Raises:
         InputError: the file cannot be written.
     """
-    ends = [[no_formula(topology.label(int(node))) for node in edge] for edge in topology.edges]
-    lines = [f"{files.quoted(u)},{files.quoted(v)},{rate!r}" for (u, v), rate in zip(ends, rates.tolist(), strict=True)]
+    lines = []
+    for edge, rate in zip(topology.edges, rates.tolist(), strict=True):
+        u, v = (files.quoted(no_formula(topology.label(int(node)))) for node in edge)
+        lines.append(f"{u},{v},{rate!r}")
     try:
         place.write_text("\n".join(["u,v,rate", *lines]) + "\n", encoding="utf-8")
     except OSError as error:
@@ -83,7 +85,8 @@ def _listed_rates(place: Path, topology: Topology) -> Vector:
         raise InputError(f"{place.name}: 'rates' must list one number per entry of 'edges'")
     ends = np.sort(np.array(pairs).reshape(-1, 2), axis=1)
     by_row = np.lexsort((ends[:, 1], ends[:, 0]))
-    if labels != [topology.label(i) for i in range(topology.n)] or not np.array_equal(ends[by_row], topology.edges):
+    has_same_nodes = labels == [topology.label(i) for i in range(topology.n)]
+    if not has_same_nodes or not np.array_equal(ends[by_row], topology.edges):
         raise InputError(f"{place.name}: its edges are not those of {topology.name!r}")
     rates = np.array([_number(place, None, str(r)) for r in given])[by_row]
     check_rates(topology, rates)

@@ -94,8 +94,10 @@ def of_table(
     table = without_empty_ends(full)
     if not table:
         raise InputError(f"topology {file!r}: at least 2 nodes are needed, and the file is empty")
-    if matrix is not False and (found := _matrix(file, [cells for _, cells in full], table, header, matrix)):
-        return matrices.of_text(file, found)
+    if matrix is not False:
+        square = _matrix(file, [cells for _, cells in full], table, header, matrix)
+        if square:
+            return matrices.of_text(file, square)
     table = _with_corner(table)
     head = _header(file, table, header)
     notes = () if header else _header_note(file, [fields for _, fields in table[: head.rows]])
@@ -135,10 +137,15 @@ def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str],
 def _named_ends(file: str, table: Sequence[Row], source: int, target: int) -> list[tuple[str, str]]:
     """Return the names of the two nodes of each edge, given their columns."""
     names = whole_names(name for _, fields in table for name in (fields[source], fields[target]))
-    if lost := {name for name in names if NO_NODE.fullmatch(name)}:
-        number, name = next((n, end) for n, fields in table for end in (fields[source], fields[target]) if end in lost)
-        raise InputError(f"{file}:{number}: two nodes are needed, and one is {name!r}; complete the edge")
-    return [(names[fields[source]], names[fields[target]]) for _, fields in table]
+    lost = {name for name in names if NO_NODE.fullmatch(name)}
+    ends = []
+    for number, fields in table:
+        u, v = fields[source], fields[target]
+        if u in lost or v in lost:
+            name = u if u in lost else v
+            raise InputError(f"{file}:{number}: two nodes are needed, and one is {name!r}; complete the edge")
+        ends.append((names[u], names[v]))
+    return ends
 
 
 def without_empty_ends(table: Iterable[Row]) -> list[Row]:
@@ -153,7 +160,8 @@ def _with_corner(table: list[Row]) -> list[Row]:
     first, *rest = (cells for _, cells in table)
     labels = [cells[0] for cells in rest]
     numbered = labels == [str(place + 1) for place in range(len(rest))]
-    if numbered and {*map(len, rest)} == {len(first) + 1} and not _numbers(first) and len(first) > 1:
+    lacks_one_name = {*map(len, rest)} == {len(first) + 1}
+    if numbered and lacks_one_name and len(first) > 1 and not _numbers(first):
         return [(table[0][0], ["", *first]), *table[1:]]
     return table
 
@@ -199,7 +207,8 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
     n = len(values)
     has_header = len(table) > n
     body = table[1:] if square.names and has_header else table
-    first = 1 if has_header and len(table[0][1]) > n else 0
+    has_row_labels = has_header and len(table[0][1]) > n
+    first = 1 if has_row_labels else 0
     if not _may_be_list([fields for _, fields in body], (first, first + 1)):
         return n > 3 or matrices.is_typical(values)
     # If the first two columns have no fractions, those in other columns are attributes of edges.
@@ -220,10 +229,13 @@ def _may_be_list(table: Sequence[Sequence[str]], ends: tuple[int, int] = (0, 1))
         return False
     pairs = [(fields[ends[0]], fields[ends[1]]) for fields in table]
     names = dict.fromkeys(chain.from_iterable(pairs))
-    if any(u == v for u, v in pairs) or len({frozenset(pair) for pair in pairs}) < len(pairs) or _fractions(names):
+    has_loops = any(u == v for u, v in pairs)
+    has_repeats = len({frozenset(pair) for pair in pairs}) < len(pairs)
+    if has_loops or has_repeats or _fractions(names):
         return False
     place = {name: number for number, name in enumerate(names)}
-    return bool(largest_part(len(names), np.array([(place[u], place[v]) for u, v in pairs]), directed=False).all())
+    edges = np.array([(place[u], place[v]) for u, v in pairs])
+    return bool(largest_part(len(names), edges, directed=False).all())
 
 
 def _fractions(names: Iterable[str]) -> bool:
@@ -250,7 +262,9 @@ def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
         return None
     ends = [(fields[0], other) for fields in lists for other in fields[1:]]
     if mutual:
+        # Each edge is listed at both of its ends. Keep the first of the two.
         ends = [*{frozenset(pair): pair for pair in reversed(ends)}.values()][::-1]
+    # A loop keeps a node without neighbours in the graph.
     ends += [(node, node) for node, others in nodes.items() if not others]
     return of_names(file, ends, directed=False if mutual else None, form="lists of neighbours")
 
@@ -258,7 +272,8 @@ def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
 def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] | None:
     """Return the other cells of each row by its first one. None: a node has no row or several, or repeats in a row."""
     nodes = {fields[0]: {*fields[1:]} for fields in lists if fields}
-    if len(nodes) < len(lists) or len(nodes) < 3 or not nodes.keys() >= {*chain.from_iterable(nodes.values())}:
+    all_have_a_row = nodes.keys() >= {*chain.from_iterable(nodes.values())}
+    if len(nodes) < len(lists) or len(nodes) < 3 or not all_have_a_row:
         return None
     if any(len({*fields}) < len(fields) for fields in lists):
         return None
@@ -301,12 +316,14 @@ def _refuse_several_widths(file: str, table: Sequence[Row]) -> None:
     widths = Counter(map(len, lists))
     # If all cells were nodes, the table could be a list of neighbours.
     has_only_nodes = {*chain.from_iterable(lists)} <= {fields[0] for fields in lists}
-    if widths.keys() == {2, 3} and not has_only_nodes and _numbers(fields[2] for fields in lists if fields[2:]):
+    weights = [fields[2] for fields in lists if len(fields) > 2]
+    if widths.keys() == {2, 3} and not has_only_nodes and _numbers(weights):
         return
     usual = widths.most_common(1)[0][0]
     number, fields = next((number, fields) for number, fields in table if len(fields) != usual)
     way = "Write two nodes on each line, and put double quotes around names with blanks"
-    if _may_be_list([(fields[0], other) for fields in lists for other in {*fields[1:]} if other]):
+    as_neighbours = [(node, other) for node, *others in lists for other in set(others) if other]
+    if _may_be_list(as_neighbours):
         way = "If each line lists a node and its neighbours, rename the file to end in .adjlist"
     raise InputError(
         f"{file}:{number}: this line has {len(fields)} cells, and most lines have {usual}, so this is no list of"
@@ -335,7 +352,8 @@ def _known_ends(columns: Sequence[str], twins: bool = True) -> tuple[int, int] |
     # Do not accept coordinates `x` and `y`, or later columns.
     for place, (name, twin) in enumerate(pairwise(columns[:3])):
         differing = [a + b for a, b in zip(name, twin, strict=False) if a != b]
-        if len(name) == len(twin) and len(differing) == 1 and differing[0] in TWINS and (name, twin) != ("x", "y"):
+        differs_in_one_letter = len(name) == len(twin) and len(differing) == 1
+        if differs_in_one_letter and differing[0] in TWINS and (name, twin) != ("x", "y"):
             return place, place + 1
     return None
 
@@ -382,7 +400,8 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
     else:
         first = 0
     pairs = [fields[first : first + 2] for fields in lists]
-    if width > first + 1 and header is None and not _may_be_ends(pairs) and (columns or _fractions(chain(*pairs))):
+    is_undeclared = width > first + 1 and header is None
+    if is_undeclared and not _may_be_ends(pairs) and (columns or _fractions(chain(*pairs))):
         shown = f"{pairs[0][0]!r} and {pairs[0][1]!r}"
         raise InputError(
             f"topology {file!r}: {shown} are no two nodes of one edge, so this is no list of edges. Name the columns"
@@ -412,19 +431,23 @@ def _attributes(file: str, table: list[Row], columns: Sequence[str], ends: tuple
     Missing values are None.
     """
     if any(fields[-1].startswith("{") for _, fields in table):
-        given = [_dictionary(f"{file}:{number}", fields[2:]) for number, fields in table]
-        return {name: [one.get(name) for one in given] for name in dict.fromkeys(key for one in given for key in one)}
-    found = {}
-    for place in range(max((len(fields) for _, fields in table), default=0)):
-        if place not in ends:
-            if place < len(columns):
-                name = columns[place]
-            elif place == 2:
-                name = "weight"
-            else:
-                name = f"column {place + 1}"
-            found[name] = [fields[place] or None if place < len(fields) else None for _, fields in table]
-    return found
+        dictionaries = [_dictionary(f"{file}:{number}", fields[2:]) for number, fields in table]
+        names = dict.fromkeys(chain.from_iterable(dictionaries))
+        return {name: [dictionary.get(name) for dictionary in dictionaries] for name in names}
+    width = max((len(fields) for _, fields in table), default=0)
+    padded = [fields + [""] * (width - len(fields)) for _, fields in table]
+    attributes = {}
+    for place in range(width):
+        if place in ends:
+            continue
+        if place < len(columns):
+            name = columns[place]
+        elif place == 2:
+            name = "weight"
+        else:
+            name = f"column {place + 1}"
+        attributes[name] = [fields[place] or None for fields in padded]
+    return attributes
 
 
 def _dictionary(where: str, fields: list[str]) -> dict[str, Any]:
@@ -441,18 +464,19 @@ def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
     """Return the header, if the first rows are not edges."""
     if wanted is False or not table:
         return _Header()
-    alone = list(takewhile(lambda row: len(row[1]) == 1 and row[1][0].isdecimal(), table[:2]))
-    # The first line is the number of nodes. The next line may be the number of edges.
-    if alone:
-        return _Header(len(alone), nodes=int(alone[0][1][0]))
-    title = len(list(takewhile(lambda row: sum(map(bool, row[1])) == 1, table)))
+    # The first line may be the number of nodes, and the next one the number of edges.
+    lines = [cells for _, cells in table]
+    counts_alone = list(takewhile(lambda cells: len(cells) == 1 and cells[0].isdecimal(), lines[:2]))
+    if counts_alone:
+        return _Header(len(counts_alone), nodes=int(counts_alone[0][0]))
+    # The lines of a title have only one cell that is not empty.
+    title = len(list(takewhile(lambda cells: sum(map(bool, cells)) == 1, lines)))
     if title:
         below = _header(file, table[title:], wanted)
         if not below.columns:
             return _Header()
         return replace(below, rows=title + below.rows)
-    first = table[0][1]
-    rest = [fields for _, fields in table[1:]]
+    first, *rest = lines
     if len(first) > 1 and all(field.isdecimal() for field in first):
         counts = wanted or (len(first) == 2 and _counts(file, first, rest))
         return _Header(1, nodes=int(first[0])) if counts else _Header()
@@ -468,7 +492,8 @@ def _names_columns(first: list[str], rest: list[list[str]]) -> bool:
     """
     ends = {end for fields in rest for end in fields[:2]}
     names = [name.lower() for name in first]
-    if (_of_nodes(names) or _known_ends(names) is not None) and not ends & {*first[:2]}:
+    has_known_names = _of_nodes(names) or _known_ends(names) is not None
+    if has_known_names and ends.isdisjoint(first[:2]):
         return True
     beside = zip(*(fields[2:] for fields in rest), strict=False)
     for name, values in zip(first[2:], beside, strict=False):
@@ -543,13 +568,16 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
     columns = table.columns
     names = head.columns
     known = _known_ends([name.lower() for name in names])
-    if len(columns) > 2 and ((names and known is None) or len(np.unique(columns[0])) == len(columns[0])):
-        return None
+    if len(columns) > 2:
+        has_unknown_names = names and known is None
+        may_number_the_edges = len(np.unique(columns[0])) == len(columns[0])
+        if has_unknown_names or may_number_the_edges:
+            return None
     nodes = head.nodes
-    said = [*table.above]
+    header_lines = [*table.above]
     first_line = table.line
     if _begins_with_counts(file, table, header):
-        said = [[str(column[0]) for column in columns]]
+        header_lines = [[str(column[0]) for column in columns]]
         nodes = int(columns[0][0])
         columns = [column[1:] for column in columns]
         first_line += 1
@@ -567,7 +595,7 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
         attributes={names[place] if names else "weight": columns[place] for place in others},
         usual_cost="cost" if names or konect else "weight",
         lines=range(first_line, first_line + len(ends[0])),
-        notes=() if header else _header_note(file, said),
+        notes=() if header else _header_note(file, header_lines),
         form=_form(names, source, target),
     )
 

@@ -100,8 +100,10 @@ def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
     try:
         return reader(file, data, options)
     except InputError as error:
-        unknown = f" (unknown ending {ending!r}, read as a table; known are {', '.join(sorted(READERS))})"
-        raise InputError(f"{error}{'' if signed or ending in READERS else unknown}") from None
+        if signed or ending in READERS:
+            raise InputError(str(error)) from None
+        known = ", ".join(sorted(READERS))
+        raise InputError(f"{error} (unknown ending {ending!r}, read as a table; known are {known})") from None
     except ImportError as error:
         missing = re.search(r"'(\w+)'|`?(openpyxl|pyarrow)", str(error))
         name = error.name or (missing[0].strip("'`") if missing else "another package")

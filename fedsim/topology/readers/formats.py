@@ -47,10 +47,12 @@ def listed_graph(
 ) -> ListedGraph:
     """Return a graph from its nodes and edges with attributes. The attribute `label` or `name` is a node's name."""
     place = {node: number for number, node in enumerate(nodes)}
-    for end in (end for edge in edges for end in edge[:2]):
-        if end not in place:
-            raise InputError(f"topology {file!r}: an edge names {end!r}, which is no node")
-    names = dict.fromkeys(name for *_, data in edges for name in data if name not in ("source", "target", "data"))
+    for u, v, _ in edges:
+        for end in (u, v):
+            if end not in place:
+                raise InputError(f"topology {file!r}: an edge names {end!r}, which is no node")
+    all_names = dict.fromkeys(name for *_, data in edges for name in data)
+    names = [name for name in all_names if name not in ("source", "target", "data")]
     return ListedGraph(
         file,
         list(nodes),
@@ -66,10 +68,12 @@ def listed_graph(
 
 
 def _titles(nodes: list[dict[str, Any]]) -> list[Any] | None:
-    key = next((key for key in ("label", "name") if any(data.get(key) not in (None, "") for data in nodes)), None)
-    if key is None:
-        return None
-    return [data.get(key) for data in nodes]
+    """Return the `label` of each node, or else its `name`, or None if no node has either."""
+    for key in ("label", "name"):
+        titles = [data.get(key) for data in nodes]
+        if any(title not in (None, "") for title in titles):
+            return titles
+    return None
 
 
 def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
@@ -103,8 +107,9 @@ def by_networkx(reader: str) -> Callable[[str, bytes], ListedGraph]:
     def read(file: str, data: bytes) -> ListedGraph:
         import networkx as nx
 
-        text = reader.startswith("nx_pydot")
-        graph: Any = attrgetter(reader)(nx)(io.StringIO(data.decode()) if text else io.BytesIO(data))
+        stream = io.StringIO(data.decode()) if reader.startswith("nx_pydot") else io.BytesIO(data)
+        read_graph = attrgetter(reader)(nx)
+        graph: Any = read_graph(stream)
         if isinstance(graph, list):
             raise InputError(f"topology {file!r}: it holds {len(graph)} graphs; give a file of one")
         return of_networkx(file, graph, reader.rpartition("read_")[2])
