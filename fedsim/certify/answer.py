@@ -91,16 +91,14 @@ class Answer:
 def certify(case: Case) -> Answer:
     """Search for a proof and for the slowest instance."""
     speed = case.speed()
-    found = None
+    slowest_rate = None
     instance = None
     if isinstance(case, RoundCase) and case.free:
-        found, instances = worst(case.claim, case.mean, case.rest)
-        instance = _scenario(case, found, instances.curvature[0], instances.mixing[0])
-    if speed is not None:
-        advice = ()
-    else:
-        advice = tuple(_certified_instead(case))
-    return Answer(case, None if speed is None else float(speed), found, instance, advice)
+        slowest_rate, instances = worst(case.claim, case.mean, case.rest)
+        instance = _scenario(case, slowest_rate, instances.curvature[0], instances.mixing[0])
+    if speed is None:
+        return Answer(case, None, slowest_rate, instance, tuple(_certified_instead(case)))
+    return Answer(case, float(speed), slowest_rate, instance, ())
 
 
 def at_once(p: Prepared) -> Answer | None:
@@ -126,13 +124,13 @@ def at_once(p: Prepared) -> Answer | None:
 
 def slope(p: Prepared) -> Guarantee | None:
     """Return the proved rate of a run's distance to the minimiser, for its figure. The prefactor is unknown."""
-    found = at_once(p)
-    if found is None or found.speed is None or not found.case.rests:
+    answer = at_once(p)
+    if answer is None or answer.speed is None or not answer.case.rests:
         return None
-    if isinstance(found.case, RoundCase):
-        rate = -2 * math.log(1 - found.speed)
+    if isinstance(answer.case, RoundCase):
+        rate = -2 * math.log(1 - answer.speed)
     else:
-        rate = found.speed
+        rate = answer.speed
     return Guarantee("distance", rate, 1.0, "fedsim certify", ("its prefactor is not known",))
 
 
@@ -160,10 +158,13 @@ def _short(rate: float) -> str:
 
 def _scenario(case: RoundCase, rate: float, curvatures: Any, mixing: Any) -> dict[str, Any]:
     """Return an instance as a scenario with enough rounds to show its rate."""
-    made = quadratics(case.method, curvatures, mixing if "W" in case.claim.spectrum else None)
-    rounds = math.ceil(ENOUGH / max(abs(math.log(max(rate, 1e-9))), 1e-3))
-    claim = f"{case.name} {'grows' if rate > 1 else 'contracts'} by {_short(rate)} a round here"
-    return {"name": "worst", "claim": claim, **made, "schedule": {"horizon": rounds}}
+    sections = quadratics(case.method, curvatures, mixing if "W" in case.claim.spectrum else None)
+    # The bounds keep the horizon finite for rates near 0 and near 1.
+    change_per_round = max(abs(math.log(max(rate, 1e-9))), 1e-3)
+    rounds = math.ceil(ENOUGH / change_per_round)
+    verb = "grows" if rate > 1 else "contracts"
+    claim = f"{case.name} {verb} by {_short(rate)} a round here"
+    return {"name": "worst", "claim": claim, **sections, "schedule": {"horizon": rounds}}
 
 
 def _certified_instead(case: Case) -> Iterator[str]:

@@ -84,14 +84,14 @@ class Case(ABC):
         Raises:
             InputError: the parameter does not exist or is not a number.
         """
-        found: Any = self.method
+        value: Any = self.method
         for part in key.split("."):
-            found = found.get(part) if isinstance(found, Mapping) else None
-        if isinstance(found, bool) or not isinstance(found, float | int):
+            value = value.get(part) if isinstance(value, Mapping) else None
+        if isinstance(value, bool) or not isinstance(value, float | int):
             raise InputError(
                 f"certify: {self.name} has no numeric parameter {key!r}. Use one of {', '.join(self.method)}"
             )
-        return float(found)
+        return float(value)
 
     def speed(self, above: Fraction = SLOWEST, digits: int = DIGITS) -> Fraction | None:
         """Return the largest proved speed, or None if no speed of at least `above` has a proof."""

@@ -47,11 +47,12 @@ def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int =
     """
     rounded = inequalities.rounded()
     solver = Solver()
-    found = []
+    solutions = []
 
     def solves(speed: Fraction) -> bool:
         theta = solver.solve(_blocks(rounded, float(speed)))
-        found.extend([] if theta is None else [(speed, theta)])
+        if theta is not None:
+            solutions.append((speed, theta))
         return theta is not None
 
     if not solves(above):
@@ -61,10 +62,14 @@ def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int =
     while high - low > 10.0**-digits:
         middle = (low + high) / 2
         if solves(_cut(math.exp(middle), digits)):
-            low, high = middle, high
+            low = middle
         else:
-            low, high = low, middle
-    return next((speed for speed, theta in reversed(found) if proves(inequalities, speed, theta)), None)
+            high = middle
+    # The solver works with floats, so a solution only counts after an exact check.
+    for speed, theta in reversed(solutions):
+        if proves(inequalities, speed, theta):
+            return speed
+    return None
 
 
 def _cut(speed: float, digits: int) -> Fraction:
@@ -86,8 +91,14 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
         basis = part.basis.astype(float)
         for place, form in part.forms.items():
             sides[place][begin:end] = form(basis)
-        own = {"definite": [basis], "positive": basis[:, basis.any(axis=0)].T[:, :, None, None], "free": []}[part.cone]
-        for block in own:
+        cone_blocks = []
+        if part.cone == "definite":
+            cone_blocks = [basis]
+        elif part.cone == "positive":
+            # Each entry that can differ from 0 is a matrix of size 1.
+            entries = basis[:, basis.any(axis=0)].T
+            cone_blocks = entries[:, :, None, None]
+        for block in cone_blocks:
             others.append(np.zeros((ends[-1], *block.shape[1:])))
             others[-1][begin:end] = block
     return [*sides, *others]
@@ -97,13 +108,15 @@ def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float6
     """Return whether the multipliers `theta` prove the speed, in exact arithmetic."""
     sides = [zeros(size, size) for size in inequalities.sizes]
     for part in inequalities.multipliers(speed):
-        own = exactly(theta[: len(part.basis)])
+        coefficients = exactly(theta[: len(part.basis)])
         theta = theta[len(part.basis) :]
-        matrix = np.tensordot(own, part.basis, axes=1)
+        matrix = np.tensordot(coefficients, part.basis, axes=1)
         for place, form in part.forms.items():
             sides[place] = sides[place] + form(matrix)
         if part.cone == "definite" and not positive_definite(matrix):
             return False
-        if part.cone == "positive" and not (matrix[(part.basis != 0).any(axis=0)] >= 0).all():
-            return False
+        if part.cone == "positive":
+            entries = matrix[(part.basis != 0).any(axis=0)]
+            if not (entries >= 0).all():
+                return False
     return all(positive_definite(side) for side in sides)

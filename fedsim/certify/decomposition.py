@@ -163,11 +163,11 @@ def _awake(direction: Direction, space: Exact) -> NDArray[np.bool_]:
     and subgradients are equal if all nodes apply the prox to the same point.
     """
     count = len(direction.operators)
-    own = np.ones(space.shape[1], bool)
+    of_state = np.ones(space.shape[1], bool)
     known = _blocks(space, identity(count))
     awake = np.zeros(count, bool)
     for place, operator in enumerate(direction.operators):
-        moved = (operator.argument @ known)[np.concatenate([own, awake])]
+        moved = (operator.argument @ known)[np.concatenate([of_state, awake])]
         awake[place] = operator.kind in ("gradient", "error") or (abs(moved) > direction.noise).any()
     return awake
 

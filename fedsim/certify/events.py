@@ -86,10 +86,10 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
         raise Unsupported("its nodes have no gradient clocks, which certificates need")
     columns = np.stack([table.gradient_jump, table.gossip_jump, *table.start.T])
     rows = np.stack([table.point, table.residual, table.message, table.output])
-    every, noise = fractions(np.vstack([table.flow, columns, rows]))
-    flow, (gradient, gossip, x0, own, mean), (point, residual, message, output) = np.split(
-        every, [table.k, table.k + 5]
-    )
+    exact_rows, noise = fractions(np.vstack([table.flow, columns, rows]))
+    flow, exact_columns, readings = np.split(exact_rows, [table.k, table.k + 5])
+    gradient, gossip, x0, own, mean = exact_columns
+    point, residual, message, output = readings
     whole = Table(flow, gradient, gossip, point, residual, message, output)
     starts = [own] if common_start else [x0, own]
     of_mean = _smallest(whole, [gradient, x0, own + mean], [point, residual, output], noise)

@@ -20,9 +20,12 @@ def simple(value: float) -> Fraction | None:
     """Return the simple fraction or short decimal that a float represents, or None if there is none."""
     if value == round(value):
         return Fraction(value)
-    for meant in (Fraction(value).limit_denominator(SIMPLE), Fraction(f"{value:.{DIGITS}g}")):
-        if abs(float(meant) - value) <= 1e-15 * (max(1.0, abs(value)) if meant.denominator <= SIMPLE else abs(value)):
-            return meant
+    short_fraction = Fraction(value).limit_denominator(SIMPLE)
+    short_decimal = Fraction(f"{value:.{DIGITS}g}")
+    for candidate in (short_fraction, short_decimal):
+        scale = max(1.0, abs(value)) if candidate.denominator <= SIMPLE else abs(value)
+        if abs(float(candidate) - value) <= 1e-15 * scale:
+            return candidate
     return None
 
 
@@ -74,7 +77,8 @@ def solve(matrix: Exact, right: Exact, noise: Fraction) -> Exact | None:
     """Return a solution `x` of `matrix x = right`, with free unknowns set to 0, or None if there is no solution."""
     unknowns = matrix.shape[1]
     reduced, pivots = _eliminate(np.hstack([matrix, right]), unknowns, noise)
-    if any(abs(left) > noise for left in reduced[len(pivots) :, unknowns:].ravel()):
+    residuals = reduced[len(pivots) :, unknowns:]
+    if any(abs(residual) > noise for residual in residuals.ravel()):
         return None
     solution = zeros(unknowns, right.shape[1])
     solution[pivots] = reduced[: len(pivots), unknowns:]
@@ -136,11 +140,11 @@ def _eliminate(matrix: Exact, width: int, noise: Fraction) -> tuple[Exact, list[
         row = len(pivots)
         if row == len(rest):
             break
-        found = row + int(np.argmax(abs(rest[row:, column])))
-        if abs(rest[found, column]) <= noise:
+        pivot_row = row + int(np.argmax(abs(rest[row:, column])))
+        if abs(rest[pivot_row, column]) <= noise:
             rest[row:, column] = 0
             continue
-        rest[[row, found]] = rest[[found, row]]
+        rest[[row, pivot_row]] = rest[[pivot_row, row]]
         rest[row] = rest[row] * (1 / Fraction(rest[row, column]))
         for other in range(len(rest)):
             if other != row and rest[other, column]:

@@ -58,4 +58,7 @@ def _time(case: Case) -> float:
     speed = case.speed()
     if speed is None:
         return math.nan
-    return math.log(10) / (-math.log(1 - speed) if isinstance(case, RoundCase) else float(speed) / 2)
+    if isinstance(case, RoundCase):
+        return math.log(10) / -math.log(1 - speed)
+    # The speed of events is that of the squared distance.
+    return math.log(10) / (float(speed) / 2)

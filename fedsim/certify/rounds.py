@@ -202,19 +202,25 @@ def flows(points: int, past: int, square: Any) -> Array:
     `V` contains f at a past point, `rho^2 f` remains at this point, and f is missing at the next one. If `square`
     (rho^2) is None, `V` contains no function values, and points are compared only with the optimum.
     """
-    found = []
+    basis = []
     size = points + past + 2
     for begin, count in ((0, points), (points + 1, past)):
         end = begin + count
         for a, b in np.ndindex(count, count):
-            if a == b or square is not None:
-                found.append(np.zeros((size, size), object))
-                found[-1][end, begin + a] = found[-1][begin + b, end] = 1
-                if a != b:
-                    found[-1][begin + a, begin + b] = 1
-    for a in range(past if square is not None else 0):
-        found.append(np.zeros((size, size), object))
-        found[-1][a, points] = square
-        found[-1][points, a + points - past] = 1
-        found[-1][points + 1 + a, -1] = 1
-    return np.array(found).reshape(-1, size, size)
+            if a != b and square is None:
+                continue
+            # One unit flows from the optimum to point a, to point b, and back.
+            flow = np.zeros((size, size), object)
+            flow[end, begin + a] = 1
+            flow[begin + b, end] = 1
+            if a != b:
+                flow[begin + a, begin + b] = 1
+            basis.append(flow)
+    if square is not None:
+        for a in range(past):
+            flow = np.zeros((size, size), object)
+            flow[a, points] = square
+            flow[points, a + points - past] = 1
+            flow[points + 1 + a, -1] = 1
+            basis.append(flow)
+    return np.array(basis).reshape(-1, size, size)

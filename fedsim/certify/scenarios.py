@@ -127,10 +127,11 @@ def from_numbers(algorithm: Mapping[str, Any], numbers: Numbers) -> dict[str, An
         low, high = span
         if not -1 < low <= high < 1:
             raise InputError(f"certify: got eigenvalues from {low:g} to {high:g}. Use -1 < low <= high < 1")
+        # These are the eigenvectors of the two eigenvalues. Both are orthogonal to the mean.
         first = np.array([1.0, -1.0, 0.0]) / np.sqrt(2)
         second = np.array([1.0, 1.0, -2.0]) / np.sqrt(6)
         matrix = np.full((3, 3), 1 / 3) + low * np.outer(first, first) + high * np.outer(second, second)
-    made = quadratics(algorithm, [mu, L, L], matrix, DIM)
+    scenario = quadratics(algorithm, [mu, L, L], matrix, DIM)
     if numbers.composite:
-        made["problem"]["composite"] = {"kind": "l1", "weight": 1.0}
-    return made
+        scenario["problem"]["composite"] = {"kind": "l1", "weight": 1.0}
+    return scenario

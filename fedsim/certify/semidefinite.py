@@ -33,18 +33,20 @@ class Solver:
         blocks = [block for block in blocks if block.shape[1]]
         units = self._units or [np.eye(block.shape[1]) for block in blocks]
         for _ in range(1 if self._units else TRIES):
-            seen = [unit @ block @ unit.T for unit, block in zip(units, blocks, strict=True)]
-            size = np.max([np.abs(block).max(axis=(1, 2)) for block in seen], axis=0)
+            scaled = [unit @ block @ unit.T for unit, block in zip(units, blocks, strict=True)]
+            size = np.max([np.abs(block).max(axis=(1, 2)) for block in scaled], axis=0)
             size[size == 0] = 1.0
-            theta = _widest([block / size[:, None, None] for block in seen]) / size
-            spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in seen]
+            theta = _widest([block / size[:, None, None] for block in scaled]) / size
+            spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]
             largest = max(float(values[-1]) for values, _ in spectra)
             if not largest > 0:
                 return None
-            units = [
-                (axes / np.sqrt(np.maximum(values, FLOOR * max(float(values[-1]), FLOOR * largest)))).T @ unit
-                for (values, axes), unit in zip(spectra, units, strict=True)
-            ]
+            # Rescale each block so that this solution becomes the identity. The next attempt is better conditioned.
+            rescaled = []
+            for (values, axes), unit in zip(spectra, units, strict=True):
+                floor = FLOOR * max(float(values[-1]), FLOOR * largest)
+                rescaled.append((axes / np.sqrt(np.maximum(values, floor))).T @ unit)
+            units = rescaled
             if min(float(values[0]) for values, _ in spectra) > MARGIN:
                 self._units = units
                 return theta

@@ -56,17 +56,17 @@ def worst(claim: Claim, mean: Direction, rest: Direction, seed: int = 0) -> tupl
     rng = np.random.default_rng(seed)
     best = (0.0, None)
     for n in NODES:
-        found = _drawn(claim, n, rng)
-        rates = growth(mean, rest, found)
+        instances = _drawn(claim, n, rng)
+        rates = growth(mean, rest, instances)
         for climb in range(CLIMBS):
             kept = np.argsort(-rates)[:KEPT]
-            near = _near(claim, found[np.repeat(kept, KEPT)], 0.7**climb, rng)
-            found = found[kept] + near
+            near = _near(claim, instances[np.repeat(kept, KEPT)], 0.7**climb, rng)
+            instances = instances[kept] + near
             rates = np.concatenate([rates[kept], growth(mean, rest, near)])
         top = int(rates.argmax())
         # Prefer the instance with fewer nodes if the rates are equal.
         if best[1] is None or rates[top] > best[0] * (1 + 1e-6):
-            best = float(rates[top]), found[top : top + 1]
+            best = float(rates[top]), instances[top : top + 1]
     return best  # type: ignore[return-value]
 
 

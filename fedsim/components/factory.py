@@ -129,21 +129,15 @@ def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
     """
     where = (*(at or (section,)), "kind")
     if not isinstance(kind, str):
-        if kind is None:
-            given = MISSING
-        else:
-            given = f"got {quoted(kind)}. Use a name"
-        raise refusal([(where, f"{given}; known: {', '.join(registry.kinds(section))}")])
+        problem = MISSING if kind is None else f"got {quoted(kind)}. Use a name"
+        raise refusal([(where, f"{problem}; known: {', '.join(registry.kinds(section))}")])
     try:
         cls = registry.find(section, kind, base)
     except InputError as error:
         raise refusal([(where, str(error).partition(": ")[2])]) from error.__cause__
-    if ":" in kind:
-        wrong = _unusable(cls, registry.base_of(section))
-    else:
-        wrong = ""
-    if wrong:
-        raise refusal([(where, f"{kind} {wrong}")])
+    is_custom = ":" in kind
+    if is_custom and (reason := _unusable(cls, registry.base_of(section))):
+        raise refusal([(where, f"{kind} {reason}")])
     return cls
 
 
@@ -152,9 +146,10 @@ def _unusable(cls: Any, base: type) -> str:
     if not isinstance(cls, type):
         return "is not a class"
     if not issubclass(cls, base):
-        own = ", ".join(sorted(getattr(base, "__abstractmethods__", ())))
-        such = own and f". Derive your class from it, and define {own} (docs/guide/own-method.md)"
-        return f"is not derived from {base.__name__} ({base.__module__}){such}"
+        reason = f"is not derived from {base.__name__} ({base.__module__})"
+        if abstract := ", ".join(sorted(getattr(base, "__abstractmethods__", ()))):
+            reason += f". Derive your class from it, and define {abstract} (docs/guide/own-method.md)"
+        return reason
     missing = sorted(getattr(cls, "__abstractmethods__", ()))
     if missing:
         return f"does not define {', '.join(missing)}"
@@ -171,15 +166,16 @@ def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()
     """
     from pydantic import ValidationError
 
-    given = json.dumps([_whole(as_data(values))], default=str)
+    as_json = json.dumps([_whole(as_data(values))], default=str)
     try:  # For JSON, pydantic has a strict mode, which does not accept texts or truth values as numbers.
-        made = adapter(cls).validate_json(given, context={"base": base})[0]
+        component = adapter(cls).validate_json(as_json, context={"base": base})[0]
     except ValidationError as error:
-        raise refusal(_mistakes(error, cls, json.loads(given), at)) from None
+        raise refusal(_mistakes(error, cls, json.loads(as_json), at)) from None
+    # JSON only had the names of functions, so put the functions themselves back.
     for key, value in values.items():
-        if callable(value) and isinstance(getattr(made, key, None), str):
-            object.__setattr__(made, key, value)
-    return made
+        if callable(value) and isinstance(getattr(component, key, None), str):
+            object.__setattr__(component, key, value)
+    return component
 
 
 def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
@@ -322,43 +318,52 @@ def adapter(cls: type) -> TypeAdapter[tuple[Any]]:
 
 def _mistakes(error: ValidationError, cls: type, given: Any, at: Key) -> list[Mistake]:
     """Return the errors of pydantic by key."""
-    found: dict[Key, dict[str, None]] = {}
+    texts_by_key: dict[Key, dict[str, None]] = {}
     for item in _closest([dict(item) for item in error.errors()], given):
         path = _path(given, item["loc"], item["type"] == "missing")
         if item["type"] == "value_error":  # raised by the component or by a nested one
             cause: Any = item["ctx"]["error"]  # pyright: ignore[reportTypedDictNotRequiredAccess]
-            raised = (isinstance(cause, InputError) and cause.mistakes) or [((), str(cause))]
+            raised = [((), str(cause))]
+            if isinstance(cause, InputError) and cause.mistakes:
+                raised = cause.mistakes
         else:
             raised = [_described(item, path, cls)]
         for inner, text in raised:
-            found.setdefault((*at, *path, *inner), {})[text] = None
-    return [(path, "; or ".join(texts)) for path, texts in found.items()]
+            texts_by_key.setdefault((*at, *path, *inner), {})[text] = None
+    return [(path, "; or ".join(texts)) for path, texts in texts_by_key.items()]
 
 
 def _closest(items: list[dict[str, Any]], given: Any) -> list[dict[str, Any]]:
     """Return the relevant errors. If several types are allowed, these are the errors for the most similar type."""
-    unions: dict[tuple[Any, ...], dict[Any, tuple[int, int]]] = {}  # maps a location and a type to a distance
-    of = []
+    # For each location of a union and each of its types: whether the value is of another type, and the wrong keys.
+    distances: dict[tuple[Any, ...], dict[Any, tuple[int, int]]] = {}
+    tried_types = []
     for item in items:
-        what = item["type"]
-        loc = item["loc"][: -1 if item["type"] == "missing" else None]
-        depth, inner = 0, given
+        error_type = item["type"]
+        loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
+        # Follow the location through the input. The first part that is no key names a type of a union.
+        depth = 0
+        inner = given
         while depth < len(loc) and _holds(inner, loc[depth]):
             inner = inner[loc[depth]]
-            depth = depth + 1
-        one = None if depth == len(loc) else (loc[:depth], loc[depth])
-        of.append(one)
-        if one:
-            nested = what in NESTED or isinstance(inner, dict | list)
-            other = (1 + nested) * (len(loc) == depth + 1 and what.endswith(("_type", "literal_error")))
-            types = unions.setdefault(one[0], {})
-            before = types.get(one[1], (0, 0))
-            types[one[1]] = max(before[0], other), before[1] + (what in ("missing", "unexpected_keyword_argument"))
-    return [
-        item
-        for item, one in zip(items, of, strict=True)
-        if one is None or unions[one[0]][one[1]] == min(unions[one[0]].values())
-    ]
+            depth += 1
+        if depth == len(loc):
+            tried_types.append(None)
+            continue
+        union, member = loc[:depth], loc[depth]
+        tried_types.append((union, member))
+        mismatch = 0
+        if len(loc) == depth + 1 and error_type.endswith(("_type", "literal_error")):
+            mismatch = 2 if error_type in NESTED or isinstance(inner, dict | list) else 1
+        worst_mismatch, wrong_keys = distances.setdefault(union, {}).get(member, (0, 0))
+        if error_type in ("missing", "unexpected_keyword_argument"):
+            wrong_keys += 1
+        distances[union][member] = max(worst_mismatch, mismatch), wrong_keys
+
+    def is_closest(union: tuple[Any, ...], member: Any) -> bool:
+        return distances[union][member] == min(distances[union].values())
+
+    return [item for item, tried in zip(items, tried_types, strict=True) if tried is None or is_closest(*tried)]
 
 
 def _holds(given: Any, part: str | int) -> bool:
@@ -368,10 +373,12 @@ def _holds(given: Any, part: str | int) -> bool:
 def _path(given: Any, loc: Sequence[str | int], missing: bool) -> Key:
     """Return the keys of a location. pydantic's locations also contain the types that it has tried."""
     path = []
-    for part in loc[:-1] if missing else loc:
+    existing = loc[:-1] if missing else loc
+    for part in existing:
         if _holds(given, part):
             given = given[part]
             path.append(str(part))
+    # The first part is the index in the list into which `make` has put the values.
     if not missing:
         return tuple(path[1:])
     return (*path[1:], str(loc[-1]))
@@ -379,22 +386,22 @@ def _path(given: Any, loc: Sequence[str | int], missing: bool) -> Key:
 
 def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
     """Return the position of an error relative to `path`, and its message."""
-    what = item["type"]
-    given = item["input"]
+    error_type = item["type"]
+    value = item["input"]
     loc = item["loc"][1:]
-    if what == "missing":
+    if error_type == "missing":
         return (), MISSING
-    if what == "unexpected_keyword_argument":
+    if error_type == "unexpected_keyword_argument":
         return (), _of_unknown_key(path[-1], loc, cls)
-    if what.startswith("union_tag"):
+    if error_type.startswith("union_tag"):
         known = [kind for one in _dataclasses_at(cls, loc) for kind in kinds_of(one)]
-        if what == "union_tag_not_found":
+        if error_type == "union_tag_not_found":
             return ("kind",), f"{MISSING}; known: {', '.join(known)}"
         tag = str(item["ctx"]["tag"])
         return ("kind",), f"{tag!r} is not known{did_you_mean(tag, known)}; known: {', '.join(known)}"
-    if what in ("dataclass_type", "model_attributes_type"):
-        example = _example_section(given, path, [*_dataclasses_at(cls, loc)])
-        return (), f"got {quoted(given)}. Write a section with keys{example}"
+    if error_type in ("dataclass_type", "model_attributes_type"):
+        example = _example_section(value, path, [*_dataclasses_at(cls, loc)])
+        return (), f"got {quoted(value)}. Write a section with keys{example}"
     return (), _of_wrong_value(item)
 
 
@@ -417,12 +424,14 @@ def _example_section(given: Any, path: Key, classes: list[type]) -> str:
 
 
 def _of_wrong_value(item: dict[str, Any]) -> str:
+    """Return the message for a value of a wrong type, or outside its range."""
     given = item["input"]
     value = json.dumps(given) if isinstance(given, bool) else quoted(given)
     text = f"{item['msg'][0].lower()}{item['msg'][1:]} ({value} given)"
     if item["type"] == "literal_error":
         text += did_you_mean(str(given), re.findall(r"'([^']*)'", item["ctx"]["expected"]))
-    if isinstance(given, str) and item["type"] in ("int_type", "float_type") and re.match(r"\s*[-+.]*\d", given):
+    looks_like_number = isinstance(given, str) and re.match(r"\s*[-+.]*\d", given)
+    if looks_like_number and item["type"] in ("int_type", "float_type"):
         text += "; write it without quotes"
     return text
 

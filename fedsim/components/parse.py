@@ -84,12 +84,15 @@ def read_yaml(
     """
     text = _text(file)
     lines = Lines()
-    if sum(map(text.count, ",:[{\n")) > min([MOST, *(most or {}).values()]) and yaml.__with_libyaml__:
+    # Each of these marks starts at most one value. Counting them is much faster than parsing.
+    most_values = sum(map(text.count, ",:[{\n"))
+    lowest_limit = min([MOST, *(most or {}).values()])
+    if most_values > lowest_limit and yaml.__with_libyaml__:
         _refuse_long(text, str(file), most or {})
-    found = _read(text, str(file), lines)
-    if not isinstance(found, dict):
+    content = _read(text, str(file), lines)
+    if not isinstance(content, dict):
         raise InputError(f"{file}: {otherwise}")
-    return found, lines
+    return content, lines
 
 
 def read_written_yaml(file: Path) -> dict[str, Any]:
@@ -186,13 +189,12 @@ def _text(file: Path) -> str:
 
 
 def _line_of_error(error: yaml.YAMLError, text: str) -> int:
-    if isinstance(error, yaml.MarkedYAMLError):
-        mark = error.problem_mark or error.context_mark
-    else:
-        mark = None
-    if mark is not None:
+    """Return the number of the line in which PyYAML has found an error, from 1."""
+    if isinstance(error, yaml.reader.ReaderError):
+        return text.count("\n", 0, error.position) + 1
+    if isinstance(error, yaml.MarkedYAMLError) and (mark := error.problem_mark or error.context_mark):
         return mark.line + 1
-    return text.count("\n", 0, error.position if isinstance(error, yaml.reader.ReaderError) else 0) + 1
+    return 1
 
 
 def _words(error: yaml.YAMLError) -> str:

@@ -197,8 +197,8 @@ def files_of(module: str, base: Path) -> dict[str, Path]:
     if not exists(file):
         return {}
     _foreseen.add(file.resolve())
-    own = {} if module.endswith(".py") else {module: file.resolve()}
-    return _reached(_imports(source_of(file), ""), base) | own
+    itself = {} if module.endswith(".py") else {module: file.resolve()}
+    return _reached(_imports(source_of(file), ""), base) | itself
 
 
 def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
@@ -215,11 +215,12 @@ def unforeseen(base: Path, own: Collection[str] = ()) -> dict[str, str]:
     """
     base = base.resolve()
     may_use_others = not _importing_by_name.isdisjoint(own)
-    return {
-        str(file.relative_to(base) if file.is_relative_to(base) else file): known
-        for file, known in sorted(_imported.values())
-        if file not in _foreseen or (may_use_others and known not in own)
-    }
+    hashes = {}
+    for file, file_hash in sorted(_imported.values()):
+        if file not in _foreseen or (may_use_others and file_hash not in own):
+            path = file.relative_to(base) if file.is_relative_to(base) else file
+            hashes[str(path)] = file_hash
+    return hashes
 
 
 def changed(hashes: Mapping[str, str], base: Path) -> list[str]:
@@ -228,19 +229,23 @@ def changed(hashes: Mapping[str, str], base: Path) -> list[str]:
 
 
 def _reached(names: Iterable[str], base: Path) -> dict[str, Path]:
+    """Return the files of these modules of the user, of their packages, and of all that they import."""
     files: dict[str, Path] = {}
     specs: dict[str, ModuleSpec | None] = {}
     waiting = list(names)
     while waiting:
         name = waiting.pop()
         spec = _spec(name, base, specs)
-        waiting += filter(None, [name.rpartition(".")[0]])
+        package = name.rpartition(".")[0]
+        if package:
+            waiting.append(package)
         if name in files or spec is None or not spec.origin or not exists(Path(spec.origin)):
             continue
-        file = files[name] = Path(spec.origin).resolve()
+        file = Path(spec.origin).resolve()
+        files[name] = file
         _foreseen.add(file)
         if file.suffix == ".py":
-            waiting += _imports(source_of(file), name if file.stem == "__init__" else name.rpartition(".")[0])
+            waiting += _imports(source_of(file), name if file.stem == "__init__" else package)
     return files
 
 

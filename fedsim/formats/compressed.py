@@ -47,8 +47,11 @@ def opened(source: Path | bytes, where: str) -> Iterator[BinaryIO]:
     with io.BytesIO(source) if isinstance(source, bytes) else source.open("rb") as file:
         start = file.read(6)
         file.seek(0)
-        plain = not start.startswith((*PACKERS, *ZIP, *OTHERS))
-        yield file if plain else io.BytesIO(decompressed("", file.read(), where)[1])
+        if start.startswith((*PACKERS, *ZIP, *OTHERS)):
+            _, content = decompressed("", file.read(), where)
+            yield io.BytesIO(content)
+        else:
+            yield file
 
 
 def decompressed(file: str, data: bytes, where: str) -> tuple[str, bytes]:

@@ -133,10 +133,10 @@ def separator(lines: Sequence[str], other: str = "") -> str | None:
     """Return the separator of the cells, which is one of `SEPARATORS` or `other`, or None for blanks."""
     if not lines or re.match(r"\d+ +\d+\s", lines[0]):  # KONECT mixes blanks and tabs
         return None
-    outside = [OUTSIDE.sub("", line) for line in lines]
-    often = {mark: sum(mark in line for line in outside) for mark in SEPARATORS + other}
-    best = max(often, key=often.__getitem__)
-    return best if 2 * often[best] >= len(lines) else None
+    unquoted = [OUTSIDE.sub("", line) for line in lines]
+    lines_with = {mark: sum(mark in line for line in unquoted) for mark in SEPARATORS + other}
+    best = max(lines_with, key=lines_with.__getitem__)
+    return best if 2 * lines_with[best] >= len(lines) else None
 
 
 def split_row(where: str, line: str, between: str | None) -> list[str]:
@@ -196,12 +196,16 @@ def _plain(cell: str, point: str) -> str:
     """Return a number in Python's format. Other cells stay unchanged."""
     if not NUMBER.fullmatch(cell):
         return cell
-    group = "." if point == "," else ","
-    whole = re.fullmatch(rf"([-+]?(?:\d{{1,3}}(?:[{group}' ]\d{{3}})+|\d+))(?:[{point}](\d*))?([eE].*)?", cell)
-    if whole is None:
+    thousands = "." if point == "," else ","
+    integer_part = rf"[-+]?(?:\d{{1,3}}(?:[{thousands}' ]\d{{3}})+|\d+)"
+    parts = re.fullmatch(rf"({integer_part})(?:[{point}](\d*))?([eE].*)?", cell)
+    if parts is None:
         return cell
-    digits, decimals, exponent = whole.groups()
-    return re.sub(r"[^-+\d]", "", digits) + ("" if decimals is None else f".{decimals}") + (exponent or "")
+    digits, decimals, exponent = parts.groups()
+    number = re.sub(r"[^-+\d]", "", digits)
+    if decimals is not None:
+        number += f".{decimals}"
+    return number + (exponent or "")
 
 
 def whole_names(names: Iterable[str]) -> dict[str, str]:

@@ -52,11 +52,11 @@ class Moves:
 
     def apply(self, row: int, t: float, gradient: NDArray) -> bool:
         """Update a row to the time t, and apply a gradient. Return whether it is finite."""
-        own = np.require(gradient, self.state.v.dtype, ["C", "W"])
-        if own is gradient and self.table.residual.any():
+        writable = np.require(gradient, self.state.v.dtype, ["C", "W"])
+        if writable is gradient and self.table.residual.any():
             # The kernel adds the residual to this array.
-            own = gradient.copy()
-        return _apply(self.state, self.table, self.room._replace(g=own), row, t)
+            writable = gradient.copy()
+        return _apply(self.state, self.table, self.room._replace(g=writable), row, t)
 
     def message(self, row: int) -> NDArray:
         """Return the part of `messages` that belongs to a row, `[dim]`."""

@@ -258,14 +258,15 @@ def passes(node, kind, edge, start, other, owner, level, told):  # pragma: no co
         level: int64 `[n]` of zeros. The function stores the next possible pass of each node here.
         told: int64 `[m]` of zeros. The function stores here in which pass the last message over an edge can be read.
     """
-    found = np.empty(len(node), np.int64)
+    pass_of = np.empty(len(node), np.int64)
     for x in range(len(node)):
         i, e = node[x], edge[x]
         if kind[x] == READ or kind[x] == APPLY:
-            found[x] = level[i]
+            pass_of[x] = level[i]
             continue
         if kind[x] != OFFER:
             level[i] = max(level[i], told[e])
-        found[x] = level[i]
+        pass_of[x] = level[i]
+        # A message to another rank arrives in the next pass.
         told[e] = level[i] + (owner[start[e]] != owner[other[e]])
-    return found
+    return pass_of

@@ -69,8 +69,8 @@ class LiveEvents(Events):
         super().start()
         layout = self._layout
         self._side = starts(layout, self._ends)
-        own = self._own_edges()
-        self._clocks = Clocks(self._seed, layout.nodes, own, self._ends, self._rates, self._row, node_clocks=False)
+        edges = self._own_edges()
+        self._clocks = Clocks(self._seed, layout.nodes, edges, self._ends, self._rates, self._row, node_clocks=False)
         messages = np.zeros(layout.rows * self._problem.dim, self.state.v.dtype)
         self.moves = Moves(*self._arrays(), messages)
         self._connect()
@@ -80,12 +80,15 @@ class LiveEvents(Events):
         return np.flatnonzero(self._row[self._ends[np.arange(len(self._ends)), self._side]] >= 0)
 
     def _connect(self) -> None:
+        """Connect to the ranks of the neighbours, if this has not happened yet, and prepare the exchanges."""
         layout = self._layout
         if self._mesh is None:
             owner = layout.owner(layout.topology.position[self._ends])
-            crossing = np.flatnonzero((owner == layout.rank).any(axis=1) & (owner[:, 0] != owner[:, 1]))
-            far = owner[crossing].sum(axis=1) - layout.rank
-            edges = {int(rank): crossing[far == rank].tolist() for rank in np.unique(far)}
+            is_ours = (owner == layout.rank).any(axis=1)
+            crossing = np.flatnonzero(is_ours & (owner[:, 0] != owner[:, 1]))
+            # One of the two owners is this rank, so the rest of their sum is the other one.
+            other_rank = owner[crossing].sum(axis=1) - layout.rank
+            edges = {int(rank): crossing[other_rank == rank].tolist() for rank in np.unique(other_rank)}
             self._mesh = Mesh(layout.transport, list(edges), self._problem.dim, self.state.v.dtype)
             self._mesh.share(layout.transport, edges)
         self._gossip = Gossip(layout, self._row, self._ends, self._side, self.moves, self._log, self._mesh, self._lock)

@@ -64,10 +64,10 @@ class Clients:
 
     def per_row(self, of: Callable[[int, History], torch.Tensor], like: torch.Tensor) -> torch.Tensor:
         """Return `of(row, history)` for every row, in a tensor with the shape of `like [rows, ...]`."""
-        found = torch.zeros_like(like)
+        results = torch.zeros_like(like)
         for row, history in enumerate(self.histories):
-            found[row] = of(row, history)
-        return found
+            results[row] = of(row, history)
+        return results
 
     def most_uncertain(self, x: torch.Tensor, candidates: torch.Tensor, keep: int) -> torch.Tensor:
         """Return the `keep` candidates whose gradients are least certain, for the surrogate around `x`.

@@ -47,15 +47,15 @@ class Features:
         The function reads the directions from memory only once for all rows, part by part. The result of a row is
         identical bit for bit for any other rows.
         """
-        found = torch.zeros_like(x)
-        near = x / scales[:, None]
+        sums = torch.zeros_like(x)
+        scaled = x / scales[:, None]
         for begin in range(0, len(self.phases), self._part):
             part = slice(begin, begin + self._part)
             v = self.directions[part]
             phases = self.phases[part]
-            for total, at, w in zip(found, near, weights, strict=True):
+            for total, at, w in zip(sums, scaled, weights, strict=True):
                 total.addmv_(v.T, torch.addmv(phases, v, at).sin_().mul_(w[part]))
-        return found.mul_(-self.amplitude / scales[:, None])
+        return sums.mul_(-self.amplitude / scales[:, None])
 
     def weights(
         self, points: torch.Tensor, values: torch.Tensor, scale: float, noise: float

@@ -24,10 +24,10 @@ def grid(dim: int) -> NDArray[np.float64]:
 
 def likelihoods(name: Name, points: torch.Tensor, values: torch.Tensor, noise: float) -> torch.Tensor:
     """Return the log marginal likelihood of one client's values at every length scale of the grid, `[STEPS]`."""
-    z = points - points.mean(dim=0)
-    squares = lower_squares(z, (z * z).sum(dim=1))
-    found = [log_likelihood(Kernel(name, float(s)), squares, values, noise) for s in grid(points.shape[1])]
-    return torch.tensor(found, dtype=torch.float64)
+    centred = points - points.mean(dim=0)
+    squares = lower_squares(centred, (centred * centred).sum(dim=1))
+    by_scale = [log_likelihood(Kernel(name, float(s)), squares, values, noise) for s in grid(points.shape[1])]
+    return torch.tensor(by_scale, dtype=torch.float64)
 
 
 def best(likelihood: torch.Tensor, dim: int) -> float:

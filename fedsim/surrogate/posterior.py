@@ -64,8 +64,8 @@ class Posterior:
             return True
         cross = self.kernel.value(squared_distances(old, new))
         below = torch.linalg.solve_triangular(self.factor, cross, upper=False)
-        own = self.kernel.value(squared_distances(new, new).fill_diagonal_(0.0)).fill_diagonal_(1.0 + self.noise)
-        corner, info = torch.linalg.cholesky_ex(own - below.T @ below)
+        among_new = self.kernel.value(squared_distances(new, new).fill_diagonal_(0.0)).fill_diagonal_(1.0 + self.noise)
+        corner, info = torch.linalg.cholesky_ex(among_new - below.T @ below)
         if int(info):
             return False
         n = len(self._z)
@@ -96,11 +96,11 @@ class Posterior:
         w = self.kernel.slope(squared_distances(offsets, self._z))
         products = offsets @ self._z.T
         wb = w @ inverse
-        own = (offsets * offsets).sum(dim=1) * (wb * w).sum(dim=1)
+        of_offsets = (offsets * offsets).sum(dim=1) * (wb * w).sum(dim=1)
         mixed = (((w * products) @ inverse) * w).sum(dim=1)
         pairs = ((w @ (inverse * (self._z @ self._z.T))) * w).sum(dim=1)
         total = self.kernel.curvature * offsets.shape[1]
-        return (total - (own - 2.0 * mixed + pairs)).clamp(0.0, total)
+        return (total - (of_offsets - 2.0 * mixed + pairs)).clamp(0.0, total)
 
 
 def log_likelihood(kernel: Kernel, squares: torch.Tensor, values: torch.Tensor, noise: float) -> float:

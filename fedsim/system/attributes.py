@@ -77,6 +77,7 @@ class Attributes:
         return True
 
     def _find(self, value: Any, path: str) -> None:
+        """Register a value and everything that it contains, each with the path that leads to it."""
         if not self._is_new(value, path) or isinstance(value, FunctionType | MethodType):
             return
         if isinstance(value, torch.nn.Module):
@@ -90,7 +91,8 @@ class Attributes:
             if not isinstance(value, tuple):
                 self._containers[path] = value
             if len(value) <= LONGEST and not isinstance(value, set):
-                for place, part in enumerate(value.values() if isinstance(value, dict) else value):
+                parts = value.values() if isinstance(value, dict) else value
+                for place, part in enumerate(parts):
                     self._find(part, f"{path}[{place}]")
         elif names := _slots_of(value):
             self._values[path] = _Fields([(value, name) for name in names])
@@ -129,9 +131,10 @@ class Attributes:
             holder = self._holders[path]
             initial = self._initial[path]
             if path in self._tables:
-                names = [name for name in holder | initial if name not in _DERIVED]
-                now = {name: holder.get(name, REMOVED) for name in names}
-                state |= {(path, name): v for name, v in now.items() if v is not initial.get(name, REMOVED)}
+                for name in holder | initial:
+                    value = holder.get(name, REMOVED)
+                    if name not in _DERIVED and value is not initial.get(name, REMOVED):
+                        state[path, name] = value
             else:
                 state[path, ""] = _content(holder)
             _write(holder, initial)
@@ -194,6 +197,7 @@ def _is_writable(array: Any) -> bool:
 
 
 def _content(holder: Any) -> Any:
+    """Return a snapshot of what a container, an array or a generator holds now."""
     if isinstance(holder, _Fields):
         return list(starmap(getattr, holder.pairs))
     if isinstance(holder, torch.Tensor):
@@ -210,13 +214,16 @@ def _content(holder: Any) -> Any:
 
 
 def _has_content(holder: Any, content: Any) -> bool:
+    """Return whether an object still equals its snapshot. The items of containers are compared by identity."""
     if isinstance(holder, _Fields):
         return all(map(is_, starmap(getattr, holder.pairs), content))
     if isinstance(holder, torch.Tensor):
         is_same = is_unwritten(holder) and holder.shape == content.shape
         return is_same or torch.equal(holder, content)
-    if isinstance(holder, (np.ndarray, *GENERATORS)):
-        return _are_equal(holder if isinstance(holder, np.ndarray) else _content(holder), content)
+    if isinstance(holder, np.ndarray):
+        return _are_equal(holder, content)
+    if isinstance(holder, GENERATORS):
+        return _are_equal(_content(holder), content)
     if len(holder) != len(content):
         return False
     if isinstance(holder, dict):

@@ -47,20 +47,21 @@ def set_allocator(options: dict[int, int]) -> bool:
 
 def memory() -> int:
     """Return the memory limit of this process in bytes, from the machine, the container or `ulimit`."""
+    fallback = 8 * 2**30
     if sys.platform == "win32":
         kilobytes = ctypes.c_ulonglong()
         ctypes.windll.kernel32.GetPhysicallyInstalledSystemMemory(ctypes.byref(kilobytes))
-        return kilobytes.value << 10 or 1 << 33
+        return kilobytes.value * 1024 or fallback
     import resource
 
+    limits = group_limits()
     if "SC_PHYS_PAGES" in os.sysconf_names:
-        found = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
-    else:
-        found = []
-    found += group_limits()
-    limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-    found += [limit for limit in limits if limit != resource.RLIM_INFINITY]
-    return min(found, default=1 << 33)
+        limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+    for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
+        soft_limit, _ = resource.getrlimit(kind)
+        if soft_limit != resource.RLIM_INFINITY:
+            limits.append(soft_limit)
+    return min(limits, default=fallback)
 
 
 def group_limits(root: Path = Path("/")) -> list[int]:

@@ -116,6 +116,7 @@ def _references(owners: list[Any], further: list[Any]) -> tuple[list[Any], list[
     """Return the objects that belong to the modules `owners` or lead to them, and the other ones that these reach."""
     owned = _reached(owners, through_functions=False)[0]
     reached, users = _reached([*owners, *further], through_functions=True)
+    # Walk backwards from the owned objects, to everything that refers to one of them.
     pending = [key for key, value in owned.items() if not isinstance(value, FunctionType | MethodType | tuple)]
     referring = set(pending)
     while pending:

@@ -57,10 +57,13 @@ class SharedState:
         self.of_trials = self._notes()
 
     def _notes(self) -> list[str]:
+        """Return a note for each outer variable and generator that has changed since the start."""
         names = [name for (name, scope, key), value in self._variables if _value(scope, key) is not value]
         generators = ["a Dataset" for path in self._datasets.changed() if _is_generator(self._datasets, path)]
         for path in self._contents.changed():
-            name, value = self._outer[int(re.split(r"\D", path)[0])]
+            # A path begins with the number of its variable.
+            number = int(re.split(r"\D", path)[0])
+            name, value = self._outer[number]
             if _is_generator(self._contents, path):
                 generators.append(name)
             elif isinstance(value, (*CONTAINERS, torch.nn.Module, torch.Tensor, np.ndarray)) or _is_custom(type(value)):
@@ -119,7 +122,7 @@ def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:
             pending += type(value).__mro__
         elif _is_custom(value):
             variables = _of_class(value) if isinstance(value, type) else _of_function(value)
-        pending += starmap(_value, (variable[1:] for variable in variables))
+        pending += [_value(scope, key) for _, scope, key in variables]
         yield from variables
 
 

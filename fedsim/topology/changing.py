@@ -107,9 +107,12 @@ def _paired(topology: Topology, used: NDArray[np.bool_], weight: float = 0.5) ->
     n = topology.n
     nodes = np.arange(topology.n)
     u, v = topology.edges[used].T
-    given = np.full(2 * len(u), weight)
-    where = np.concatenate([nodes, u, v, u, v]), np.concatenate([nodes, v, u, u, v])
-    matrix = coo_array((np.concatenate([np.ones(n), given, -given]), where), shape=(n, n)).tocsr()
+    edge_weights = np.full(2 * len(u), weight)
+    # The entries are the identity, the edges in both directions, and what these take from the diagonal.
+    rows = np.concatenate([nodes, u, v, u, v])
+    columns = np.concatenate([nodes, v, u, u, v])
+    entries = np.concatenate([np.ones(n), edge_weights, -edge_weights])
+    matrix = coo_array((entries, (rows, columns)), shape=(n, n)).tocsr()
     return Weights(matrix, matrix)
 
 
@@ -189,11 +192,11 @@ def _chances(topology: Topology, parts: list[NDArray[np.bool_]], budget: float) 
     mean = np.tensordot(chances, laplacians, 1)
     # The square of a matching's Laplacian is twice this Laplacian.
     spread = 2 * np.tensordot(chances * (1 - chances), laplacians, 1)
-    apart = np.eye(topology.n) - 1 / topology.n
+    without_mean = np.eye(topology.n) - 1 / topology.n
 
-    def left(weight: float) -> float:
-        step = apart - weight * mean
+    def expected_contraction(weight: float) -> float:
+        step = without_mean - weight * mean
         return float(np.linalg.eigvalsh(step @ step + weight**2 * spread)[-1])
 
-    found: Any = minimize_scalar(left, bounds=(0.0, 2.0), method="bounded", options={"xatol": 1e-10})
-    return {"chances": chances.tolist(), "weight": float(found.x)}
+    best: Any = minimize_scalar(expected_contraction, bounds=(0.0, 2.0), method="bounded", options={"xatol": 1e-10})
+    return {"chances": chances.tolist(), "weight": float(best.x)}

@@ -94,20 +94,20 @@ def _of_degrees(topology: Topology, kind: str) -> Weights:
 
     assert topology.arcs is not None
     senders, receivers = topology.arcs.T
-    heard, told = (np.bincount(ends, minlength=topology.n) for ends in (receivers, senders))
+    in_degree, out_degree = (np.bincount(ends, minlength=topology.n) for ends in (receivers, senders))
     if kind not in ("metropolis", "max_degree"):
         raise InputError(f"mixing on {topology.name!r}: {kind} needs undirected edges. Use metropolis")
     if kind == "max_degree":
-        heard = told = np.full(topology.n, max(heard.max(), told.max()))
+        in_degree = out_degree = np.full(topology.n, max(in_degree.max(), out_degree.max()))
 
     def matrix(shares: Vector, owners: NDArray[np.int64]) -> Any:
-        own = 1 - np.bincount(owners, shares, topology.n)
+        diagonal = 1 - np.bincount(owners, shares, topology.n)
         nodes = np.arange(topology.n)
         where = np.concatenate([receivers, nodes]), np.concatenate([senders, nodes])
-        return coo_array((np.concatenate([shares, own]), where), shape=(topology.n, topology.n)).tocsr()
+        return coo_array((np.concatenate([shares, diagonal]), where), shape=(topology.n, topology.n)).tocsr()
 
-    average = Weights.of(matrix(1 / (1 + heard[receivers]), receivers))
-    split = matrix(1 / (1 + told[senders]), senders)
+    average = Weights.of(matrix(1 / (1 + in_degree[receivers]), receivers))
+    split = matrix(1 / (1 + out_degree[senders]), senders)
     if average.W is not None:
         return average
     return Weights(average.row, split)
@@ -128,6 +128,7 @@ def mixing_matrix(topology: Topology, kind: str = "metropolis", lazy: bool = Fal
 
 
 def _edge_weights(topology: Topology, kind: str, agree: Agree = lambda solve: solve()) -> Vector:
+    """Return the weight of each edge by a rule. For slow rules, `agree` gives all ranks the result of one."""
     if topology.is_server:
         raise InputError(
             f"mixing on {topology.name!r}: a server has no edges, and therefore no mixing matrix. Remove the section"
@@ -138,7 +139,8 @@ def _edge_weights(topology: Topology, kind: str, agree: Agree = lambda solve: so
         raise InputError(f"mixing: unknown kind {kind!r}{did_you_mean(kind, known)}; known are {', '.join(known)}")
     if kind not in SLOW:
         return rule(topology)
-    return np.asarray(agree(lambda: {"weights": _kept(kind, rule, topology).tolist()})["weights"])
+    shared = agree(lambda: {"weights": _kept(kind, rule, topology).tolist()})
+    return np.asarray(shared["weights"])
 
 
 def _kept(kind: str, rule: Callable[[Topology], Vector], topology: Topology) -> Vector:
@@ -214,7 +216,8 @@ def _given(given: Sequence[csr_array], name: str, topology: Topology, lazy: bool
     sequence = WeightSequence.in_turn([checked(matrix, topology) for matrix in given])
     sequence = sequence.lazy() if lazy else sequence
     W = sequence.at(0).W
-    if len(given) == 1 and W is not None and W.data.min() < 0 and mixing_gap(W, topology) < -TOLERANCE:
+    is_fixed_and_signed = len(given) == 1 and W is not None and W.data.min() < 0
+    if is_fixed_and_signed and mixing_gap(W, topology) < -TOLERANCE:
         raise InputError(
             f"mixing on {topology.name!r}: {name} has negative entries and an eigenvalue of magnitude "
             f"{1 - mixing_gap(W, topology):.6g}, so that averaging with it diverges. Use eigenvalues between -1 and 1"

@@ -58,8 +58,9 @@ class RateSet:
         from scipy.optimize import linprog
         from scipy.sparse import csr_array, hstack
 
+        # The unknowns are the rates of the arcs, followed by the gauge.
         gauge = csr_array(-self.caps[:, None])
-        found = linprog(
+        solution = linprog(
             np.concatenate([np.zeros(self.arcs), [1.0]]),
             A_ub=hstack([self.cover, gauge]),
             b_ub=np.zeros(len(self.caps)),
@@ -67,7 +68,7 @@ class RateSet:
             b_eq=rates,
             method="highs",
         )
-        return np.maximum(found.x[:-1], 0)
+        return np.maximum(solution.x[:-1], 0)
 
     def normalise(self, rates: Vector) -> Vector:
         """Return the largest multiple of `rates` that is in the set."""
@@ -94,10 +95,11 @@ class RateSet:
         from scipy.optimize import linprog
 
         ones = (self.cover > 0).astype(float)
-        found = linprog(self.caps, A_ub=-ones.T.tocsr(), b_ub=-per_cost, method="highs")
-        y = np.maximum(found.x, 0)
-        short = max(0.0, float((per_cost - ones.T @ y).max()))
-        return float(self.caps @ (y + short / 2))
+        solution = linprog(self.caps, A_ub=-ones.T.tocsr(), b_ub=-per_cost, method="highs")
+        y = np.maximum(solution.x, 0)
+        # Raising all entries by half the largest violation makes y feasible despite the solver's tolerance.
+        violation = max(0.0, float((per_cost - ones.T @ y).max()))
+        return float(self.caps @ (y + violation / 2))
 
 
 def rate_set(topology: Topology, kind: SetKind = "total", caps: float | Vector | None = None) -> RateSet:

@@ -54,16 +54,18 @@ def save(what: str, content: tuple[Any, ...], arrays: dict[str, np.ndarray]) -> 
 
 
 def _hash(arrays: dict[str, np.ndarray]) -> str:
-    found = hashlib.sha256()
+    digest = hashlib.sha256()
     for name in sorted(arrays):
-        found.update(f"{name} {arrays[name].dtype.str} {arrays[name].shape} ".encode() + arrays[name].tobytes())
-    return found.hexdigest()
+        digest.update(f"{name} {arrays[name].dtype.str} {arrays[name].shape} ".encode() + arrays[name].tobytes())
+    return digest.hexdigest()
 
 
 def _place(what: str, content: tuple[Any, ...]) -> Path:
+    """Return the file of a result, whose name is a hash of everything that it depends on."""
     digest = hashlib.sha256(f"{what} {VERSION}".encode())
     for item in content:
         array = np.asarray(item)
         digest.update(f"{array.dtype.kind} {array.shape} ".encode())
-        digest.update(str(item).encode() if array.dtype.kind in "US" else np.ascontiguousarray(array).tobytes())
+        is_text = array.dtype.kind in "US"
+        digest.update(str(item).encode() if is_text else np.ascontiguousarray(array).tobytes())
     return cache_folder() / what / f"{digest.hexdigest()[:32]}.npz"

@@ -35,13 +35,13 @@ def read_rates(file: str, topology: Topology, base: Path | None = None) -> Vecto
     rates = np.full(topology.m, np.nan)
     listed = edge_list(place.name, decoded(place.read_bytes(), place.name))
     columns = {name.lower(): values for name, values in listed.attributes.items()}
-    given = columns.get("rate", columns.get("weight"))
-    if given is None or listed.lines is None:
+    texts = columns.get("rate", columns.get("weight"))
+    if texts is None or listed.lines is None:
         raise InputError(
             f"{place.name}: there are no rates. Write lines of the form node,node,rate, with an optional header"
             " u,v,rate"
         )
-    for line, ends, text in zip(listed.lines, listed.edges.tolist(), given, strict=True):
+    for line, ends, text in zip(listed.lines, listed.edges.tolist(), texts, strict=True):
         first, second = (str(listed.ids[end]) for end in ends)
         u, v = sorted((number.get(first, -1), number.get(second, -1)))
         e = edge.get((u, v))

@@ -174,8 +174,9 @@ class _Point:
             length *= 0.8
 
     def _dual_step(self, d: _Direction) -> float:
-        length = min(1.0, *(0.95 * _room(x, dx) for x, dx in ((self.z, d.z), (self.y, d.y), (self.p, d.p))))
-        length = min(length, 0.95 * _room_psd(self.Y, d.Y))
+        """Move the dual variables along a direction, at most 95 % of the way to their bounds. Return the length."""
+        room = min(_room(self.z, d.z), _room(self.y, d.y), _room(self.p, d.p), _room_psd(self.Y, d.Y))
+        length = min(1.0, 0.95 * room)
         self.Y = self.Y + length * d.Y
         self.p = self.p + length * d.p
         self.z = self.z + length * d.z
@@ -244,10 +245,10 @@ class _Direction:
         small[:K, K + 1] = small[K + 1, :K] = caps
         trace = mu * (np.trace(at.X) - (1 / at.s).sum())
         right = np.concatenate([mu / at.y + u0 + C @ r, [trace - self.h @ r, 1.0]])
-        found = np.linalg.solve(small, right)
-        dual = found[:K]
-        self.t = float(found[K])
-        self.g = float(found[K + 1])
+        solution = np.linalg.solve(small, right)
+        dual = solution[:K]
+        self.t = float(solution[K])
+        self.g = float(solution[K + 1])
         self.w = r - c @ dual + self.t * h
         lam = (self.w - pull + merge @ (D * (cover.T @ dual))) / delta
         self.l = D * (mu / at.l - cover.T @ dual + merge.T @ lam)

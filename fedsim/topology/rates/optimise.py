@@ -149,21 +149,16 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
         fewer = _drop(topology, kept, rates[kept], share)
         smaller = _restrict(topology, fewer)
         its_set = rate_set(smaller, affordable.kind, affordable.caps)
-        if len(fewer) < len(kept):
-            found = _best(smaller, its_set, solver)
-        else:
-            found = None
-        if found is None:
-            new_value = np.inf
-        else:
-            new_value = required(smaller, its_set, found.rates)
-        if found is None or new_value >= value * (1 - 1e-6):
+        better = _best(smaller, its_set, solver) if len(fewer) < len(kept) else None
+        new_value = np.inf if better is None else required(smaller, its_set, better.rates)
+        if better is None or new_value >= value * (1 - 1e-6):
             share /= 2
             continue
-        kept, value = fewer, new_value
+        kept = fewer
+        value = new_value
         rates = np.zeros(topology.m)
-        rates[kept] = found.rates
-        answer = Answer(rates, found.bound, found.solver)
+        rates[kept] = better.rates
+        answer = Answer(rates, better.bound, better.solver)
     return answer
 
 

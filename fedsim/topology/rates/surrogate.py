@@ -44,7 +44,7 @@ def minimise(
     arcs = np.ones(rates.arcs)
     bound = 0.0
     for power in powers:
-        found = minimize(
+        solution = minimize(
             _value_and_slope,
             arcs,
             args=(topology, rates, power),
@@ -53,10 +53,11 @@ def minimise(
             bounds=[(FLOOR, None)] * rates.arcs,
             options={"maxiter": steps, "maxcor": 20, "ftol": 1e-11, "gtol": 1e-9},
         )
-        arcs = np.maximum(found.x / found.x.mean(), FLOOR)
+        arcs = np.maximum(solution.x / solution.x.mean(), FLOOR)
         if certify:
             bound = max(bound, certified(topology, rates, arcs, power))
-    return arcs / ((rates.cover @ arcs) / rates.caps).max(), bound
+    largest_load = ((rates.cover @ arcs) / rates.caps).max()
+    return arcs / largest_load, bound
 
 
 def _value_and_slope(arcs: Vector, topology: Topology, rates: RateSet, power: float) -> tuple[float, Vector]:

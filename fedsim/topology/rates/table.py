@@ -103,25 +103,25 @@ class RatesTable:
         other = self.best_other()
         if best == "uniform":
             return f"uniform needs the least {self.measure} of these"
-        said = f"{best} saves {percent(self.saved('uniform'))} of the {self.measure} against uniform"
+        saving = f"{best} saves {percent(self.saved('uniform'))} of the {self.measure} against uniform"
         if best == other:
-            return said
+            return saving
         if other == "uniform":
-            return f"{said}, which is the best scheme that is not the SDP"
-        return f"{said} and {percent(self.saved(other))} against {other}, the best scheme that is not the SDP"
+            return f"{saving}, which is the best scheme that is not the SDP"
+        return f"{saving} and {percent(self.saved(other))} against {other}, the best scheme that is not the SDP"
 
     def notes(self) -> list[str]:
         """Return remarks on the numbers: solver, certificate, inexact values and removed edges."""
-        found = list(self.topology.notes)
-        found += [self._solved(name, rates) for name, rates in self.schemes.items() if rates.bound is not None]
+        notes = list(self.topology.notes)
+        notes += [self._solved(name, rates) for name, rates in self.schemes.items() if rates.bound is not None]
         if "sdp" not in self.schemes:
-            found.append(f"no SDP: it needs dense {self.topology.n} x {self.topology.n} matrices; the limit is {NODES}")
+            notes.append(f"no SDP: it needs dense {self.topology.n} x {self.topology.n} matrices; the limit is {NODES}")
         for name, rates in self.schemes.items():
             if rates.edges < self.topology.m:
-                found.append(f"{name}: for {rates.edges} of the {self.topology.m} edges; the others never fire")
+                notes.append(f"{name}: for {rates.edges} of the {self.topology.m} edges; the others never fire")
         if not all(rates.chi.exact for rates in self.schemes.values()):
-            found.append("chi1 and chi2 are certified upper bounds, not exact: the graph has more than 2,000 nodes")
-        return found
+            notes.append("chi1 and chi2 are certified upper bounds, not exact: the graph has more than 2,000 nodes")
+        return notes
 
     def _solved(self, name: str, rates: Rates) -> str:
         how = f"{rates.solver} in {rates.seconds:.1f} s" + (" (from the cache)" if rates.cached else "")

@@ -53,12 +53,12 @@ class _Header:
 
 def of_bytes(file: str, data: bytes, header: bool | None = None, matrix: bool | None = None) -> ListedGraph:
     """Read a text table, as `edge_list` does. Large lists of whole numbers are read with a faster method."""
-    if matrix or BIPARTITE.match(data[:20].decode("latin-1")):
-        table = None
-    else:
-        table = read(data)
-    found = table and _of_numbers(file, table, header, data.startswith(b"%"))
-    return found or edge_list(file, decoded(data, file), header, matrix)
+    may_be_numbers = not matrix and not BIPARTITE.match(data[:20].decode("latin-1"))
+    if may_be_numbers and (table := read(data)):
+        graph = _of_numbers(file, table, header, konect=data.startswith(b"%"))
+        if graph:
+            return graph
+    return edge_list(file, decoded(data, file), header, matrix)
 
 
 def edge_list(file: str, text: str, header: bool | None = None, matrix: bool | None = None) -> ListedGraph:
@@ -174,18 +174,18 @@ def _matrix(
     Raises:
         InputError: the table could be either, or the user sets `matrix: true` and the table is not a matrix.
     """
-    found = matrices.find(file, cells, header, always=bool(wanted))
-    if wanted and found is None:
+    square = matrices.find(file, cells, header, always=bool(wanted))
+    if wanted and square is None:
         widths = " or ".join(map(str, sorted({len(fields) for _, fields in table})))
         raise InputError(
             f"topology {file!r}: matrix: true given, but {len(table)} rows of {widths} cells are no square matrix of"
             " numbers. Remove the key, or save one row and one column for each node"
         )
-    if wanted or found is None or found.certain:
-        return found
-    if _has_columns_of_edges(found, table) or not _is_rather_matrix(file, found, table, header):
+    if wanted or square is None or square.certain:
+        return square
+    if _has_columns_of_edges(square, table) or not _is_rather_matrix(file, square, table, header):
         return None
-    return found
+    return square
 
 
 def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool:
@@ -451,13 +451,14 @@ def _attributes(file: str, table: list[Row], columns: Sequence[str], ends: tuple
 
 
 def _dictionary(where: str, fields: list[str]) -> dict[str, Any]:
+    """Return the attributes of an edge from the dictionary that networkx writes behind its nodes."""
     try:
-        found = ast.literal_eval(fields[0]) if fields else {}
+        attributes = ast.literal_eval(fields[0]) if fields else {}
     except (ValueError, SyntaxError, RecursionError, MemoryError):
-        found = None
-    if not isinstance(found, dict):
+        attributes = None
+    if not isinstance(attributes, dict):
         raise InputError(f"{where}: cannot read the attributes {fields[0]!r}")
-    return {str(name): value for name, value in found.items()}
+    return {str(name): value for name, value in attributes.items()}
 
 
 def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
@@ -645,10 +646,10 @@ def _first_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.i
 
 
 def _header_note(file: str, rows: Sequence[Sequence[str]]) -> tuple[str, ...]:
-    said = " ".join(" ".join(cells) for cells in rows)
+    text = " ".join(" ".join(cells) for cells in rows)
     if not rows:
         return ()
-    return (f"{file}: its first line ({said}) is read as a header. If it is an edge, set header: false",)
+    return (f"{file}: its first line ({text}) is read as a header. If it is an edge, set header: false",)
 
 
 def _form(columns: Sequence[str], source: int, target: int) -> str:

@@ -141,6 +141,7 @@ def _near(file: str, base: Path) -> str:
 
 
 def _yaml(place: Path, name: str, order: Order) -> Topology:
+    """Return the graph in a YAML file, which either names a generator or lists the edges."""
     content = load_yaml(place)
     title = str(content.get("name", name))
     if "kind" in content:
@@ -215,6 +216,8 @@ def _text(reader: Callable[[str, str], ListedGraph]) -> Reader:
 
 
 def _bytes(reader: Callable[[str, bytes], ListedGraph], as_utf8: bool = True) -> Reader:
+    """Return a reader for a format that has no options, and which rejects those of text tables."""
+
     def read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
         if options.header is not None or options.matrix is False:
             key = "header" if options.header is not None else "matrix"

@@ -81,11 +81,11 @@ def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
     for x, y in (("Longitude", "Latitude"), ("x", "y")):
         placed = [data.get("pos") or (data.get(x), data.get(y)) for data in nodes]
         try:
-            found = np.array(placed, dtype=np.float64)
+            positions = np.array(placed, dtype=np.float64)
         except (TypeError, ValueError):
             continue
-        if found.shape == (len(nodes), 2) and np.isfinite(found).all():
-            return found
+        if positions.shape == (len(nodes), 2) and np.isfinite(positions).all():
+            return positions
     return None
 
 
@@ -139,7 +139,8 @@ def gml(file: str, data: bytes) -> ListedGraph:
         text = data.decode()
     except UnicodeDecodeError:
         text = data.decode("latin-1")
-    text = re.sub(r'"[^"]*"|\bkey\s+\d+', lambda found: found[0] if found[0][0] == '"' else "", text)
+    # Remove the keys of parallel edges, but nothing inside quotes.
+    text = re.sub(r'("[^"]*")|\bkey\s+\d+', r"\1", text)
     text = re.sub(r"\bgraph\s*\[", "graph [ multigraph 1 ", text, count=1)
     return of_networkx(file, nx.parse_gml(text, label="id"), "GML")
 
@@ -178,10 +179,10 @@ def _of_links(file: str, content: Any, directed: bool) -> ListedGraph:
     """Return the graph of a list of links, and of an optional list of nodes."""
     nodes, links = _nodes_and_links(file, content)
     by_id = _by_id(nodes)
-    edges = [
-        (_end(file, link, "source", "from"), _end(file, link, "target", "to"), link if isinstance(link, dict) else {})
-        for link in links
-    ]
+    edges = []
+    for link in links:
+        attributes = link if isinstance(link, dict) else {}
+        edges.append((_end(file, link, "source", "from"), _end(file, link, "target", "to"), attributes))
     if len(by_id) < len(nodes):
         raise InputError(f"topology {file!r}: {len(nodes) - len(by_id)} nodes have the id of another")
     ends = [end for edge in edges for end in edge[:2]]
@@ -254,6 +255,7 @@ def _nodes_and_links(file: str, content: Any) -> tuple[list[dict[str, Any]], lis
 
 
 def _two_lists(file: str, content: dict[str, Any]) -> tuple[list[Any], list[Any]]:
+    """Return the nodes and the links of a JSON object. The nodes may be a mapping from their identifiers."""
     links = content.get("links", content.get("edges"))
     nodes = content.get("nodes", [])
     if isinstance(nodes, dict):
@@ -269,10 +271,12 @@ def _is_link(item: dict[str, Any]) -> bool:
 
 
 def _flat(item: dict[str, Any]) -> dict[str, Any]:
-    parts = [
-        part for name in ("data", "position", "attributes", "metadata") if isinstance(part := item.get(name), dict)
-    ]
-    return {**item, **{name: value for part in parts for name, value in part.items()}}
+    """Return a node or a link with the attributes that some programs nest in it."""
+    flat = dict(item)
+    for name in ("data", "position", "attributes", "metadata"):
+        if isinstance(item.get(name), dict):
+            flat |= item[name]
+    return flat
 
 
 def _end(file: str, link: Any, *names: str) -> Any:
@@ -302,19 +306,18 @@ def matrix(file: str, data: bytes) -> ListedGraph:
 
     The entries are weights. An array of whole numbers with two columns or two rows is read as a list of edges.
     """
-    given = array(file, data)
-    if isinstance(given, np.ndarray) and given.dtype.kind in "iu":
-        shape = given.shape
-    else:
-        shape = ()
-    if len(shape) == 2 and shape[0] != shape[1] and 2 in shape:
-        ends = given if shape[1] == 2 else given.T
-        names, edges = np.unique(ends, return_inverse=True)
-        count = int(names[-1]) + 1
-        plain = names[0] >= 0 and count <= 2 * len(names)
-        ids = range(count) if plain else names.tolist()
-        return ListedGraph(file, ids, ends.astype(np.int64) if plain else edges.reshape(-1, 2))
-    return of_matrix(file, given)
+    content = array(file, data)
+    are_integers = isinstance(content, np.ndarray) and content.dtype.kind in "iu"
+    is_edge_list = are_integers and content.ndim == 2 and 2 in content.shape and content.shape != (2, 2)
+    if not is_edge_list:
+        return of_matrix(file, content)
+    ends = content if content.shape[1] == 2 else content.T
+    names, edges = np.unique(ends, return_inverse=True)
+    count = int(names[-1]) + 1
+    are_node_numbers = names[0] >= 0 and count <= 2 * len(names)
+    if are_node_numbers:
+        return ListedGraph(file, range(count), ends.astype(np.int64))
+    return ListedGraph(file, names.tolist(), edges.reshape(-1, 2))
 
 
 def array(file: str, data: bytes) -> Any:
@@ -357,16 +360,18 @@ def array(file: str, data: bytes) -> Any:
 
 def _of_matlab(file: str, content: dict[str, Any]) -> Any:
     """Return the square matrix among the variables of a MATLAB file. Files of SuiteSparse have it in `Problem.A`."""
-    found = dict[str, Any]()
+    squares = dict[str, Any]()
     for name, value in content.items():
-        if getattr(value, "dtype", None) is not None and value.dtype.names and "A" in value.dtype.names:
-            found[f"{name}.A"] = value["A"].item()
-        elif len(shape := getattr(value, "shape", ())) == 2 and shape[0] == shape[1] > 1:
-            found[name] = value
-    if len(found) != 1:
-        names = ", ".join(found or [name for name in content if not name.startswith("__")])
+        field_names = getattr(getattr(value, "dtype", None), "names", None) or ()
+        shape = getattr(value, "shape", ())
+        if "A" in field_names:
+            squares[f"{name}.A"] = value["A"].item()
+        elif len(shape) == 2 and shape[0] == shape[1] > 1:
+            squares[name] = value
+    if len(squares) != 1:
+        names = ", ".join(squares or [name for name in content if not name.startswith("__")])
         raise InputError(f"topology {file!r}: one square matrix is needed, and it holds {names}. Save one variable")
-    return next(iter(found.values()))
+    return next(iter(squares.values()))
 
 
 def spreadsheet(file: str, data: bytes) -> list[Row]:
@@ -384,7 +389,8 @@ def parquet(file: str, data: bytes) -> list[Row]:
     import pandas as pd
 
     frame = pd.read_parquet(io.BytesIO(data))
-    body = [
-        [_cell(None if value != value else value) for value in row] for row in frame.to_numpy(dtype=object).tolist()
-    ]
-    return [(place + 1, row) for place, row in enumerate([[str(name) for name in frame.columns], *body])]
+    rows = [[str(name) for name in frame.columns]]
+    for values in frame.to_numpy(dtype=object).tolist():
+        # Only NaN differs from itself.
+        rows.append([_cell(None if value != value else value) for value in values])
+    return list(enumerate(rows, start=1))

@@ -41,6 +41,7 @@ def _bare(tag: Any) -> str:
 
 
 def _graphml(file: str, root: Element) -> ListedGraph:
+    """Return the graph of a GraphML file, with the nodes inside its groups."""
     graphs = root.findall("graph")
     if len(graphs) != 1:
         raise InputError(f"topology {file!r}: it holds {len(graphs)} graphs. Give a file of one")
@@ -50,8 +51,10 @@ def _graphml(file: str, root: Element) -> ListedGraph:
     defaults: dict[str, dict[str, Any]] = {"node": {}, "edge": {}}
     for key in root.iter("key"):
         default = key.find("default")
-        for kind in defaults if key.get("for") in (None, "all") else (key.get("for"),):
-            if default is not None and kind in defaults and _text(default):
+        if default is None or not _text(default):
+            continue
+        for kind in defaults:
+            if key.get("for") in (None, "all", kind):
                 defaults[kind][names[key.get("id")]] = _text(default)
     nodes = dict[str, Node]()
     for node in root.iter("node"):
@@ -69,22 +72,20 @@ def _graphml(file: str, root: Element) -> ListedGraph:
 
 def _data(element: Element, names: dict[str | None, str]) -> dict[str, Any]:
     """Return the attributes of a node or an edge by name. From drawings of yEd, they include label and coordinates."""
-    found = dict[str, Any]()
+    attributes = dict[str, Any]()
     for data in element.findall("data"):
         name = names.get(data.get("key"), data.get("key") or "")
-        if len(data):
-            label = next(
-                (text for tag in ("NodeLabel", "EdgeLabel") for one in data.iter(tag) if (text := _text(one))), ""
-            )
-            place = next(data.iter("Geometry"), None)
-            found |= {"label": label} if label else {}
-            if place is not None:
-                found |= {side: place.get(side) for side in "xy"}
-            else:
-                found |= {}
+        is_drawing = len(data) > 0
+        if is_drawing:
+            labels = [_text(label) for label in (*data.iter("NodeLabel"), *data.iter("EdgeLabel"))]
+            if any(labels):
+                attributes["label"] = next(filter(None, labels))
+            geometry = next(data.iter("Geometry"), None)
+            if geometry is not None:
+                attributes |= {side: geometry.get(side) for side in "xy"}
         elif _text(data) not in MISSING:
-            found[name] = _text(data)
-    return found
+            attributes[name] = _text(data)
+    return attributes
 
 
 def _text(element: Element) -> str:
@@ -92,6 +93,7 @@ def _text(element: Element) -> str:
 
 
 def _gexf(file: str, root: Element) -> ListedGraph:
+    """Return the graph of a GEXF file, with the nodes inside its groups."""
     graph = root.find("graph")
     if graph is None:
         raise InputError(f"topology {file!r}: no <graph> in this GEXF file")
@@ -100,46 +102,44 @@ def _gexf(file: str, root: Element) -> ListedGraph:
     for attributes in graph.iter("attributes"):
         kind = attributes.get("class", "node")
         for one in attributes.findall("attribute"):
-            names[kind + (one.get("id") or "")] = one.get("title") or one.get("id") or ""
+            key = kind + (one.get("id") or "")
+            names[key] = one.get("title") or one.get("id") or ""
             default = one.find("default")
             if default is not None and _text(default) not in MISSING:
-                defaults.setdefault(kind, {})[names[kind + (one.get("id") or "")]] = _text(default)
+                defaults.setdefault(kind, {})[names[key]] = _text(default)
     nodes = dict[str, Node]()
     groups = set[str | None]()
     for node in graph.iter("node"):
-        place = node.find("position")
-        if place is not None:
-            drawn = {side: place.get(side) for side in "xy"}
-        else:
-            drawn = {}
+        values = dict(defaults.get("node", {}))
+        position = node.find("position")
+        if position is not None:
+            values |= {side: position.get(side) for side in "xy"}
+        values |= _values(node, "node", names)
         if node.get("label"):
-            label = {"label": node.get("label")}
-        else:
-            label = {}
-        nodes[_named(file, node, "id")] = {**defaults.get("node", {}), **drawn, **_values(node, "node", names), **label}
+            values["label"] = node.get("label")
+        nodes[_named(file, node, "id")] = values
         if node.find("nodes") is not None:
             groups.add(node.get("id"))
     edges, two_way = list[Edge](), list[bool]()
     for edge in graph.iter("edge"):
         ends = (_named(file, edge, "source"), _named(file, edge, "target"))
+        values = defaults.get("edge", {}) | _values(edge, "edge", names)
         if edge.get("weight"):
-            weight = {"weight": edge.get("weight")}
-        else:
-            weight = {}
-        edges.append((*ends, {**defaults.get("edge", {}), **_values(edge, "edge", names), **weight}))
+            values["weight"] = edge.get("weight")
+        edges.append((*ends, values))
         two_way.append(edge.get("type", graph.get("defaultedgetype", "undirected")) in ("undirected", "mutual"))
     return _without_groups(file, nodes, edges, two_way, groups, "GEXF")
 
 
 def _values(element: Element, kind: str, names: dict[str | None, str]) -> dict[str, Any]:
-    values = [value for part in element.findall("attvalues") for value in part.findall("attvalue")]
-    # GEXF versions before 1.2 use `id` instead of `for`.
-    keys = [value.get("for") or value.get("id") or "" for value in values]
-    return {
-        names.get(kind + key, key): value.get("value")
-        for key, value in zip(keys, values, strict=True)
-        if value.get("value") not in (None, *MISSING)
-    }
+    """Return the attributes of a node or an edge of GEXF by name."""
+    attributes = {}
+    for value in element.findall("attvalues/attvalue"):
+        # GEXF versions before 1.2 use `id` instead of `for`.
+        key = value.get("for") or value.get("id") or ""
+        if value.get("value") not in (None, *MISSING):
+            attributes[names.get(kind + key, key)] = value.get("value")
+    return attributes
 
 
 def _without_groups(

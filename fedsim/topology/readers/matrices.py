@@ -54,6 +54,7 @@ def find(file: str, cells: Cells, header: bool | None = None, always: bool = Fal
     Raises:
         InputError: the names of the rows and columns differ.
     """
+    # The lines of a title have fewer than two cells that are not empty.
     titles = len([*takewhile(lambda row: sum(map(bool, row)) < 2, cells)])
     for below in dict.fromkeys((0, titles)):
         table = _trimmed(cells[below:])
@@ -76,6 +77,7 @@ def _trimmed(cells: Cells) -> Cells:
 
 
 def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> TextMatrix | None:
+    """Return the matrix in a table without empty ends, by its shape: with names on both sides, on none, or on one."""
     first = cells[0]
     width = len(cells[-1])
     if len(first) == width - 1 > 1:
@@ -139,7 +141,8 @@ def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
     if values is None:
         problem = f"with the cell {texts[0]!r}" if texts else "without a number"
         raise InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
-    if header is None and cells[0][0].lower() in NO_LINK and columns == rows and _may_be_weights(columns, values):
+    may_be_entries = header is None and cells[0][0].lower() in NO_LINK and columns == rows
+    if may_be_entries and _may_be_weights(columns, values):
         raise InputError(
             f"{file}: the first row and column may be names or weights. Add header: true if they are names, or header:"
             " false if they are weights"
@@ -192,9 +195,11 @@ def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
 
 
 def _refuse_totals(file: str, matrix: TextMatrix) -> None:
+    """Raise an error if the last row has the sums of the others, as in a pivot table."""
     names = matrix.names or ()
     values = np.nan_to_num(matrix.values)
-    if len(names) > 2 and names[-1].lower() in TOTALS and np.allclose(values[-1, :-1], values[:-1, :-1].sum(axis=0)):
+    is_named_total = len(names) > 2 and names[-1].lower() in TOTALS
+    if is_named_total and np.allclose(values[-1, :-1], values[:-1, :-1].sum(axis=0)):
         raise InputError(f"{file}: the row {names[-1]!r} holds sums, and is no node. Delete this row and its column")
 
 
@@ -301,8 +306,8 @@ def _is_symmetric(shape: tuple[int, int], row: Any, column: Any, weights: Any) -
     """Return whether a matrix is symmetric up to rounding errors."""
     from scipy.sparse import coo_array
 
-    there = coo_array((np.ones(len(row), np.int8), (row, column)), shape=shape).tocsr()
-    if (there != there.T.tocsr()).nnz:
+    pattern = coo_array((np.ones(len(row), np.int8), (row, column)), shape=shape).tocsr()
+    if (pattern != pattern.T.tocsr()).nnz:
         return False
     numbers = coo_array((weights.astype(np.float64), (row, column)), shape=shape).tocsr()
     return abs(numbers - numbers.T).max() <= 1e-9 * abs(weights.astype(np.float64)).max()

@@ -118,8 +118,8 @@ class _Sources:
         listed = self._ends
         if self._graph is None:
             listed = [pair for matrix in self._matrices.values() for pair, _ in _entries(matrix)]
-        apart = {pair for pair in listed if pair[0] != pair[1]}
-        return apart | {(receiver, sender) for sender, receiver in apart}
+        links = {(sender, receiver) for sender, receiver in listed if sender != receiver}
+        return links | {(receiver, sender) for sender, receiver in links}
 
     def values(self, quantity: Quantity, pairs: list[Pair]) -> list[float]:
         """Return the value of each link, in bit/s or seconds."""
@@ -131,7 +131,8 @@ class _Sources:
             known = [table[link] for table in tables for link in directions if link in table]
             has_used_key |= not known
             values.append(known[0] if known else self._default(quantity, pair))
-        of_file = {pair for table in self._columns(quantity) for link in table for pair in (link, link[::-1])}
+        of_file = {link for table in self._columns(quantity) for link in table}
+        of_file |= {(receiver, sender) for sender, receiver in of_file}
         for key in self._matrices:
             if key in quantity.units and of_file.issuperset(pairs):
                 self.notes.append(f"{key} has no effect, because every link has its own {quantity.name}")
