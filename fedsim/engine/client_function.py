@@ -71,48 +71,49 @@ def delegate(
     """
     new = rows.clone()
     samples = torch.zeros(len(rows), dtype=torch.float64)
-    found = []
+    metric_rows = []
     for row, node in enumerate(nodes.tolist()):
         rng = np.random.Generator(np.random.Philox(key=int(seeds[row])))
         where = f"algorithm.client: client {node}"
         with seeded(int(seeds[row])):
-            given = (_model(problem, rows[row]), _records(problem, node))
+            arguments = (_model(problem, rows[row]), _records(problem, node))
         try:
             with seeded(int(seeds[row])):
-                answer = work(*given, rng)
+                answer = work(*arguments, rng)
         except Exception as error:
             raise RunError(f"{where}: {type(error).__name__}: {error} ({own_line(error)})") from error
         if not isinstance(answer, tuple | list) or len(answer) not in (2, 3):
-            if isinstance(answer, tuple | list):
-                what = f"{len(answer)} values"
-            else:
-                what = type(answer).__name__
-            raise RunError(f"{where}: returned {what}. Return {NEEDED}")
+            returned = f"{len(answer)} values" if isinstance(answer, tuple | list) else type(answer).__name__
+            raise RunError(f"{where}: returned {returned}. Return {NEEDED}")
         try:
             model, count, metrics = (*answer, {}) if len(answer) == 2 else answer
             new[row] = _row(problem, model, rows[row])
             samples[row] = float(count)
             if not 0 <= samples[row] < np.inf:
                 raise ValueError(f"{count} samples returned. Return a number of at least 0")
-            found.append([float(metrics[name]) for name in names])
+            metric_rows.append([float(metrics[name]) for name in names])
         except Exception as error:
             if isinstance(error, TypeError):
                 hint = f". Return {NEEDED}"
             else:
                 hint = ""
             raise RunError(f"{where}: {type(error).__name__}: {error}{hint}") from error
-    metrics = torch.tensor(found, dtype=torch.float64).reshape(len(rows), len(names))
+    metrics = torch.tensor(metric_rows, dtype=torch.float64).reshape(len(rows), len(names))
     return Worked(new, samples, metrics)
 
 
 def _model(problem: Problem, row: torch.Tensor) -> Any:
+    """Return a row as the user's function gets it: a copy of the module with these values, or else a vector."""
     if problem.module is None:
         return row.clone()
     module = copied(problem.module)[0]
     tensors, _ = problem.tensors()
-    owned = [t for t in tensors if "begin" in t]
-    own = {t["name"]: from_row(row[t["begin"] : t["end"]], t["shape"], getattr(torch, t["dtype"])) for t in owned}
-    module.load_state_dict(own, strict=False)
+    values = {}
+    for tensor in tensors:
+        if "begin" in tensor:
+            numbers = row[tensor["begin"] : tensor["end"]]
+            values[tensor["name"]] = from_row(numbers, tensor["shape"], getattr(torch, tensor["dtype"]))
+    module.load_state_dict(values, strict=False)
     return module
 
 
@@ -132,6 +133,7 @@ def _row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Tensor:
 
 
 def _records(problem: Problem, node: int) -> ClientData | None:
+    """Return the records of a node as arrays, or None if the problem has none."""
     data: Any = getattr(problem, "data", None)
     if data is None:
         return None
@@ -139,7 +141,11 @@ def _records(problem: Problem, node: int) -> ClientData | None:
         records = problem.client_records(node)  # type: ignore[attr-defined]
         features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)
         return ClientData(features, labels, node)
-    own, kind = problem.parts[node], torch.empty(0, dtype=problem.dtype).numpy().dtype  # type: ignore[attr-defined]
-    both = (np.asarray(part[own]) for part in (data.features, data.labels))
-    features, labels = (part.astype(kind, copy=False) if part.dtype.kind == "f" else part for part in both)
-    return ClientData(features, labels, node)
+    indices = problem.parts[node]  # type: ignore[attr-defined]
+    model_type = torch.empty(0, dtype=problem.dtype).numpy().dtype
+
+    def of_node(column: Any) -> NDArray:
+        values = np.asarray(column[indices])
+        return values.astype(model_type, copy=False) if values.dtype.kind == "f" else values
+
+    return ClientData(of_node(data.features), of_node(data.labels), node)

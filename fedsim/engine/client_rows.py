@@ -65,9 +65,9 @@ class Kept(NamedTuple):
         """Return all `count` rows."""
         if len(self.at) == count:
             return self.rows
-        found = np.repeat(self.others, count, axis=0)
-        found[self.at] = self.rows
-        return found
+        rows = np.repeat(self.others, count, axis=0)
+        rows[self.at] = self.rows
+        return rows
 
 
 class ClientRows:
@@ -88,7 +88,8 @@ class ClientRows:
         """Return the field of all nodes, given by block. If all rows are the same expanded row, it takes no memory."""
         nodes = sum(map(len, parts))
         first = parts[0][:1]
-        if nodes == 1 or all(part.stride(0) == 0 and torch.equal(part[:1], first) for part in parts):
+        is_one_row = all(part.stride(0) == 0 and torch.equal(part[:1], first) for part in parts)
+        if nodes == 1 or is_one_row:
             return ClientRows(Store(nodes, _sparing(first)), 0, np.empty(0, np.int64), [])
         return ClientRows(Store(nodes, _sparing(torch.zeros_like(first))), 1, np.arange(nodes), parts)
 
@@ -116,7 +117,8 @@ class ClientRows:
     def by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
         """Return the given rows for each block, to be read."""
         if self._is_pending and np.array_equal(rows, self._rows):
-            if [len(part) for part in self.latest] == [len(rows[block]) for block in blocks]:
+            has_same_blocks = [len(part) for part in self.latest] == [len(rows[block]) for block in blocks]
+            if has_same_blocks:
                 return list(self.latest)
             taken = torch.cat(list(self.latest))
         else:
@@ -259,8 +261,11 @@ class Store:
         """Return views of all rows on the CPU. Consecutive rows that were never written are one expanded row."""
         first = torch.from_numpy(self._first)
         rows = torch.from_numpy(self._space.array[(slice(None), *self._inside)])
-        ends = [0, *(np.flatnonzero(np.diff(self._written)) + 1).tolist(), self.nodes]
-        return [rows[a:b] if self._written[a] else repeated(first, b - a) for a, b in pairwise(ends)]
+        changes = np.flatnonzero(np.diff(self._written)) + 1
+        blocks = []
+        for begin, end in pairwise([0, *changes.tolist(), self.nodes]):
+            blocks.append(rows[begin:end] if self._written[begin] else repeated(first, end - begin))
+        return blocks
 
     @property
     def _inside(self) -> tuple[slice, ...]:
@@ -322,7 +327,8 @@ class Space:
             if sys.platform == "linux":
                 pages.madvise(mmap.MADV_NOHUGEPAGE)
         else:
-            self._folder = os.environ.get("TMPDIR") or ("/var/tmp" if Path("/var/tmp").is_dir() else None)
+            on_disk = "/var/tmp" if Path("/var/tmp").is_dir() else None
+            self._folder = os.environ.get("TMPDIR") or on_disk
             with self._reporting(size), tempfile.TemporaryFile(dir=self._folder) as file:
                 file.truncate(size)
                 pages = mmap.mmap(file.fileno(), size)

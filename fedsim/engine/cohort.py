@@ -62,13 +62,15 @@ class Cohort:
         self._ranges = layout.ranges
         if shared and layout.size > 1 and work is not None and len(members):
             self._ranges = _even(self._positions, work[order], layout)
-        own = slice(*np.searchsorted(self._positions, self._ranges[layout.rank : layout.rank + 2]))
-        self._first = own.start
-        self._order = np.arange(own.stop - own.start)
+        of_rank = slice(*np.searchsorted(self._positions, self._ranges[layout.rank : layout.rank + 2]))
+        self._first = of_rank.start
+        self._order = np.arange(of_rank.stop - of_rank.start)
         if work is not None:
-            self._order = np.argsort(-work[order][own], kind="stable")
-        self.nodes: Ints = members[order][own][self._order]
-        held, played = (np.searchsorted(self._positions, ranges) for ranges in (layout.ranges, self._ranges))
+            self._order = np.argsort(-work[order][of_rank], kind="stable")
+        self.nodes: Ints = members[order][of_rank][self._order]
+        # Among the sorted members, where each rank's clients begin: those that it stores, and those that it runs.
+        held = np.searchsorted(self._positions, layout.ranges)
+        played = np.searchsorted(self._positions, self._ranges)
         self.moves = not np.array_equal(held, played)
         self.rows = self._positions[held[layout.rank] : held[layout.rank + 1]] - layout.lo
         if not self.moves:
@@ -113,13 +115,13 @@ class Cohort:
     @cached_property
     def _tiles(self) -> list[list[tuple[tuple[int, int], int, int]]]:
         """Whole intervals of the tree for every rank, with the range of participating clients in each."""
-        found = []
+        by_rank = []
         for rank in range(self._layout.size):
             tiles = intervals(int(self._ranges[rank]), int(self._ranges[rank + 1]), self._layout.n)
             starts = [index << height for height, index in tiles] + [int(self._ranges[rank + 1])]
-            cuts = np.searchsorted(self._positions, starts)
-            found.append([(tile, int(a), int(b)) for tile, a, b in zip(tiles, cuts[:-1], cuts[1:], strict=True)])
-        return found
+            cuts = np.searchsorted(self._positions, starts).tolist()
+            by_rank.append(list(zip(tiles, cuts[:-1], cuts[1:], strict=True)))
+        return by_rank
 
     @cached_property
     def additions(self) -> tuple[list[tuple[Ints, Ints]], Ints]:
@@ -130,14 +132,15 @@ class Cohort:
         places = self._positions[self._first : self._first + len(row)]
         heights = np.repeat([height for height, _, _ in tiles], [b - a for _, a, b in tiles])
         levels = []
-        left = np.arange(len(row))
+        remaining = np.arange(len(row))
         for level in range(int(heights.max(initial=0))):
-            above = places[left] >> (level + 1)
-            pairs = np.flatnonzero((above[1:] == above[:-1]) & (heights[left[:-1]] > level))
+            parents = places[remaining] >> (level + 1)
+            # Two neighbours are added if they have the same parent, and this parent is inside their tile.
+            pairs = np.flatnonzero((parents[1:] == parents[:-1]) & (heights[remaining[:-1]] > level))
             if len(pairs):
-                levels.append((row[left[pairs]], row[left[pairs + 1]]))
-                left = np.delete(left, pairs + 1)
-        return levels, row[left]
+                levels.append((row[remaining[pairs]], row[remaining[pairs + 1]]))
+                remaining = np.delete(remaining, pairs + 1)
+        return levels, row[remaining]
 
     def total(self, values: torch.Tensor) -> torch.Tensor:
         """Return the sum of all members' rows `[d]`. `values [rows, d]` are on the CPU, and are overwritten."""
@@ -160,8 +163,12 @@ class Cohort:
         return self._added(sums)
 
     def _added(self, sums: Iterable[Any]) -> Any:
-        row = iter(sums)
-        known = {tile: next(row) if b > a else None for tiles in self._tiles for tile, a, b in tiles}
+        """Return the total, given the sum of each tile that has participating clients."""
+        next_sum = iter(sums)
+        known = {}
+        for tiles in self._tiles:
+            for tile, begin, end in tiles:
+                known[tile] = next(next_sum) if end > begin else None
         total = combine(known, self._layout.n)
         # Clients that skip the round would add 0.0, which turns a sum of -0.0 into 0.0.
         if len(self.members) < self._layout.n:

@@ -9,7 +9,6 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from itertools import starmap
 from types import FunctionType, MethodType
 from typing import Any
 

@@ -85,23 +85,24 @@ class Clocks:
             node_rates: `[n]`, gradients of every node per unit of time, by default 1.
         """
         nodes = np.sort(nodes) if node_clocks else np.empty(0, np.int64)
-        own = np.ones(len(row)) if node_rates is None else node_rates
+        rate_of_node = np.ones(len(row)) if node_rates is None else node_rates
         edges = np.sort(edges[rates[edges] > 0.0])
         self._seed = np.uint64(seed)
         self._nodes = len(nodes)
         self._u = np.concatenate([nodes, ends[edges, 0]])
         self._v = np.concatenate([np.zeros(len(nodes), np.int64), ends[edges, 1]])
-        self._mean = np.concatenate([1.0 / own[nodes], 1.0 / rates[edges]])
+        self._mean = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])
         self._edge = edges
         self._edges = len(rates)
         self._row = row
-        self._total = float(own[nodes].sum() + rates[edges].sum())
+        self._total = float(rate_of_node[nodes].sum() + rates[edges].sum())
+        # The window depends on the clocks of all ranks, so that it is the same on each of them.
+        all_clocks = np.count_nonzero(rates > 0.0)
+        node_ticks = 0.0
         if node_clocks:
-            everybody = len(row)
-            ticks = float(own.sum())
-        else:
-            everybody, ticks = 0, 0.0
-        self._window = max(LEAST_WINDOW, everybody + np.count_nonzero(rates > 0.0)), ticks + float(rates.sum())
+            all_clocks += len(row)
+            node_ticks = float(rate_of_node.sum())
+        self._window = max(LEAST_WINDOW, all_clocks), node_ticks + float(rates.sum())
         self.count = np.full(len(self._u), -1, np.int64)
         self.next = np.zeros(len(self._u))
         self.now = 0.0

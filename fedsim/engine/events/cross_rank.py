@@ -106,6 +106,7 @@ class CrossRankExchanges:
     def _trade(self, events: Ints, messages: NDArray, depths: Ints) -> None:
         """Send the messages of started exchanges to the ranks that need them, and receive theirs."""
         chosen = {r: np.flatnonzero(self._peer[events] == r) for r in self._peers}
+        # The headers come first, because a receiver must know the number of messages.
         heads = {r: np.array([sum(self._peers[r]), len(chosen[r]), self._dim], np.int64) for r in self._peers}
         theirs = {r: np.empty(HEADER * 8, np.uint8) for r in self._peers}
         self._layout.transport.exchange({r: as_bytes(head) for r, head in heads.items()}, theirs)
@@ -160,7 +161,8 @@ def everywhere(bad: float, node: int, earlier: Callable[[float], int], layout: L
         node: its node.
         earlier: function that returns the number of this rank's events before a time.
     """
-    time, first = min((float(t), int(i)) for t, i in layout.transport.gather(np.array([bad, float(node)])))
+    of_ranks = layout.transport.gather(np.array([bad, float(node)]))
+    time, first = min((float(bad_time), int(bad_node)) for bad_time, bad_node in of_ranks)
     if not np.isfinite(time):
         return time, first, 0
     return time, first, int(np.sum(layout.transport.gather(np.array([earlier(time)], np.int64))))

@@ -118,10 +118,10 @@ class Flow:
             return cls(generator, True, pattern, squaring)
         tried = [_modes(squaring, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
         errors = [math.inf if table is None else _difference(table, squaring) for table in tried]
-        found = tried[int(np.argmin(errors))]
-        if found is None or min(errors) > SQUARING_ACCURACY:
-            found = squaring
-        return cls(generator, False, pattern, found)
+        best = tried[int(np.argmin(errors))]
+        if best is None or min(errors) > SQUARING_ACCURACY:
+            best = squaring
+        return cls(generator, False, pattern, best)
 
     def at(self, t: float) -> Matrix:
         """Return `exp(A t)`, `[k, k]`, the very numbers that the players use."""
@@ -148,8 +148,8 @@ def _difference(table: FlowTable, reference: FlowTable) -> float:
     by_squaring = reference.pack()
     for t in _CHECKED_TIMES:
         exact = _evaluate(by_squaring, t) * weight
-        found = _evaluate(by_modes, t) * weight
-        error = float(np.abs(found - exact).max() / max(1.0, np.abs(exact).max()))
+        approximate = _evaluate(by_modes, t) * weight
+        error = float(np.abs(approximate - exact).max() / max(1.0, np.abs(exact).max()))
         worst = max(worst, error) if math.isfinite(error) else math.inf
     return worst
 
@@ -213,6 +213,7 @@ def _clusters(eigenvalues: NDArray[np.complex128], tolerance: float) -> list[tup
     clusters = []
     while left:
         members = [left.pop()]
+        # The list grows during this loop, so neighbours of neighbours join, too.
         for member in members:
             near = [j for j in left if abs(eigenvalues[j] - eigenvalues[member]) <= reach]
             members += near
@@ -255,7 +256,7 @@ def _invariant_spaces(balanced: Matrix, eigenvalues: NDArray[np.complex128], clu
     places = [slice(a, b) for a, b in pairwise(ends)]
     with np.errstate(all="ignore"):
         left, right, whole = _refined(balanced, np.hstack(lefts), np.vstack(rights), places)
-    return [(left[:, own], right[own], whole[own, own]) for own in places]
+    return [(left[:, place], right[place], whole[place, place]) for place in places]
 
 
 def _refined(balanced: Matrix, left: Any, right: Any, places: list[slice]) -> Space:

@@ -122,13 +122,13 @@ class PlainHand:
         bad = len(batch.time)
         for event, slot in zip(events.tolist(), slots.tolist(), strict=True):
             row = max(int(batch.a[event]), int(batch.b[event]))
-            own = self._sent.pop(row)
-            other = inbox.message[slot].copy()
+            sent = self._sent.pop(row)
+            received = inbox.message[slot].copy()
             with np.errstate(all="ignore"):
-                self._rules.gossip(self._state.v[row], own, other, int(batch.edge[event]))
+                self._rules.gossip(self._state.v[row], sent, received, int(batch.edge[event]))
             self._state.depth[row] = max(self._state.depth[row], inbox.depth[slot]) + 1
             self._away[row] = False
-            if not np.isfinite(own - other).all():
+            if not np.isfinite(sent - received).all():
                 bad = min(bad, event)
         return bad
 

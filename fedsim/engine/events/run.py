@@ -185,6 +185,7 @@ class Events(Runner):
         return Clocks(self._seed, self._layout.nodes, here, self._ends, self._rates, self._row, ticks, self._node_rates)
 
     def _start_values(self) -> NDArray:
+        """Return the variables of this rank's nodes at time 0, `[rows, k, dim]`."""
         x0 = self._x0
         table = self._table
         takes = self._start_takes()
@@ -195,9 +196,9 @@ class Events(Runner):
             mean = self._mean(gradient)
         if table is None:
             assert isinstance(self._algorithm, EventAlgorithm)
-            given = {"gradient": gradient, "mean_gradient": mean}
+            gradients = {"gradient": gradient, "mean_gradient": mean}
             x0 = separate(x0)
-            first = self._algorithm.start(x0, **{name: given[name] for name in takes})
+            first = self._algorithm.start(x0, **{name: gradients[name] for name in takes})
             plain.refuse_missing(self._algorithm, "start", first)
             return torch.stack([first[name].expand_as(x0) for name in self._algorithm.variables], dim=1).numpy()
         v = np.empty((len(x0), table.k, x0.shape[1]), x0.numpy().dtype)
@@ -214,7 +215,9 @@ class Events(Runner):
     def _start_takes(self) -> list[str]:
         """Return the gradients that the start needs. Only these are computed and counted."""
         if self._table is not None:
-            return [name for column, name in enumerate(GRADIENTS, start=1) if self._table.start[:, column].any()]
+            # The first column has the weights of x0.
+            is_used = self._table.start[:, 1:].any(axis=0)
+            return [name for name, used in zip(GRADIENTS, is_used, strict=True) if used]
         assert isinstance(self._algorithm, EventAlgorithm)
         return gradients_taken(self._algorithm)
 
@@ -305,13 +308,13 @@ class Events(Runner):
 
     def _within_budget(self, batch: Batch, end: float) -> tuple[Batch, float]:
         """Return the events that the budget allows, and the time at which they end."""
-        own = batch.counted_here()
-        if not self._budget.near(self.counts, self._costs(own, bound=True)):
+        counted = batch.counted_here()
+        if not self._budget.near(self.counts, self._costs(counted, bound=True)):
             return batch, end
-        found = self._budget.last_allowed(self.counts, own.time, self._costs(own))
-        if found is None:
+        limit = self._budget.last_allowed(self.counts, counted.time, self._costs(counted))
+        if limit is None:
             return batch, end
-        last, self.spent = found
+        last, self.spent = limit
         return batch.part(0, int(np.searchsorted(batch.time, last, side="right"))), max(last, self._now)
 
     def _costs(self, own: Batch, bound: bool = False) -> dict[str, Any]:
@@ -329,7 +332,9 @@ class Events(Runner):
             else:
                 sizes = self._gradients.samples(rows, self._drawn(rows))
             costs["samples"][steps] = sizes
-        return {name: int(c.sum()) if bound else c for name, c in costs.items()}
+        if bound:
+            return {name: int(amounts.sum()) for name, amounts in costs.items()}
+        return costs
 
     def _drawn(self, rows: Ints) -> Ints:
         """Return the number of earlier gradients of each row, for a sequence of rows in the order of their events."""
@@ -352,11 +357,13 @@ class Events(Runner):
             Diverged: as in `advance`.
         """
         times = np.asarray(time, dtype=np.float64)
-        if len(times) and np.diff(times, prepend=self._now).min() < 0.0:
-            place = int(np.argmax(np.diff(times, prepend=self._now) < 0.0))
+        goes_back = np.diff(times, prepend=self._now) < 0.0
+        if goes_back.any():
+            place = int(np.argmax(goes_back))
             raise InputError(f"trace: event {place} at time {times[place]:g} is earlier than the one before. Sort them")
         self._play(self._batch(np.asarray(kind), np.asarray(a), np.asarray(b), times))
-        self._now = float(times[-1]) if len(times) else self._now
+        if len(times):
+            self._now = float(times[-1])
         self._clocks.until(self._now)
 
     def _batch(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> Batch:
@@ -376,12 +383,15 @@ class Events(Runner):
         return Batch(time[here], first[here], second[here], edge[here])
 
     def _play(self, batch: Batch) -> None:
+        """Run the events of a batch, and count those up to the first one that diverges."""
         bad = self._player(batch)
+        played = slice(None) if bad < 0 else slice(bad + 1)
         # An exchange is counted on the rank of its first end.
-        own = batch.a >= 0 if bad < 0 else batch.a[: bad + 1] >= 0
-        self._count_exchanges(batch.edge[: len(own)][own & (batch.b[: len(own)] != NO_PEER)])
+        is_counted = batch.a[played] >= 0
+        is_exchange = batch.b[played] != NO_PEER
+        self._count_exchanges(batch.edge[played][is_counted & is_exchange])
         self._refuse_divergence(batch, bad)
-        self._events += int(np.count_nonzero(own))
+        self._events += int(np.count_nonzero(is_counted))
 
     def _count_exchanges(self, edges: Ints) -> None:
         """Count one exchange for each entry of `edges`."""
@@ -395,9 +405,11 @@ class Events(Runner):
 
     def _refuse_divergence(self, batch: Batch, bad: int) -> None:
         """Raise, on every rank, if a value of any rank is not finite."""
-        row = max(batch.a[bad], batch.b[bad]) if bad >= 0 else -1
-        time = float(batch.time[bad]) if bad >= 0 else math.inf
-        node = int(self._layout.nodes[row]) if bad >= 0 else -1
+        time = math.inf
+        node = -1
+        if bad >= 0:
+            time = float(batch.time[bad])
+            node = int(self._layout.nodes[max(batch.a[bad], batch.b[bad])])
         number = self._events + bad
         if self._layout.size > 1:
             time, node, number = everywhere(time, node, lambda t: self._events + _earlier(batch, t), self._layout)
@@ -460,11 +472,11 @@ class Events(Runner):
 
     def _all_edges(self, saved: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
         """Return the clocks with the edges of all ranks. Every rank sends those of `_own_edges`."""
-        own = self._own_edges()
+        edges = self._own_edges()
         gather = self._layout.transport.gather
-        places = np.concatenate(gather(own))
+        places = np.concatenate(gather(edges))
         for name in ("edge_next", "edge_count"):
-            saved[name][places] = np.concatenate(gather(saved[name][own]))
+            saved[name][places] = np.concatenate(gather(saved[name][edges]))
         return saved
 
     def _own_edges(self) -> Ints:
@@ -481,14 +493,11 @@ class Events(Runner):
             array[:] = saved[name]
         if BUFFERS in saved:
             self._gradients.buffers = torch.from_numpy(np.array(saved[BUFFERS]))
-        # Events and counts are summed over ranks.
         self._now = float(saved["now"])
-        lead = self._layout.rank == 0
-        self._events = int(saved["numbers"][0]) if lead else 0
-        if lead:
-            counts = saved["numbers"][1:]
-        else:
-            counts = np.zeros_like(saved["numbers"][1:])
+        # Events and counts are summed over ranks, so rank 0 continues with those of all.
+        numbers = saved["numbers"] if self._layout.rank == 0 else np.zeros_like(saved["numbers"])
+        self._events = int(numbers[0])
+        counts = numbers[1:]
         # Older checkpoints contain fewer counts.
         self.counts.restore(dict(zip(COUNTS, counts.tolist(), strict=False)))
 

@@ -131,10 +131,10 @@ class Waves:
         rest = (self._wave, self._dual)
         if self._inline:
             gradient, data = self._inline
-            found = with_gradient(_pass, gradient, self._nodes, data, batch, left, *rest)
+            outcome = with_gradient(_pass, gradient, self._nodes, data, batch, left, *rest)
         else:
-            found = _pass_that_waits(None, self._nodes, None, batch, left, *rest)
-        kept, awaited, begun, taken, samples, worst = found
+            outcome = _pass_that_waits(None, self._nodes, None, batch, left, *rest)
+        kept, awaited, begun, taken, samples, worst = outcome
         self._counts.gradients += taken
         self._counts.samples += samples
         self._begun = self._wave.begun[:begun].copy()

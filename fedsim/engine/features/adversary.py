@@ -172,12 +172,16 @@ class Adversary(Feature):
             if forged is rows:
                 return v
             # Absent nodes get any row, because they send nothing.
-            return torch.where(bad, forged[senders.searchsorted(nodes).clip(max=len(rows) - 1)].to(v.device), v)
+            places = senders.searchsorted(nodes).clip(max=len(rows) - 1)
+            return torch.where(bad, forged[places].to(v.device), v)
         honest = self._statistics(v, sends & ~is_bad, self._network.total)
         known = self._recalled(honest, v)
         # All ranks take the same branch, because statistics are sums over all of them.
-        known = self._statistics(v, sends & is_bad, self._network.total) if known is None else known
-        return v if known is None else torch.where(bad, self._from_statistics(known.to(v.device)), v)
+        if known is None:
+            known = self._statistics(v, sends & is_bad, self._network.total)
+        if known is None:
+            return v
+        return torch.where(bad, self._from_statistics(known.to(v.device)), v)
 
     def _statistics(
         self, v: torch.Tensor, counted: NDArray[np.bool_], total: Callable[[torch.Tensor], torch.Tensor]
@@ -212,9 +216,9 @@ class Adversary(Feature):
         assert self._function is not None
         is_bad = self._is_bad[senders]
         bad = torch.from_numpy(is_bad)
-        own = rows[bad]
+        byzantine = rows[bad]
         honest = self._recalled(None if is_bad.all() else rows[~bad], rows)
-        if not len(own):
+        if not len(byzantine):
             return rows
         facts = {
             "round": self._round,
@@ -223,10 +227,17 @@ class Adversary(Feature):
             "last": self._known.get(self._place(rows)),
         }
         # The function may change its arguments, but the honest rows are needed again.
-        given = (own if honest is None else honest).clone()
-        forged = self._function(given, own, self._attack.strength, **{n: facts[n] for n in self._wanted if n in facts})
-        if not isinstance(forged, torch.Tensor) or forged.shape not in (own.shape, own.shape[1:], own[:1].shape):
-            raise RunError(f"adversary.kind: the function must return a tensor {list(own.shape)}, or one row for all")
+        known_rows = (byzantine if honest is None else honest).clone()
+        keywords = {name: facts[name] for name in self._wanted if name in facts}
+        forged = self._function(known_rows, byzantine, self._attack.strength, **keywords)
+        if not isinstance(forged, torch.Tensor) or forged.shape not in (
+            byzantine.shape,
+            byzantine.shape[1:],
+            byzantine[:1].shape,
+        ):
+            raise RunError(
+                f"adversary.kind: the function must return a tensor {list(byzantine.shape)}, or one row for all"
+            )
         result = rows.clone()
         result[bad] = forged.to(rows)
         return result
@@ -242,19 +253,21 @@ class Adversary(Feature):
         # A rank without a Byzantine neighbour must remember the same honest messages as the others.
         self._remember(rows, senders)
         results = []
-        for answer, heard, block in zip(answers, self._network.senders(request), self._network.blocks, strict=True):
+        for answer, neighbours, block in zip(
+            answers, self._network.senders(request), self._network.blocks, strict=True
+        ):
             values = (answer.values if isinstance(request, Gather) else answer).clone()
             for row, receiver in enumerate(self._network.nodes[block].tolist()):
-                edges = np.arange(heard.offsets[row], heard.offsets[row + 1])
-                edges = edges[self._is_bad[heard.nodes[edges]]]
+                edges = np.arange(neighbours.offsets[row], neighbours.offsets[row + 1])
+                edges = edges[self._is_bad[neighbours.nodes[edges]]]
                 if not len(edges):
                     continue
-                places = senders.searchsorted(heard.nodes[edges])
+                places = senders.searchsorted(neighbours.nodes[edges])
                 forged = self._by_function(rows, senders, receiver)[places]
                 if isinstance(request, Gather):
                     values[edges] = forged.to(values.device)
                 else:
-                    changes = torch.from_numpy(heard.weights[edges])[:, None] * (forged - rows[places])
+                    changes = torch.from_numpy(neighbours.weights[edges])[:, None] * (forged - rows[places])
                     values[row] += changes.sum(dim=0).to(values)
             results.append(replace(answer, values=values) if isinstance(request, Gather) else values)
         return results

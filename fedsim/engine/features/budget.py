@@ -52,11 +52,11 @@ class Budget:
         return self._first(counts, lambda spent, bound: spent >= bound)
 
     def _first(self, counts: Counts, ends: Callable[[float, float], bool]) -> str | None:
-        if self.bounds:
-            whole = reduce_counts(counts.as_dict(), self._layout)
-        else:
-            whole = {}
-        return next((name for name, bound in self.bounds.items() if ends(whole[name], bound)), None)
+        """Return the first count for which `ends(total of all ranks, bound)` holds, or None."""
+        if not self.bounds:
+            return None
+        totals = reduce_counts(counts.as_dict(), self._layout)
+        return next((name for name, bound in self.bounds.items() if ends(totals[name], bound)), None)
 
     def last_allowed(self, counts: Counts, time: Reals, costs: Mapping[str, Ints]) -> tuple[float, str] | None:
         """Return the time at which the budget ends, and the count that ends it; None: it allows all these events.
@@ -66,21 +66,26 @@ class Budget:
             costs: int64 `[events]` for every bounded count. An event is counted by one rank only.
         """
         before = reduce_counts(counts.as_dict(), self._layout)
-        own = np.stack([time, *(costs[name].astype(np.float64) for name in self.bounds)], axis=1)
-        events = np.concatenate(self._layout.transport.gather(own))
+        of_rank = np.stack([time, *(costs[name].astype(np.float64) for name in self.bounds)], axis=1)
+        events = np.concatenate(self._layout.transport.gather(of_rank))
         events = events[np.argsort(events[:, 0], kind="stable")]
         times = events[:, 0]
         ends = []
         for column, (name, bound) in enumerate(self.bounds.items(), start=1):
             spent = before[name] + np.cumsum(events[:, column])
-            for place in np.flatnonzero(spent >= bound)[:1]:
-                # On a cluster, events can have the same time. The budget allows all of them or none.
-                last = np.searchsorted(times, times[place], side="right") - 1
-                if spent[last] == bound:
-                    end = times[place]
-                else:
-                    end = np.nextafter(times[place], -np.inf)
-                ends.append((float(end) if before[name] < bound else -np.inf, name))
+            reaching = np.flatnonzero(spent >= bound)
+            if not len(reaching):
+                continue
+            moment = times[reaching[0]]
+            # On a cluster, events can have the same time. The budget allows all of them or none.
+            last = np.searchsorted(times, moment, side="right") - 1
+            if before[name] >= bound:
+                end = -np.inf
+            elif spent[last] == bound:
+                end = moment
+            else:
+                end = np.nextafter(moment, -np.inf)
+            ends.append((float(end), name))
         return min(ends, key=lambda end: end[0], default=None)
 
     def near(self, counts: Counts, most: Mapping[str, int]) -> bool:

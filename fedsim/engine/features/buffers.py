@@ -109,15 +109,17 @@ class _Averaged(Feature):
     def _make_offer(self) -> None:
         """Give all clients the mean buffers of those that have trained since they last received any."""
         network = self._run.network
-        own = [oracle.buffers for oracle in self._oracles]
-        weights = [(now != before).any(dim=1).to(now) for now, before in zip(own, self._received, strict=True)]
-        trained, clients = self._run.total(np.array([sum(int(w.sum()) for w in weights), len(network.nodes)]))
+        buffers = [oracle.buffers for oracle in self._oracles]
+        # A client that has trained has the weight 1, and all others have 0.
+        weights = [(now != before).any(dim=1).to(now) for now, before in zip(buffers, self._received, strict=True)]
+        trained_here = sum(int(weight.sum()) for weight in weights)
+        trained, clients = self._run.total(np.array([trained_here, len(network.nodes)]))
         is_plain = trained in (0, clients) or network.here is not None
         self._last = [Mean(NOTHING, None if is_plain else weight) for weight in weights]
         if trained:
-            mean = network.total(torch.cat(own)[:, : self._sent] * torch.cat(weights)[:, None]) / int(trained)
-            self._receive([mean[None]] * len(own))
-            self._offer = _Offer(own, [oracle.buffers for oracle in self._oracles])
+            mean = network.total(torch.cat(buffers)[:, : self._sent] * torch.cat(weights)[:, None]) / int(trained)
+            self._receive([mean[None]] * len(buffers))
+            self._offer = _Offer(buffers, [oracle.buffers for oracle in self._oracles])
 
     def _settle_offer(self) -> None:
         """Count the offered buffers if a client has trained with them. Otherwise, take them back."""
@@ -125,7 +127,7 @@ class _Averaged(Feature):
         self._offer = None
         if offer is None:
             return
-        has_trained = any(f.buffers is not given for f, given in zip(self._oracles, offer.given, strict=True))
+        has_trained = any(f.buffers is not offered for f, offered in zip(self._oracles, offer.given, strict=True))
         if self._run.total(np.array([int(has_trained)]))[0]:
             self._send(self._last, offer.before)
             self._received = offer.given
@@ -144,9 +146,10 @@ class _Averaged(Feature):
         self._is_served = False
         means = []
         for oracle, received in zip(self._oracles, self._send(requests, items), strict=True):
-            pairs = zip(oracle.buffers[:, : self._sent], received.by_row(), strict=True)
-            own = [reduce(torch.add, rows) / len(rows) if len(rows) else old for old, rows in pairs]
-            means.append(torch.stack(own))
+            of_block = []
+            for old, rows in zip(oracle.buffers[:, : self._sent], received.by_row(), strict=True):
+                of_block.append(reduce(torch.add, rows) / len(rows) if len(rows) else old)
+            means.append(torch.stack(of_block))
         self._receive(means)
 
     def _receive(self, means: Sequence[torch.Tensor]) -> None:

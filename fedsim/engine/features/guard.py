@@ -180,6 +180,7 @@ class Guard(Feature):
         return np.array([self.deviation(request.charge, request.radius)])
 
     def _release(self, first: Release, requests: list[Any]) -> list[torch.Tensor]:
+        """Return the noisy weighted sum for each block. The workers or the server add the noise, as `trust` says."""
         self._paid(first)
         network = self._network
         values = [r.v for r in requests]
@@ -201,19 +202,21 @@ class Guard(Feature):
         return [total] * len(requests)
 
     def _with_own_noise(self, request: Release, values: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Return the messages of each block with the noise that every worker adds itself."""
         drawn = self.noise.normal(request.charge.name, self._step(request), values[0].shape[1], self._network.nodes)
         noise = torch.from_numpy(self.message_deviations(request.charge, request.radius)[:, None] * drawn)
         parts = noise.to(values[0].dtype).split([len(v) for v in values])
         return [v + part for v, part in zip(values, parts, strict=True)]
 
     def _refuse_missing_workers(self, request: Release) -> None:
+        """Raise an error if too few workers add their share of the noise to a secure sum."""
         assert self.privacy is not None
         if request.rows is None or self.privacy.trust == "local":
             return
-        there = int(np.count_nonzero(request.rows))
-        if there < (self.privacy.honest or self._layout.n):
+        present = int(np.count_nonzero(request.rows))
+        if present < (self.privacy.honest or self._layout.n):
             raise RunError(
-                f"secure aggregation: only {there} of {self._layout.n} workers take part in round {request.round}, so"
+                f"secure aggregation: only {present} of {self._layout.n} workers take part in round {request.round}, so"
                 " the sum of their noise is too small. Set privacy.honest to the number that always participates"
             )
 

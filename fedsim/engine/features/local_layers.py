@@ -159,8 +159,8 @@ class LocalLayers(Feature):
         completed = []
         offsets = _parts(answer)[0].offsets
         receivers = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
-        own = _own_of_receivers(request, receivers)
-        for received, of_part, rows in zip(_parts(answer), pieces, own, strict=True):
+        of_receivers = _own_of_receivers(request, receivers)
+        for received, of_part, rows in zip(_parts(answer), pieces, of_receivers, strict=True):
             completed.append(replace(received, values=_filled(received.values, of_part, rows)))
         return _like(answer, completed)
 
@@ -173,29 +173,41 @@ class LocalLayers(Feature):
         """
         first = requests[0]
         uploaded = [dense(part).shape[1:] for part in _parts(first.v)]
+        # For each part of the result, the uploaded part of the same shape, which shows where the local numbers are.
         places: list[int | None] = []
 
+        def without_local(part: Any, number: int) -> Any:
+            candidates = [place for place, shape in enumerate(uploaded) if shape == dense(part).shape[1:]]
+            if not candidates:
+                places.append(None)
+                return part
+            place = number if number in candidates else candidates[0]
+            places.append(place)
+            return _cut(part, pieces[place])
+
         def cut(result: Any, is_vector: bool) -> Any:
-            parts = [part[None] if is_vector else part for part in _parts(result)]
-            for number, part in enumerate(parts):
-                candidates = [place for place, shape in enumerate(uploaded) if shape == dense(part).shape[1:]]
-                places.append(number if number in candidates else next(iter(candidates), None))
-            parts = [part if at is None else _cut(part, pieces[at]) for part, at in zip(parts, places, strict=True)]
-            return _like(result, [part[0] if is_vector else part for part in parts])
+            if is_vector:
+                parts = [without_local(part[None], number)[0] for number, part in enumerate(_parts(result))]
+            else:
+                parts = [without_local(part, number) for number, part in enumerate(_parts(result))]
+            return _like(result, parts)
 
         def server(uploads: Any, *nodes: Any) -> Any:
-            padded = [_filled(part, own, None) for part, own in zip(_parts(uploads), pieces, strict=True)]
+            padded = [_filled(part, of_part, None) for part, of_part in zip(_parts(uploads), pieces, strict=True)]
             result = first.of(_like(uploads, padded), *nodes)
             if isinstance(first, Collect):
                 return cut(result, is_vector=True)
             replies, memory = result
-            return None if replies is None else cut(replies, is_vector=False), memory
+            if replies is None:
+                return None, memory
+            return cut(replies, is_vector=False), memory
 
         def completed(result: Any, request: Any) -> Any:
             if result is None:
                 return None
-            own = [None if at is None else _own(request)[at] for at in places]
-            return self._completed(result, [() if at is None else pieces[at] for at in places], own)
+            local_rows = [None if place is None else _own(request)[place] for place in places]
+            result_pieces = [() if place is None else pieces[place] for place in places]
+            return self._completed(result, result_pieces, local_rows)
 
         answers = _passed_on([replace(request, of=server) for request in shortened], pass_on)
         if isinstance(first, Collect):
@@ -267,7 +279,9 @@ def _cut(part: Any, pieces: Pieces) -> Any:
             "problem.local: this algorithm encodes whole models, which would send the local layers. Remove them, or"
             " pass setting.tensor_sizes to `compressed` in a custom method"
         )
-    return WrappedPacket(part.dense[:, : pieces[0].sent], part.packet) if not part.dense.is_cpu else part.packet
+    if part.dense.is_cpu:
+        return part.packet
+    return WrappedPacket(part.dense[:, : pieces[0].sent], part.packet)
 
 
 def _filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> torch.Tensor:
@@ -275,7 +289,10 @@ def _filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> t
     if not pieces:
         return answer
     widths = [piece.width for piece in pieces]
-    own = answer.new_zeros(len(answer), sum(widths)) if own is None else own
+    if own is None:
+        own = answer.new_zeros(len(answer), sum(widths))
     received = answer.expand(len(own), -1).split([piece.sent for piece in pieces], dim=1)
-    pairs = zip(received, own.split(widths, dim=1), strict=True)
-    return torch.cat([columns for sent, whole in pairs for columns in (sent, whole[:, sent.shape[1] :])], dim=1)
+    columns = []
+    for sent, whole in zip(received, own.split(widths, dim=1), strict=True):
+        columns += [sent, whole[:, sent.shape[1] :]]
+    return torch.cat(columns, dim=1)

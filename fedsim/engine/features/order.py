@@ -174,10 +174,12 @@ class Features:
         self._active = {entry.name: self._active[entry.name] for entry in FEATURES if entry.name in self._active}
         if self._active:
             for hook in HOOKS:
-                setattr(self.hooks, hook, tuple(getattr(f, hook) for f in self._active.values() if _defines(f, hook)))
+                methods = [getattr(feature, hook) for feature in self._active.values() if _defines(feature, hook)]
+                setattr(self.hooks, hook, tuple(methods))
         for entry in self._waiting.values():
             assert entry.waits_for is not None
             setattr(self.hooks, entry.waits_for, (partial(self._join_late, entry),))
+        # Each feature passes a request on to the next one, and the last one to the network.
         answer = self._run.network.respond
         for feature in reversed(self._active.values()):
             if _defines(feature, "answer"):
@@ -210,7 +212,8 @@ class Features:
     def load(self, saved: Mapping[str, NDArray]) -> None:
         """Continue from a checkpoint. Features join now if the checkpoint contains data for them."""
         for entry in list(self._waiting.values()):
-            if any(name.startswith(load(entry).saved_as) and value.any() for name, value in saved.items()):
+            prefix = load(entry).saved_as
+            if any(name.startswith(prefix) and value.any() for name, value in saved.items()):
                 self._wake(entry)
         for restore in self.hooks.load:
             restore(saved)

@@ -35,7 +35,8 @@ class Pace(Feature):
 def of(engine: dict[str, Any], rank: int) -> Pace | None:
     """Return the pace of a rank from the scenario's `engine` section; None if it does not slow this rank down."""
     seconds = float(engine.get("gradient_seconds") or 0.0)
-    slowness = float({int(k): v for k, v in (engine.get("slow") or {}).items()}.get(rank, 1.0))
+    slowness_by_rank = {int(key): value for key, value in (engine.get("slow") or {}).items()}
+    slowness = float(slowness_by_rank.get(rank, 1.0))
     if seconds == 0.0 and slowness == 1.0:
         return None
     return Pace(seconds, slowness)

@@ -90,5 +90,5 @@ class PacketStatistics(Feature):
         self.stats = CompressionStats()
         # Statistics are added up over ranks, so rank 0 continues with those of all.
         if self._layout.rank == 0:
-            own = {name[len(self.saved_as) :]: int(v) for name, v in saved.items() if name.startswith(self.saved_as)}
-            self.stats = CompressionStats(**own)
+            names = [name for name in saved if name.startswith(self.saved_as)]
+            self.stats = CompressionStats(**{name.removeprefix(self.saved_as): int(saved[name]) for name in names})

@@ -93,13 +93,11 @@ class Queries:
         parts: list[dict[str, NDArray]] = []
         for node in nodes.tolist():
             log = self.log.get(node, [])
-            if log:
-                values = np.concatenate([v for _, v, _ in log])
-            else:
-                values = np.empty(0)
-            rounds = np.repeat([r for r, _, _ in log], [len(v) for _, v, _ in log]).astype(np.int64)
-            part = {"node": np.full(len(values), node), "number": np.arange(len(values)), "round": rounds}
-            part["value"] = values
+            by_call = [values for _, values, _ in log]
+            values = np.concatenate(by_call) if log else np.empty(0)
+            rounds = np.repeat([k for k, _, _ in log], list(map(len, by_call))).astype(np.int64)
+            count = len(values)
+            part = {"node": np.full(count, node), "number": np.arange(count), "round": rounds, "value": values}
             if dim <= POINTS_UP_TO:
                 points = [p for _, _, p in log if p is not None]
                 part["x"] = np.concatenate(points) if points else np.empty((0, dim))
@@ -257,13 +255,13 @@ class FunctionValues(Feature):
         if "query.asked" not in saved:
             return
         assert self._run is not None
-        asked = saved["query.asked"][0]
+        counts = saved["query.asked"][0]
         row = 0
         for oracle in self._run.oracles:
             queries = self.of(oracle)
-            queries.asked = asked.copy()
+            queries.asked = counts.copy()
             for node in oracle.nodes.tolist():
-                queries.log[node] = _restored(saved, row, int(asked[node]))
+                queries.log[node] = _restored(saved, row, int(counts[node]))
                 row += 1
 
 
@@ -276,5 +274,5 @@ def _restored(saved: Mapping[str, NDArray], row: int, count: int) -> list[Logged
         points = np.split(saved["query.x"][row, :count], cuts)
     else:
         points = [None] * (len(cuts) + 1)
-    pieces = zip(np.split(rounds, cuts), np.split(values, cuts), points, strict=True)
-    return [(int(r[0]), v, p) for r, v, p in pieces if len(r)]
+    by_round = zip(np.split(rounds, cuts), np.split(values, cuts), points, strict=True)
+    return [(int(k[0]), its_values, its_points) for k, its_values, its_points in by_round if len(k)]

@@ -33,12 +33,10 @@ class UncountedWork(Feature):
     def advancing(self) -> Iterator[None]:
         # A problem with a composite term passes all calls on to its smooth part.
         problem = vars(self._run.problem).get("smooth", self._run.problem)
-        if isinstance(problem.functions, Mapping):
-            others = problem.functions.values()
-        else:
-            others = ()
+        functions = problem.functions.values() if isinstance(problem.functions, Mapping) else ()
+        others = [function for function in functions if isinstance(function, Problem)]
         with ExitStack() as watches:
-            for watched in (problem, *(other for other in others if isinstance(other, Problem))):
+            for watched in (problem, *others):
                 watches.enter_context(self._watching(watched))
             yield
 
@@ -73,6 +71,9 @@ class UncountedWork(Feature):
 
     def notes(self) -> Sequence[str]:
         *calls, charges = self._seen_by_all
-        names = [f"problem.{name}" for name, count in zip(COSTLY, calls, strict=True) if count and not charges]
+        names = [f"problem.{name}" for name, count in zip(COSTLY, calls, strict=True) if count]
+        # An algorithm that calls `f.charge` counts this work itself.
+        if charges or not names:
+            return []
         text = f"the algorithm calls {', '.join(names)} past the oracle, so this work is neither counted nor timed"
-        return [f"{text}. {ADVICE}"] if names else []
+        return [f"{text}. {ADVICE}"]

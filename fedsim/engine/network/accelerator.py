@@ -80,10 +80,10 @@ class DeviceNetwork(LocalNetwork):
             rows = np.arange(self._layout.rows)
             inner = plan.inner
             outer = np.concatenate([rows[: inner.start], rows[inner.stop :]])
-            way = Fused if can_fuse(self._device) else Passes
-            sent = {peer: torch.from_numpy(own).to(self._device) for peer, own in plan.ghosts.sent.items()}
+            kernel = Fused if can_fuse(self._device) else Passes
+            sent = {peer: torch.from_numpy(indices).to(self._device) for peer, indices in plan.ghosts.sent.items()}
             plan.on_device = _OnDevice(
-                way.of(plan.csr, rows[inner], self._device), way.of(plan.csr, outer, self._device), sent
+                kernel.of(plan.csr, rows[inner], self._device), kernel.of(plan.csr, outer, self._device), sent
             )
         return plan.on_device
 
@@ -108,12 +108,12 @@ class DeviceNetwork(LocalNetwork):
         values = [visible(r).detach() for r in requests]
         self._charge_edges(requests, values, plan)
         if len(values) > 1:
-            own = torch.cat(values)
+            local = torch.cat(values)
         else:
-            own = values[0].contiguous()
+            local = values[0].contiguous()
         ghosts = plan.ghosts
         if self._layout.size == 1:
-            return own, lambda: None
+            return local, lambda: None
         # Compressed rows are encoded and decoded on the CPU.
         if not isinstance(requests[0].v, torch.Tensor):
             on_cpu = [value.cpu() for value in values]
@@ -121,13 +121,13 @@ class DeviceNetwork(LocalNetwork):
             far = self._send(requests, on_cpu, base, addresses, plan)
             assert far is not None
             far.finish()
-            return torch.cat([own, rows_at(far.addresses, on_cpu[0]).to(self._device)]), lambda: None
-        ghosts.compare(own[:1].nbytes)
-        everything = own.new_empty(len(own) + len(ghosts.positions), own.shape[1])
-        everything[: len(own)] = own
-        came = everything[len(own) :]
-        sends = {peer: own[rows] for peer, rows in self._there(plan).sent.items()}
-        return everything, self._links.start(sends, {peer: came[place] for peer, place in ghosts.came.items()})
+            return torch.cat([local, rows_at(far.addresses, on_cpu[0]).to(self._device)]), lambda: None
+        ghosts.compare(local[:1].nbytes)
+        everything = local.new_empty(len(local) + len(ghosts.positions), local.shape[1])
+        everything[: len(local)] = local
+        received = everything[len(local) :]
+        sends = {peer: local[rows] for peer, rows in self._there(plan).sent.items()}
+        return everything, self._links.start(sends, {peer: received[place] for peer, place in ghosts.came.items()})
 
     def total(self, terms: torch.Tensor) -> torch.Tensor:
         layout = self._layout
@@ -139,7 +139,9 @@ class DeviceNetwork(LocalNetwork):
             sums = terms[roots]
             if (reduced := self._reduced(sums)) is not None:
                 return reduced
-            return cohort.whole(sums if layout.size == 1 else torch.cat(self._links.all_gather(sums, cohort.counts())))
+            if layout.size > 1:
+                sums = torch.cat(self._links.all_gather(sums, cohort.counts()))
+            return cohort.whole(sums)
         tiles = [intervals(int(a), int(b), layout.n) for a, b in pairwise(layout.ranges)]
         sums = torch.stack([_tree(terms[_rows(tile, layout)]) for tile in tiles[layout.rank]])
         if (reduced := self._reduced(sums)) is not None:
@@ -186,4 +188,6 @@ class DeviceRoutes(Routes):
         lengths = [int(table[a:b].sum()) for a, b in pairwise(layout.ranges)]
         packed = values if order is None else self._taken(values, order)
         arrived = self._links.all_to_all(packed, lengths, [int(t.sum()) for t in tables])
-        return (arrived if begin is None else self._taken(arrived, begin)), whole, np.sort(nodes)
+        if begin is not None:
+            arrived = self._taken(arrived, begin)
+        return arrived, whole, np.sort(nodes)

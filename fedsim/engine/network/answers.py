@@ -140,8 +140,10 @@ class LocalNetwork:
             return answer(requests)
         for request, rows in zip(requests, self._blocks, strict=True):
             refuse_misfit(request, rows.stop - rows.start, self._layout.n)
-        if len(requests) > 1 and len({(type(r), isinstance(getattr(r, "v", None), tuple)) for r in requests}) > 1:
-            refuse_disagreement(requests)
+        if len(requests) > 1:
+            forms = {(type(request), isinstance(getattr(request, "v", None), tuple)) for request in requests}
+            if len(forms) > 1:
+                refuse_disagreement(requests)
         if self.joins_parts and (isinstance(first.v, tuple) or isinstance(first, Serve | Collect)):
             return answered_together(requests, answer)
         return answer(requests)
@@ -258,8 +260,10 @@ class LocalNetwork:
             begin = offsets[rows.start]
             end = offsets[rows.stop]
             chosen = columns[begin:end]
-            own = offsets[rows.start : rows.stop + 1] - begin
-            answers.append(Gathered(rows_of(chosen), own, nodes[chosen], weights[begin:end].astype(NUMPY[self.dtype])))
+            block_offsets = offsets[rows.start : rows.stop + 1] - begin
+            answers.append(
+                Gathered(rows_of(chosen), block_offsets, nodes[chosen], weights[begin:end].astype(NUMPY[self.dtype]))
+            )
         return answers
 
     def senders(self, request: Mix | Gather) -> list[Gathered]:
@@ -278,7 +282,8 @@ class LocalNetwork:
             mask = None
         else:
             mask = requests[0].rows[self.nodes]
-        if weight is None and mask is None and 1 < self._layout.size == self._layout.n and self._sums_in_place(values):
+        has_one_node_per_rank = 1 < self._layout.size == self._layout.n
+        if weight is None and mask is None and has_one_node_per_rank and self._sums_in_place(values):
             total = self.total(values[0])[None]
         else:
             nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
@@ -306,9 +311,12 @@ class LocalNetwork:
         return self._cohort is None and values[0].is_cpu and values[0].ndim == 2
 
     def _collect(self, requests: list[Any], of: Callable[[torch.Tensor], Any]) -> list[torch.Tensor]:
+        """Return the server's function of all uploaded rows for each block. It costs as much as a sum."""
         values = torch.cat([dense(r.v) for r in requests])
-        answer = of(self.everyone(values)[0])[None].to(values.device)
-        self._charge_sum(requests, None, None if self.here is None else self.here[self.nodes], answer.nbytes)
+        uploads, _ = self.everyone(values)
+        answer = of(uploads)[None].to(values.device)
+        mask = None if self.here is None else self.here[self.nodes]
+        self._charge_sum(requests, None, mask, answer.nbytes)
         return [answer] * len(requests)
 
     def _serve(self, requests: list[Any], first: Serve) -> list[tuple[torch.Tensor | None, Any]]:
@@ -333,12 +341,15 @@ class LocalNetwork:
             place = np.searchsorted(clients, self.nodes).clip(max=len(values) - 1)
             answers = [values[place[rows]] for rows in self._blocks]
             down = (lengths_of(replies)[place] * is_remote)[present]
-        sizes = [np.zeros(0, np.int64) if size is None else size for size in (up, down)]
-        self._counts.charge_sum(*(int(np.count_nonzero(s)) for s in sizes), *(int(s.sum()) for s in sizes))
+        bytes_up = np.zeros(0, np.int64) if up is None else up
+        bytes_down = np.zeros(0, np.int64) if down is None else down
+        messages = int(np.count_nonzero(bytes_up)), int(np.count_nonzero(bytes_down))
+        self._counts.charge_sum(*messages, int(bytes_up.sum()), int(bytes_down.sum()))
         for note in self.hooks.served:
             note(up, down, self.nodes[present])
         if self._layout.rank == 0:
-            self._counts.charge(exchanges=(up is not None) + (down is not None))
+            directions = sum(sizes is not None for sizes in (up, down))
+            self._counts.charge(exchanges=directions)
         return [(answer, memory) for answer in answers]
 
     def everyone(
@@ -380,11 +391,12 @@ class LocalNetwork:
     def _mass(
         self, weight: torch.Tensor | None, mask: NDArray[np.bool_] | None, rows: NDArray[np.bool_] | None
     ) -> float:
+        """Return the denominator of a mean. `rows` masks all nodes, and `mask` the rows of this rank."""
         if weight is None:
-            members = None if self._cohort is None else self._cohort.members
-            if rows is None:
-                return float(self._layout.n if members is None else len(members))
-            return float(np.count_nonzero(rows if members is None else rows[members]))
+            if self._cohort is None:
+                return float(self._layout.n if rows is None else np.count_nonzero(rows))
+            members = self._cohort.members
+            return float(len(members) if rows is None else np.count_nonzero(rows[members]))
         weight = weight.cpu()
         if mask is None:
             kept = weight.clone()

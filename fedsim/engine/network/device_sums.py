@@ -64,9 +64,9 @@ class Fused:
         offsets, columns, weights = csr
         rows = _most_first(offsets, rows)
         counts = offsets[rows + 1] - offsets[rows]
-        own = np.r_[0, np.cumsum(counts)]
-        at = np.arange(own[-1]) + np.repeat(offsets[rows] - own[:-1], counts)
-        return Fused(*(_there(part, device) for part in (rows, own, columns[at], weights[at])))
+        new_offsets = np.r_[0, np.cumsum(counts)]
+        entries = np.arange(new_offsets[-1]) + np.repeat(offsets[rows] - new_offsets[:-1], counts)
+        return Fused(*(_there(part, device) for part in (rows, new_offsets, columns[entries], weights[entries])))
 
     def write(self, out: torch.Tensor, values: torch.Tensor) -> None:
         """Write the rows' sums over `values [m, dim]` to `out [n, dim]`, left to right; both contiguous."""

@@ -75,10 +75,10 @@ class Plan:
     def told(self) -> tuple[Ints, Ints]:
         """Node numbers of the senders and receivers of these messages, by position of the sender, then the receiver."""
         receivers, senders = self._apart
-        own = np.flatnonzero((senders >= self._layout.lo) & (senders < self._layout.hi))
-        own = own[np.argsort(senders[own], kind="stable")]
+        sent_here = np.flatnonzero((senders >= self._layout.lo) & (senders < self._layout.hi))
+        sent_here = sent_here[np.argsort(senders[sent_here], kind="stable")]
         order = self._layout.topology.order
-        return order[senders[own]], order[receivers[own]]
+        return order[senders[sent_here]], order[receivers[sent_here]]
 
     @cached_property
     def neighbours(self) -> Csr:
@@ -144,17 +144,20 @@ class Plans:
         self._passing.clear()
 
     def _matrix(self, name: str, awake: NDArray[np.bool_] | None) -> Any:
+        """Return this round's matrix of a name, without the edges of nodes outside the mask `awake`."""
         if name in NAMES and "W" in self._given:
             weights = self._given["W"].at(self._round)
-            found = (weights if awake is None else weights.only(_between(awake))).named(name)
-            if found is None:
+            if awake is not None:
+                weights = weights.only(_between(awake))
+            matrix = weights.named(name)
+            if matrix is None:
                 sums = "rows and columns" if name == "W" else f"{name}s"
                 raise Unsupported(
                     f"Mix needs weights whose {sums} sum to 1, but those of round {self._round} do not. The edges are"
                     " directed, or some nodes skip the round and the weights are not symmetric. Use matrix='row' to"
                     " average received values, or matrix='column' to split sent ones"
                 )
-            return found
+            return matrix
         if name not in self._given:
             have = ", ".join(self._given) or "none: without edges there are Sum, Mean and Collect"
             raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {have})")

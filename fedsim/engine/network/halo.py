@@ -85,15 +85,15 @@ class Ghosts:
     def __init__(self, layout: Layout, csr: Csr) -> None:
         self._layout = layout
         receivers, senders = _elsewhere(csr, layout)
-        mine = (receivers >= layout.lo) & (receivers < layout.hi)
-        self.positions: Ints = np.unique(senders[mine])
+        is_received_here = (receivers >= layout.lo) & (receivers < layout.hi)
+        self.positions: Ints = np.unique(senders[is_received_here])
         self.nodes: Ints = layout.topology.order[self.positions]
         owners = layout.owner(self.positions)
         # Places among the ghosts of those that each rank holds, and the own rows that each rank needs.
         self._places = {int(r): np.flatnonzero(owners == r) for r in np.unique(owners)}
-        told = layout.owner(receivers[~mine])
-        own = senders[~mine] - layout.lo
-        self._to = {int(r): np.unique(own[told == r]) for r in np.unique(told)}
+        receiving_ranks = layout.owner(receivers[~is_received_here])
+        sent_rows = senders[~is_received_here] - layout.lo
+        self._to = {int(r): np.unique(sent_rows[receiving_ranks == r]) for r in np.unique(receiving_ranks)}
         self.copies: dict[str, NDArray] = {}
         self._messages: dict[int, Messages] = {}  # for the width of the last request
 

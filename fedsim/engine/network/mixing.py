@@ -243,10 +243,10 @@ def by_position(matrix: Any, topology: Topology) -> tuple[NDArray[np.int64], NDA
     """Convert a sparse matrix over node numbers to CSR format over positions, with ascending columns."""
     from scipy.sparse import csr_array
 
-    given = csr_array(matrix)
+    by_node = csr_array(matrix)
     n = topology.n
-    rows = np.repeat(topology.position, np.diff(given.indptr))
-    columns = topology.position[given.indices]
+    rows = np.repeat(topology.position, np.diff(by_node.indptr))
+    columns = topology.position[by_node.indices]
     order = np.argsort(rows * n + columns)
     offsets = np.concatenate([[0], np.cumsum(np.bincount(rows, minlength=n))])
-    return offsets, columns[order], given.data[order].astype(np.float64)
+    return offsets, columns[order], by_node.data[order].astype(np.float64)

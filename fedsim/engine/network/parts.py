@@ -43,7 +43,8 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
     if first.copies is not None:
         raise RunError("Mix: got copies for a message with several parts. Use one request for each packet")
     if isinstance(first, Gather | Route):
-        return [tuple(replace(one, values=part) for part in _split(one.values, forms)) for one in answer(requests)]
+        answers = answer(requests)
+        return [tuple(replace(one, values=part) for part in _split(one.values, forms)) for one in answers]
     if not isinstance(first, Sum | Attacked):
         # Averages of integers are real numbers.
         forms = _with_integers_as(torch.float64, forms)
@@ -67,6 +68,7 @@ def _length(declared: Callable[[Any], int] | None, forms: Sequence[_Form]) -> Ca
 
 
 def _served(requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
+    """Return the answers to `Serve`, whose function gets the separate parts, and may reply with several."""
     function = requests[0].of
     reply_forms = None
 
@@ -74,7 +76,8 @@ def _served(requests: list[Any], forms: Sequence[_Form] | None, answer: Callable
         nonlocal reply_forms
         result = function(_split(uploads, forms), nodes)
         # The network explains results that are no pair.
-        if not (isinstance(result, tuple) and len(result) == 2 and isinstance(result[0], tuple)):
+        is_pair = isinstance(result, tuple) and len(result) == 2
+        if not is_pair or not isinstance(result[0], tuple):
             return result
         replies, memory = result
         reply_forms = _forms(replies)
@@ -127,6 +130,7 @@ def _joined(parts: Sequence[Part], what: str) -> Part:
         raise RunError(f"{what} got parts of the shapes {shapes}. Give them the same number of rows")
     columns = [part.reshape(len(part), part.shape[1:].numel()) for part in values]
     has_one_type = len({part.dtype for part in values}) == 1
+    # Double precision holds the numbers of the other types without loss.
     joined = torch.cat(columns if has_one_type else [part.double() for part in columns], dim=1)
     if has_one_type and all(isinstance(part, torch.Tensor) for part in parts):
         return joined

@@ -45,26 +45,27 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
 
 
 def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_part: bool, rows: int, n: int) -> None:
-    what = type(request).__name__
+    """Raise an error if the values, the weights or the mask of a request do not fit `rows` of n nodes."""
+    name = type(request).__name__
     weight = request.weight
     mask = request.rows
     if values.shape[:1] != (rows,) or not (is_part or values.ndim == 2):
         raise RunError(
-            f"{what} got the shape {tuple(values.shape)}. Give it [rows, dim], with the {rows} rows of this block"
+            f"{name} got the shape {tuple(values.shape)}. Give it [rows, dim], with the {rows} rows of this block"
         )
-    if what == "Mix" and values.dtype not in NUMPY:
+    if name == "Mix" and values.dtype not in NUMPY:
         raise RunError(f"Mix got {values.dtype}. Give it float64 or float32; Sum and Gather accept other types, too")
     if weight is not None and tuple(weight.shape) != (rows,):
-        raise RunError(f"{what} got weights of shape {tuple(weight.shape)}. Give it one weight for each row, ({rows},)")
+        raise RunError(f"{name} got weights of shape {tuple(weight.shape)}. Give it one weight for each row, ({rows},)")
     if weight is not None and not values.is_floating_point() and bool((weight != weight.to(values.dtype)).any()):
         raise RunError(
-            f"{what} of {values.dtype} got weights that are not integers. Convert the values with v.double()"
+            f"{name} of {values.dtype} got weights that are not integers. Convert the values with v.double()"
         )
     if request.behind < 0:
-        raise RunError(f"{what} got behind={request.behind}. Give it a number of gradients, 0 or more")
+        raise RunError(f"{name} got behind={request.behind}. Give it a number of gradients, 0 or more")
     if mask is not None and (mask.dtype != np.bool_ or mask.shape != (n,)):
         raise RunError(
-            f"{what} got rows of type {mask.dtype} and shape {mask.shape}. Give it a boolean mask of all nodes, ({n},)"
+            f"{name} got rows of type {mask.dtype} and shape {mask.shape}. Give it a boolean mask of all nodes, ({n},)"
         )
 
 

@@ -91,14 +91,16 @@ class Routes:
         width = _width(values)
         nodes = np.concatenate(self._sources)
         tables = self._tables(table, width)
-        away = np.ones(layout.size, bool)
         bounds = [int(table[:r].sum()) for r in layout.ranges]
+        # If the items must be reordered anyway, those for this rank are read where they are, and are not sent.
+        away = np.ones(layout.size, bool)
         away[layout.rank] = order is None
         # Order of the ranks in `places` below: first the received items, then those that stayed.
         ranks = [*np.flatnonzero(away), *np.flatnonzero(~away)]
-        begin, whole = merged([tables[r] for r in ranks], np.argsort(np.concatenate([self._sources[r] for r in ranks])))
-        send = [(b - a) * width * int(w) for (a, b), w in zip(pairwise(bounds), away, strict=True)]
-        receive = [int(t.sum()) * width * int(w) for t, w in zip(tables, away, strict=True)]
+        sources = np.concatenate([self._sources[rank] for rank in ranks])
+        begin, whole = merged([tables[rank] for rank in ranks], np.argsort(sources))
+        send = [width * int(count) if is_sent else 0 for count, is_sent in zip(np.diff(bounds), away, strict=True)]
+        receive = [width * int(t.sum()) if is_sent else 0 for t, is_sent in zip(tables, away, strict=True)]
         stay = slice(bounds[layout.rank], bounds[layout.rank + 1])
         if order is None:
             packed = values
@@ -138,15 +140,16 @@ class Routes:
 
     def _charge(self, sizes: Ints, listeners: Called) -> None:
         """Count the messages, given their bytes `[destinations, sources]`."""
-        own = np.sort(self._layout.nodes)
-        others = sizes.copy()
-        others[self._layout.topology.position[own], np.arange(len(own))] = 0
-        pairs = int(np.count_nonzero(others))
-        self._counts.charge(messages=pairs, communications=pairs, bytes=int(others.sum()))
+        nodes = np.sort(self._layout.nodes)
+        remote = sizes.copy()
+        # Items that a node sends to itself are no messages.
+        remote[self._layout.topology.position[nodes], np.arange(len(nodes))] = 0
+        pairs = int(np.count_nonzero(remote))
+        self._counts.charge(messages=pairs, communications=pairs, bytes=int(remote.sum()))
         for note in listeners:
-            target, source = np.nonzero(others)
-            ends = own[source], self._layout.topology.order[target]
-            note(ends, others[target, source])
+            target, source = np.nonzero(remote)
+            ends = nodes[source], self._layout.topology.order[target]
+            note(ends, remote[target, source])
         # Counts are summed over ranks.
         if self._layout.rank == 0:
             self._counts.charge(exchanges=1)

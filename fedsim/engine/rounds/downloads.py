@@ -79,4 +79,6 @@ class Downloads:
             value = getattr(state, name, None)
             if isinstance(value, torch.Tensor) and (value.data_ptr(), value._version) != (address, version):
                 sizes[name] = size
-        return list(sizes) if sum(sizes.values()) >= self._received + self._least else []
+        if sum(sizes.values()) < self._received + self._least:
+            return []
+        return list(sizes)

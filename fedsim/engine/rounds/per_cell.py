@@ -96,7 +96,8 @@ def merged(values: Sequence[Any], n: int) -> Any:
     if is_dataclass(first) and not isinstance(first, type):
         # Schedules have already set the step sizes of this round.
         names = vars(first).keys() - {"_changing"}
-        return with_fields(first, **{name: merged([vars(value)[name] for value in values], n) for name in names})
+        by_field = {name: [vars(value)[name] for value in values] for name in names}
+        return with_fields(first, **{name: merged(of_cells, n) for name, of_cells in by_field.items()})
     if isinstance(first, float) and len(set(values)) > 1:
         return PerCell(values, n)
     if len(set(values)) > 1:

@@ -151,6 +151,7 @@ class CheckedPlayer(Player):
         return Downloads(state, problem.dim - problem.local_dim, of_server)
 
     def _answer_with_downloads(self, requests: list[Any]) -> list[Any]:
+        """Answer the requests, and record how much the clients download with the answer."""
         first = requests[0]
         if self._downloads is None or isinstance(first, Attacked):
             return super().answer(requests)
@@ -184,6 +185,7 @@ class CheckedPlayer(Player):
         )
 
     def _watch_given(self, given: Sequence[Any]) -> None:
+        """Watch the start points, or the tensors in the states, of all blocks for changes in place."""
         if isinstance(given[0], torch.Tensor):
             self._watch("x0", [[x0] for x0 in given])
             return
@@ -197,11 +199,13 @@ class CheckedPlayer(Player):
             self._watch("f.weights", [[f.weights] for f in oracles if f.weights is not None])
 
     def _watch(self, name: str, by_block: Sequence[Sequence[torch.Tensor]]) -> None:
+        """Remember the version counter of each tensor, which torch increases with every change in place."""
         for tensors in zip(*by_block, strict=True):
             first = tensors[0]
             is_common = len(tensors) > 1 and first.numel() > 0 and first.data_ptr() == tensors[1].data_ptr()
             for tensor in tensors[:1] if is_common else tensors:
                 if not tensor.is_inference():
+                    # A detached tensor shares the counter. Without its data, it keeps no memory alive.
                     counter = tensor.detach()
                     counter.data = tensor.new_empty(0)
                     self._watched.append(_Watched(name, counter, counter._version, is_common))
@@ -245,6 +249,7 @@ class CheckedPlayer(Player):
                 self._note(f"type of {what}", f"{what} has sent {self._types(part)}. {advice}")
 
     def _check_fields(self, states: Sequence[Any], oracles: Sequence[BlockOracle], is_start: bool) -> None:
+        """Note fields of another type than the model, and shared fields that depend on the nodes."""
         for name, value, is_rows in parts_of(states[0]):
             field = f"{type(states[0]).__name__}.{name}"
             if self._is_other_type(value):
@@ -257,10 +262,8 @@ class CheckedPlayer(Player):
                     raise BrokenRule(f"algorithm: {field} differs between blocks of nodes {self._when}. {self._advice}")
                 self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
             # Other fields may be tables of the server. In several blocks, the rows of nodes would have differed.
-            may_have_rows = name == "x" or (
-                len(states) == 1 and _rows_in(value) == len(oracles[0].nodes) < oracles[0].n
-            )
-            if may_have_rows and _rows_in(value) > 1:
+            has_row_per_client = len(states) == 1 and _rows_in(value) == len(oracles[0].nodes) < oracles[0].n
+            if (name == "x" or has_row_per_client) and _rows_in(value) > 1:
                 text = f"{field} has {len(value)} rows {self._when}, which only works with a single block of nodes"
                 self._note(f"rows of {name}", f"{text}. {self._advice}")
 
@@ -277,8 +280,8 @@ class CheckedPlayer(Player):
         shared = {name: value for name, value, is_rows in parts_of(state) if not is_rows}
         if self._run.layout.size == 1 or not shared:
             return
-        own = np.array([_checksum(value) for value in shared.values()], np.int64)
-        checksums = np.array([part.view(np.int64) for part in transport.all_gather(as_bytes(own))])
+        of_rank = np.array([_checksum(value) for value in shared.values()], np.int64)
+        checksums = np.array([part.view(np.int64) for part in transport.all_gather(as_bytes(of_rank))])
         for (name, value), by_rank in zip(shared.items(), checksums.T, strict=True):
             if (by_rank != by_rank[0]).any():
                 first, *others = transport.gather_objects(_one_row(value))
@@ -293,8 +296,9 @@ class CheckedPlayer(Player):
         if self._run.layout.size > 1:
             by_rank = self._run.layout.transport.gather_objects(self.violations)
             self.violations = {}
-            for key, text in (item for violations in by_rank for item in violations.items()):
-                self._note(key, text)
+            for violations in by_rank:
+                for key, text in violations.items():
+                    self._note(key, text)
 
     def notes(self) -> list[str]:
         return list(self.violations.values())

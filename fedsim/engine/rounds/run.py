@@ -122,6 +122,7 @@ class Rounds(Runner):
         self._states: list[Any] = []
         self._round = 0
         self._until_close: ExitStack | None = None
+        # Small runs of built-in methods may compute their rounds together with other cells of their sweep.
         is_small = layout.size == 1 and links is None and not by_cohort and block == "auto" and x0.numel() <= SMALL
         is_plain = comes_with_fedsim(problem) and problem.is_compiled and WITH_STACKS.issuperset(self._features.names)
         self._siblings = siblings if is_small and is_plain and is_built_in(algorithm) else None
@@ -264,6 +265,7 @@ class Rounds(Runner):
         return True
 
     def _play_round(self, k: int) -> None:
+        """Run round k with the nodes that are available. The others keep their state."""
         algorithm = self.player.for_round(k)
         if self._hooks.present:
             here = self._features.present()
@@ -275,14 +277,15 @@ class Rounds(Runner):
         if self._clients:
             self._states = [self._clients.round(algorithm, self._states[0], k, here, needs_old)]
             return
-        before = given = self._states
         # Algorithms may delete fields of the state that they get, to free memory.
+        before = self._states
         if needs_old:
-            given = states.copies(before, self.player.kept_safe)
+            inputs = states.copies(before, self.player.kept_safe)
         else:
+            inputs = before
             before = self._states = []
         self._let_take_part(here)
-        self._states = self.player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), given, self._oracles)
+        self._states = self.player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), inputs, self._oracles)
         for finish in self._hooks.end_blocks:
             finish(self._oracles, None)
         self._let_take_part(None)
@@ -389,7 +392,7 @@ class Rounds(Runner):
         self._network.forget()
         self._round, draws = (int(number) for number in saved["round"])
         # Counts are added up over ranks, so rank 0 continues with those of all.
-        counts = {name[6:]: int(count) for name, count in saved.items() if name.startswith("count.")}
+        counts = {name.removeprefix("count."): int(count) for name, count in saved.items() if name.startswith("count.")}
         self.counts.restore(counts if self._layout.rank == 0 else {})
         for oracle in self._oracles:
             oracle.draws = draws

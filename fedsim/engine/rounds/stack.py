@@ -139,8 +139,13 @@ def play_together(
     f = _StackedOracle(problem, layout.nodes.repeat(len(cells)), streams, counts)
     network = _StackedNetwork(layout, matrices, counts, len(cells))
     sent = []
+
+    def note_exchange(ends: Any, sizes: Any) -> None:
+        # A stacked message holds those of all cells.
+        sent.append((ends, same_size(int(sizes[0]) // len(cells))))
+
     network.hooks = FeatureCalls()
-    network.hooks.exchanged = (lambda ends, sizes: sent.append((ends, same_size(int(sizes[0]) // len(cells)))),)
+    network.hooks.exchanged = (note_exchange,)
     algorithm = merged(cells, n)
     x0 = x0.repeat_interleave(len(cells), dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
@@ -176,6 +181,7 @@ def _by_cell(state: Any, cells: int, n: int) -> tuple[list[Any], list[torch.Tens
     for name, value, is_rows in states.parts_of(state):
         if isinstance(value, torch.Tensor) and is_rows:
             if id(value) not in copies:
+                # The rows are ordered by node and then by cell. Fields that are the same tensor remain so.
                 stored = value.unflatten(0, (n, cells)).transpose(0, 1).clone(memory_format=torch.contiguous_format)
                 copies[id(value)] = stored, stored.unbind()
             by_field[name] = copies[id(value)][1]
@@ -187,8 +193,8 @@ def _by_cell(state: Any, cells: int, n: int) -> tuple[list[Any], list[torch.Tens
             raise TypeError("the cells can only share numbers")
     parts = [object.__new__(type(state)) for _ in range(cells)]
     for name, values in by_field.items():
-        for part, own in zip(parts, values, strict=True):
-            object.__setattr__(part, name, own)
+        for part, of_cell in zip(parts, values, strict=True):
+            object.__setattr__(part, name, of_cell)
     return parts, [stored for stored, _ in copies.values()]
 
 
