@@ -77,10 +77,10 @@ def sha256_of(place: Path) -> str:
     if key in _hashes:
         return _hashes[key]
     with place.open("rb") as file:
-        found = hashlib.file_digest(file, "sha256").hexdigest()
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
     if time.time() - status.st_mtime > SETTLED:
-        _hashes[key] = found
-    return found
+        _hashes[key] = digest
+    return digest
 
 
 RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK")  # environment variables in which launchers store the rank

@@ -32,7 +32,8 @@ def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
 
         def on_start(self, event: Any) -> None:
             now = time.perf_counter()
-            self.began = self.began if self.depth else now
+            if not self.depth:
+                self.began = now
             self.depth += 1
             if not self.told and self.spent + now - self.began >= PATIENCE:
                 self.told = True

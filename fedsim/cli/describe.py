@@ -49,17 +49,18 @@ def names_of() -> dict[str, dict[str, str]]:
     schema = json.loads(SCHEMA.read_text(encoding="utf-8"))
     sections = schema["properties"]
     definitions = schema["$defs"]
-    parts = {name: definitions[name] for name in (*registry.MODULES, "model")}
-    found = {
-        name: {choice["title"]: choice["description"] for choice in part["anyOf"] if "title" in choice}
-        for name, part in {"algorithm": sections["algorithm"], "problem": sections["problem"], **parts}.items()
-    }
-    found["topology"] = {c["title"]: c["description"] for c in sections["topology"]["anyOf"] if "title" in c}
-    found["topology"]["..."] = "any generator of networkx by its name, or `file: ...` instead of a kind"
+    parts = {"algorithm": sections["algorithm"], "problem": sections["problem"]}
+    parts |= {name: definitions[name] for name in (*registry.MODULES, "model")}
+    parts["topology"] = sections["topology"]
+    kinds = {}
+    for name, part in parts.items():
+        kinds[name] = {choice["title"]: choice["description"] for choice in part["anyOf"] if "title" in choice}
+    kinds["topology"]["..."] = "any generator of networkx by its name, or `file: ...` instead of a kind"
     for name in PLAIN:
         kind = sections[name]["properties"]["kind"]
-        found[name] = {choice: SUMMARIES[choice] for choice in kind.get("enum") or kind["anyOf"][0]["enum"]}
-    return found
+        choices = kind.get("enum") or kind["anyOf"][0]["enum"]
+        kinds[name] = {choice: SUMMARIES[choice] for choice in choices}
+    return kinds
 
 
 def traits_of() -> dict[str, dict[str, str]]:
@@ -70,10 +71,12 @@ def traits_of() -> dict[str, dict[str, str]]:
 
 def as_columns(rows: dict[str, dict[str, str]]) -> str:
     """Format a table as aligned lines of text with a heading."""
-    heads = ["", *next(iter(rows.values()))]
-    table = [heads, *([name, *row.values()] for name, row in rows.items())]
+    first_row = next(iter(rows.values()))
+    table = [["", *first_row]]
+    table += [[name, *row.values()] for name, row in rows.items()]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    return "\n".join("  ".join(f"{cell:<{w}}" for cell, w in zip(row, widths, strict=True)).rstrip() for row in table)
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in table]
+    return "\n".join(lines)
 
 
 def describe(section: str, kind: str) -> str:

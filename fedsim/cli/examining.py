@@ -39,7 +39,10 @@ def check(
         from fedsim.study.check import as_text
 
         variants = fedsim.study.check.check(scenario, overrides=overrides or (), short=short, precision=to, ranks=ranks)
-    print(to_json(variants) if as_json else wrapped("\n\n".join(map(as_text, variants)), sys.stdout))
+    if as_json:
+        print(to_json(variants))
+    else:
+        print(wrapped("\n\n".join(map(as_text, variants)), sys.stdout))
 
 
 def certify(
@@ -85,7 +88,9 @@ def certify(
         if as_json:
             print(to_json(answer.as_dict(file)))
         else:
-            print(f"{answer.case.name}\n" if len(questions) > 1 else "", answer.text(file), sep="")
+            if len(questions) > 1:
+                print(answer.case.name)
+            print(answer.text(file))
             if tune:
                 print(f"Best {tune}: {best.value(tune):.3g}")
     if plot:
@@ -114,7 +119,8 @@ def verify(
     from fedsim.tools import verify as module
 
     def tell(outcome: module.Outcome) -> None:
-        verdict = outcome.difference or ("same" if next(numbers) else "")
+        is_reference = next(numbers) == 0
+        verdict = outcome.difference or ("" if is_reference else "same")
         digests = " ".join(digest[:16] for digest in list(outcome.digests.values())[:3])
         print(f"{outcome.entry!s:<10} {outcome.seconds:6.1f} s  {digests:<20} {verdict}", flush=True)
 
@@ -194,6 +200,7 @@ def rates(
 
 
 def _print_rates(table: RatesTable) -> None:
+    """Print the table of the schemes of rates, its summary and its notes."""
     from rich import box
     from rich.console import Console
     from rich.table import Table

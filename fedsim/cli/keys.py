@@ -44,19 +44,20 @@ def keys_of_section(cls: type) -> list[Key]:
     if not is_dataclass(cls):
         return []
     types = get_type_hints(cls, include_extras=True)
-    keys = [f for f in fields(cls) if f.init and not (f.name == "kind" and len(get_args(types["kind"])) == 1)]
-    names = [f.name for f in keys]
-    bases = [base for base in reversed(cls.__mro__) if is_dataclass(base)]
-    meanings = {name: meaning for base in bases for name, meaning in _meanings(base, names).items()}
-    found = [
-        Key(
-            _name_in_scenarios(f.name, types[f.name]), default_of(f), values_of(types[f.name]), meanings.get(f.name, "")
-        )
-        for f in keys
-    ]
-    # Some methods inherit a key that they do not support.
-    found = [key for key in found if not key.meaning.startswith("not available")]
-    return sorted(found, key=lambda key: bool(key.default))
+    has_one_kind = len(get_args(types.get("kind"))) == 1
+    arguments = [f for f in fields(cls) if f.init and not (f.name == "kind" and has_one_kind)]
+    meanings = {}
+    for base in filter(is_dataclass, reversed(cls.__mro__)):
+        meanings |= _meanings(base, [f.name for f in arguments])  # pyright: ignore[reportArgumentType]
+    keys = []
+    for f in arguments:
+        meaning = meanings.get(f.name, "")
+        # Some methods inherit a key that they do not support.
+        if not meaning.startswith("not available"):
+            keys.append(
+                Key(_name_in_scenarios(f.name, types[f.name]), default_of(f), values_of(types[f.name]), meaning)
+            )
+    return sorted(keys, key=lambda key: bool(key.default))
 
 
 def _name_in_scenarios(name: str, type_: Any) -> str:
@@ -121,17 +122,26 @@ def _members(type_: Any) -> list[Any]:
         inner = type_
     if get_origin(inner) not in (Union, UnionType):
         return []
-    return [one for part in get_args(inner) if part is not type(None) for one in _members(part) or [part]]
+    members = []
+    for part in get_args(inner):
+        if part is not type(None):
+            members += _members(part) or [part]
+    return members
 
 
 def _alternatives(types: list[Any]) -> str:
     """Describe the members of a union. Fixed values are listed together, and so are the kinds of sections."""
     words = [word for part in types if get_origin(part) is Literal for word in get_args(part)]
     kinds = [kind for part in types for kind in _kinds(part)]
-    texts = [*dict.fromkeys(_name(part) for part in types if get_origin(part) is not Literal and not _kinds(part))]
-    texts += [" | ".join(map(str, words))] if words else []
-    texts += [f"{{kind: {' | '.join(kinds)}}}"] if kinds else []
-    return " or ".join([", ".join(texts[:-1]), texts[-1]] if len(texts) > 1 else texts)
+    others = [part for part in types if get_origin(part) is not Literal and not _kinds(part)]
+    texts = list(dict.fromkeys(map(_name, others)))
+    if words:
+        texts.append(" | ".join(map(str, words)))
+    if kinds:
+        texts.append(f"{{kind: {' | '.join(kinds)}}}")
+    if len(texts) < 2:
+        return "".join(texts)
+    return f"{', '.join(texts[:-1])} or {texts[-1]}"
 
 
 def _kinds(type_: Any) -> tuple[str, ...]:
@@ -148,7 +158,9 @@ def _name(type_: Any) -> str:
 
 def _bounds(marks: list[Any]) -> list[str]:
     """Return the bounds of a number, such as `>= 1, < 10`, as a list with at most one text."""
-    limits = [limit for mark in marks for limit in (mark.metadata if isinstance(mark, FieldInfo) else [mark])]
+    limits = []
+    for mark in marks:
+        limits += mark.metadata if isinstance(mark, FieldInfo) else [mark]
     bounds = [
         f"{sign} {getattr(limit, name):g}"
         for name, sign in BOUNDS.items()
@@ -168,9 +180,11 @@ def default_of(f: Field[Any]) -> str:
 
 
 def _written(value: Any) -> str:
+    """Return a value as it is written in a YAML file, on one line."""
     if is_dataclass(value):
         # Of a component, only write the kind and the keys that differ from its defaults.
-        keys = {f.name: field_values(value)[f.name] for f in fields(value) if field_values(value)[f.name] != f.default}
+        values = field_values(value)
+        keys = {f.name: values[f.name] for f in fields(value) if values[f.name] != f.default}
         kind = getattr(value, "kind", None)
         value = keys if kind is None else {"kind": kind, **keys}
     if isinstance(value, dict):
@@ -179,6 +193,6 @@ def _written(value: Any) -> str:
         return f"[{', '.join(map(_written, value))}]"
     if value is None:
         return "null"
-    if not isinstance(value, bool):
-        return str(value)
-    return str(value).lower()
+    if isinstance(value, bool):
+        return str(value).lower()
+    return str(value)

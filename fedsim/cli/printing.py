@@ -78,6 +78,7 @@ def _write_files(result: Any) -> list[Path]:
 
 
 def _print_notes(result: Any, further: Iterable[str] = ()) -> None:
+    """Print the notes of a result, each only once, and then its privacy guarantee."""
     from fedsim.privacy.statement import statement
     from fedsim.results.comparison.choices import notes_of, overlap_notes
 
@@ -130,6 +131,7 @@ def _print_comparison(result: Any) -> str:
 
 
 def _print_cells(result: Any) -> None:
+    """Print the numbers of the runs of a sweep, and the selected cell of each variant."""
     from fedsim.results.comparison.curves import tie_note
     from fedsim.scenario.grid import UNSETTLED, written
     from fedsim.study.sweep import counts
@@ -137,11 +139,12 @@ def _print_cells(result: Any) -> None:
     print(counts(result))
     for choice in result.facts.get("select", {}).get("choices", ()):
         cell = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
-        if choice["edges"]:
-            where = "" if choice["edges"] == [UNSETTLED] else "at the edge of its grid: "
-            edge = f"; {where}{', '.join(choice['edges'])}"
-        else:
+        if not choice["edges"]:
             edge = ""
+        elif choice["edges"] == [UNSETTLED]:
+            edge = f"; {UNSETTLED}"
+        else:
+            edge = f"; at the edge of its grid: {', '.join(choice['edges'])}"
         judged = choice.get("judged", result.facts["select"]["metric"])
         print(f"picked for {choice['variant']}: {cell or 'no keys'} ({judged}: {choice['value']:.6g}{edge})")
         if tie_note(choice):

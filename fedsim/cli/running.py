@@ -150,10 +150,11 @@ def sweep(
         from fedsim.study.executors import slurm_executor
 
         texts, axes = from_command_line(values or ())
-        overrides = parsed(texts) | {f"sweep.{key}": given for key, given in axes.items()}
+        overrides = parsed(texts) | {f"sweep.{key}": axis for key, axis in axes.items()}
         if cells:
             numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
-            print(to_json(numbered) if as_json else "\n".join(f"{k} {a}-{b}" for k, (a, b) in numbered.items()))
+            lines = [f"{stage} {first}-{last}" for stage, (first, last) in numbered.items()]
+            print(to_json(numbered) if as_json else "\n".join(lines))
             return
         executor = None
         if on == "slurm":

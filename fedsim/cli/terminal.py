@@ -32,19 +32,18 @@ Cell = str | tuple[str, str]  # a text, or a median with its quartiles
 
 def table(heads: Sequence[str], rows: Iterable[Sequence[Cell]], texts: int = 1) -> Table:
     """Return a table whose first `texts` columns may be wrapped. The others hold numbers, which never are."""
-    made = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="none", border_style="dim")
+    shown = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="none", border_style="dim")
     cells = [[_text(cell) for cell in row] for row in rows]
     for k, head in enumerate(heads):
-        least = max((len(line) for row in cells for line in row[k].plain.splitlines()), default=1)
         if k < texts:
-            side, width = "left", None
-        else:
-            side = "right"
-            width = max(least, *map(len, head.split() or [""]))
-        made.add_column(_text(head), justify=side, min_width=width, overflow="fold")
+            shown.add_column(_text(head), justify="left", overflow="fold")
+            continue
+        longest_line = max((len(line) for row in cells for line in row[k].plain.splitlines()), default=1)
+        longest_word = max(map(len, head.split()), default=0)
+        shown.add_column(_text(head), justify="right", min_width=max(longest_line, longest_word), overflow="fold")
     for row in cells:
-        made.add_row(*row)
-    return made
+        shown.add_row(*row)
+    return shown
 
 
 def _text(cell: Cell) -> Text:
@@ -61,10 +60,13 @@ def cell_text(cell: Mapping[str, Any]) -> str:
     """Return the values of a cell with the shortest ends of their keys that tell them apart."""
     from fedsim.scenario.grid import written
 
-    lasts = [key.rpartition(".")[2] for key in cell]
-    names = [last if lasts.count(last) == 1 else key.partition(".")[2] for key, last in zip(cell, lasts, strict=True)]
-    values = [f"{value:.3g}" if isinstance(value, float) else written(value) for value in cell.values()]
-    return ", ".join(f"{name}={value}" for name, value in zip(names, values, strict=True))
+    last_parts = [key.rpartition(".")[2] for key in cell]
+    texts = []
+    for (key, value), last in zip(cell.items(), last_parts, strict=True):
+        name = last if last_parts.count(last) == 1 else key.partition(".")[2]
+        text = f"{value:.3g}" if isinstance(value, float) else written(value)
+        texts.append(f"{name}={text}")
+    return ", ".join(texts)
 
 
 def print_answer(result: Result | StudyResult) -> None:
@@ -72,9 +74,9 @@ def print_answer(result: Result | StudyResult) -> None:
     from fedsim.results.answer import ROWS, answer
 
     console = Console(highlight=False)
-    said = answer(result)
+    outcome = answer(result)
     for count in range(ROWS, FEWEST - 1, -1):
-        ending = _ending(said, count, console.width)
+        ending = _ending(outcome, count, console.width)
         if len(console.render_lines(ending)) <= console.height - ABOVE or count == FEWEST:
             console.print(ending)
             return
@@ -95,10 +97,13 @@ def _ending(said: Answer, count: int, width: int) -> Group:
         parts.append(_with_selection(said, heads, rows, width))
     else:
         rows = []
-    if (total := max((len(view.lines) for view in said.views), default=0)) > len(rows):
-        notes[0] += f" {len(rows)} of {total} variants; `fedsim compare` shows all."
-    parts += [*(Text(printable(note), "dim") for note in notes), Text()]
-    return Group(*parts, *(Text(printable(sentence), "bold") for sentence in sentences))
+    variants = max((len(view.lines) for view in said.views), default=0)
+    if variants > len(rows):
+        notes[0] += f" {len(rows)} of {variants} variants; `fedsim compare` shows all."
+    parts += [Text(printable(note), "dim") for note in notes]
+    parts.append(Text())
+    parts += [Text(printable(sentence), "bold") for sentence in sentences]
+    return Group(*parts)
 
 
 def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
@@ -106,10 +111,16 @@ def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
     from fedsim.results.comparison.tables import texts
 
     cells = [[name, *(texts(spread)[0] for spread in row)] for name, row in rows]
-    words = [[*head.split(), *(row[k] for row in cells)] for k, head in enumerate(heads)]
-    widths = [GAP + max(map(len, column)) for column in words]
+    widths = []
+    for k, head in enumerate(heads):
+        words = head.split() + [row[k] for row in cells]
+        widths.append(GAP + max(map(len, words)))
     parts = split_columns([min(widths[0], NAME), *widths[1:]], width)
-    return [table([heads[k] for k in part], [[row[k] for k in part] for row in cells]) for part in parts]
+    return [_table_of_columns(heads, cells, columns) for columns in parts]
+
+
+def _table_of_columns(heads: Sequence[str], rows: Sequence[Sequence[Cell]], columns: Sequence[int]) -> Table:
+    return table([heads[k] for k in columns], [[row[k] for k in columns] for row in rows])
 
 
 def _with_selection(said: Answer, heads: list[str], rows: Rows, width: int) -> Table:
@@ -119,13 +130,17 @@ def _with_selection(said: Answer, heads: list[str], rows: Rows, width: int) -> T
     choices = said.result.facts.get("select", {}).get("choices", ())
     selected = {choice["variant"]: cell_text(choice["cell"]) for choice in choices}
     lines = said.views[0].lines
-    names = [[name, selected[lines[name][0].variant]] if selected else [name] for name, _ in rows]
     numbers: list[list[Cell]] = [[" ".join(texts(spread)).strip() for spread in row] for _, row in rows]
-    room = width - NAME - 2 * GAP * len(heads)
-    if sum(max(map(len, column)) for column in zip(*numbers, strict=True)) > room:
+    needed = sum(max(map(len, column)) for column in zip(*numbers, strict=True))
+    if needed > width - NAME - 2 * GAP * len(heads):
+        # The quartiles move below the median.
         numbers = [[texts(spread) for spread in row] for _, row in rows]
-    heads = [heads[0], *["selected"] * bool(selected), *heads[1:]]
-    return table(heads, [[*first, *rest] for first, rest in zip(names, numbers, strict=True)], 1 + bool(selected))
+    cells = [[name, *of_variant] for (name, _), of_variant in zip(rows, numbers, strict=True)]
+    if not selected:
+        return table(heads, cells)
+    for row, (name, _) in zip(cells, rows, strict=True):
+        row.insert(1, selected[lines[name][0].variant])
+    return table([heads[0], "selected", *heads[1:]], cells, texts=2)
 
 
 def print_last(result: Result) -> None:
@@ -135,7 +150,8 @@ def print_last(result: Result) -> None:
 
     last = {name: value for name, value in result.summary()["last"].items() if value}
     names = sorted(last, key=lambda name: column_of(name).kind not in ("metric", "budget"))
-    Console(highlight=False).print(table([result.variant, "final"], [[n, text_of(last[n])] for n in names]), "")
+    rows = [[name, text_of(last[name])] for name in names]
+    Console(highlight=False).print(table([result.variant, "final"], rows), "")
 
 
 def print_comparison(frame: pd.DataFrame) -> None:
@@ -147,10 +163,13 @@ def print_comparison(frame: pd.DataFrame) -> None:
         _say(console, [section.title or frame.attrs["question"]], "bold")
         rows = [[row[0], *(_apart(text) for text in row[1:])] for row in section.rows]
         heads = section.heads
-        lines = [[head, *(line for row in rows for line in row[k])] for k, head in enumerate(heads) if k]
-        widths = [min(max(len(row[0]) for row in (heads, *rows)), NAME), *(GAP + max(map(len, own)) for own in lines)]
-        for part in split_columns(widths, console.width):
-            console.print(table([heads[k] for k in part], [[row[k] for k in part] for row in rows]), "")
+        longest_name = max(len(row[0]) for row in (heads, *rows))
+        widths = [min(longest_name, NAME)]
+        for k in range(1, len(heads)):
+            lines = [line for row in rows for line in row[k]]
+            widths.append(GAP + max(map(len, [heads[k], *lines])))
+        for columns in split_columns(widths, console.width):
+            console.print(_table_of_columns(heads, rows, columns), "")
     _say(console, frame.attrs.get("notes", []), "dim")
 
 

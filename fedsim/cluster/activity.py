@@ -188,22 +188,29 @@ class Reader:
             self._arrays = [[] for _ in parts]
         by_rank = [self._unpacked(arrays, part) for arrays, part in zip(self._arrays, parts, strict=True)]
         for steps in zip(*by_rank, strict=True):
-            columns: list[list[Ints]] = [[], [], []]
+            nodes, counts, sizes = [], [], []
+            # A step of a rank has the indices of its three arrays. Counts and sizes may be one number for all nodes.
             for arrays, (_, who, count, size) in zip(self._arrays, steps, strict=True):
                 length = len(arrays[who])
-                columns[0].append(arrays[who])
-                columns[1].append(np.broadcast_to(arrays[count], length) if len(arrays[count]) else NOTHING)
-                columns[2].append(np.broadcast_to(arrays[size], length) if len(arrays[size]) else NOTHING)
+                nodes.append(arrays[who])
+                counts.append(np.broadcast_to(arrays[count], length) if len(arrays[count]) else NOTHING)
+                sizes.append(np.broadcast_to(arrays[size], length) if len(arrays[size]) else NOTHING)
             kind = steps[0][0]
-            who, count, size = map(np.concatenate, columns)
-            yield Step(kind % NO_SUM, who, count, size, is_sum=kind < NO_SUM)
+            yield Step(
+                kind % NO_SUM,
+                np.concatenate(nodes),
+                np.concatenate(counts),
+                np.concatenate(sizes),
+                is_sum=kind < NO_SUM,
+            )
 
     @staticmethod
     def _unpacked(arrays: list[Ints], part: Ints) -> list[list[int]]:
         """Store the new arrays of a rank, and return its steps."""
-        entries, new, anew = part[:3].tolist()
-        if anew:
+        step_entries, new_arrays, has_restarted = part[:3].tolist()
+        if has_restarted:
             arrays.clear()
-        steps, lengths, values = np.split(part[3:], [entries, entries + new])
-        arrays += np.split(values, np.cumsum(lengths)[:-1]) if new else []
+        steps, lengths, values = np.split(part[3:], [step_entries, step_entries + new_arrays])
+        if new_arrays:
+            arrays += np.split(values, np.cumsum(lengths)[:-1])
         return steps.reshape(-1, 4).tolist()

@@ -62,7 +62,7 @@ class Presence(NamedTuple):
 
 def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0) -> Presence:
     """Return the availability at time 0. Its times have a unit of `unit` seconds."""
-    nothing = np.zeros(n + 1, np.int64), np.zeros(0), math.inf
+    no_spells = np.zeros(n + 1, np.int64), np.zeros(0), math.inf
     away = np.zeros(n, np.bool_)
     until = np.full(n, math.inf)
     changes = np.zeros(n, np.int64)
@@ -71,15 +71,15 @@ def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0)
         until = times[churn.first[:-1]]
         return Presence(np.uint64(seed), math.inf, 0.0, churn.first, times, churn.period / unit, ~away, until, changes)
     if churn is None:
-        return Presence(np.uint64(seed), math.inf, 0.0, *nothing, away, until, changes)
+        return Presence(np.uint64(seed), math.inf, 0.0, *no_spells, away, until, changes)
     assert churn.up
     assert churn.down
-    made = Presence(np.uint64(seed), churn.up / unit, churn.down / unit, *nothing, away, until, changes)
-    _begin(made)
+    state = Presence(np.uint64(seed), churn.up / unit, churn.down / unit, *no_spells, away, until, changes)
+    _begin(state)
     stay = _staying(churn, n)
     away[stay] = False
     until[stay] = math.inf
-    return made
+    return state
 
 
 def _staying(churn: Churn, n: int) -> Ints:
@@ -122,24 +122,24 @@ def back(p, node, t):  # pragma: no cover - compiled
 @njit(cache=True)
 def returns(p, t):  # pragma: no cover - compiled
     """Return the result of `back` for every node, `[n]`."""
-    found = np.empty(len(p.away))
-    for node in range(len(found)):
-        found[node] = back(p, node, t)
-    return found
+    times = np.empty(len(p.away))
+    for node in range(len(times)):
+        times[node] = back(p, node, t)
+    return times
 
 
 def availability(churn: Churn | Spells | None, n: int) -> Reals:
     """Return the fraction of time for which each node is available, `[n]`."""
     if isinstance(churn, Spells):
-        there = churn.times[1::2] - churn.times[::2]
-        return np.add.reduceat(there, churn.first[:-1] // 2) / churn.period
+        durations = churn.times[1::2] - churn.times[::2]
+        return np.add.reduceat(durations, churn.first[:-1] // 2) / churn.period
     if churn is None:
         return np.ones(n)
     assert churn.up
     assert churn.down
-    found = np.full(n, churn.up / (churn.up + churn.down))
-    found[_staying(churn, n)] = 1.0
-    return found
+    shares = np.full(n, churn.up / (churn.up + churn.down))
+    shares[_staying(churn, n)] = 1.0
+    return shares
 
 
 def spells(file: Path, topology: Topology) -> Spells:
@@ -156,22 +156,22 @@ def spells(file: Path, topology: Topology) -> Spells:
             "in seconds"
         )
     names = topology.names
-    found: dict[str, list[tuple[float, float]]] = {name: [] for name in names}
-    called = whole_names(row["node"] for _, row in rows)
+    periods: dict[str, list[tuple[float, float]]] = {name: [] for name in names}
+    labels = whole_names(row["node"] for _, row in rows)
     for line, row in rows:
-        stay = as_number(row["start"]), as_number(row["end"])
-        if not 0 <= stay[0] < stay[1] < math.inf:
+        period = as_number(row["start"]), as_number(row["end"])
+        if not 0 <= period[0] < period[1] < math.inf:
             raise InputError(
                 f"{where}:{line}: the period from {row['start']!r} to {row['end']!r} s is not valid. The end must be "
                 "later than the start"
             )
-        found.setdefault(called[row["node"]], []).append(stay)
-    missing = [name for name in names if not found[name]]
+        periods.setdefault(labels[row["node"]], []).append(period)
+    missing = [name for name in names if not periods[name]]
     if missing:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-    times = [np.sort(np.array(found[name]), axis=0).ravel() for name in names]
-    for name, own in zip(names, times, strict=True):
-        if (np.diff(own) < 0).any():
+    times = [np.sort(np.array(periods[name]), axis=0).ravel() for name in names]
+    for name, of_node in zip(names, times, strict=True):
+        if (np.diff(of_node) < 0).any():
             raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
-    first = np.concatenate([[0], np.cumsum([len(own) for own in times])])
-    return Spells(first, np.concatenate(times), float(max(own[-1] for own in times)))
+    first = np.concatenate([[0], np.cumsum([len(of_node) for of_node in times])])
+    return Spells(first, np.concatenate(times), float(max(of_node[-1] for of_node in times)))

@@ -42,27 +42,29 @@ def devices(file: Path, topology: Topology, streams: Streams) -> dict[str, NDArr
             "Optional are node, download_kbps and latency_ms"
         )
     if "node" in columns:
-        line: dict[str, int] = {}
-        called = whole_names(row["node"] for _, row in rows)
+        row_of: dict[str, int] = {}
+        labels = whole_names(row["node"] for _, row in rows)
         for place, (number, row) in enumerate(rows):
-            name = called[row["node"]]
-            if name in line:
+            name = labels[row["node"]]
+            if name in row_of:
                 raise InputError(f"cluster.devices: {file}:{number}: node {name!r} is listed twice. Keep one line")
-            line[name] = place
+            row_of[name] = place
         names = topology.names
-        missing = [name for name in names if name not in line]
+        missing = [name for name in names if name not in row_of]
         if missing:
             raise InputError(f"cluster.devices: {file}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-        chosen = [line[name] for name in names]
+        chosen = [row_of[name] for name in names]
     else:
         chosen = streams.integers("device", np.arange(topology.n), 0, 1, len(rows))[:, 0].tolist()
     return {name: _column(file, name, rows, chosen) if name in columns else None for name in COLUMNS}
 
 
 def _column(file: Path, name: str, rows: list[tuple[int, dict[str, str]]], chosen: list[int]) -> NDArray[np.float64]:
-    found = np.array([as_number(rows[place][1][name]) for place in chosen])
-    bad = np.flatnonzero(~(np.isfinite(found) & ((found > 0) | (found == 0) & (name == "latency_ms"))))
+    """Return the numbers of a column in the chosen rows. They must be positive, but a latency may be 0."""
+    values = np.array([as_number(rows[place][1][name]) for place in chosen])
+    is_in_range = values >= 0 if name == "latency_ms" else values > 0
+    bad = np.flatnonzero(~(np.isfinite(values) & is_in_range))
     if len(bad):
         number, row = rows[chosen[bad[0]]]
         raise InputError(f"cluster.devices: {file}:{number}: {name} is {row[name]!r}. Use a positive number")
-    return found
+    return values

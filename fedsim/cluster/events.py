@@ -65,12 +65,13 @@ class ClusterEvents(Events):
         self._starts = hosts.ends[edges, hosts.start]
         self._others = hosts.ends[edges, 1 - hosts.start]
         self._owner = layout.owner(layout.topology.position)
-        here = self._owner[self._others] == layout.rank
-        there = self._owner[self._starts] == layout.rank
-        far = np.unique(self._starts[here & ~there])
+        answers_here = self._owner[self._others] == layout.rank
+        starts_here = self._owner[self._starts] == layout.rank
+        remote_starters = np.unique(self._starts[answers_here & ~starts_here])
+        # Messages under way have a place for each of this rank's nodes, and for each remote node that offers to one.
         self._place = np.full(layout.n, -1)
-        self._place[np.concatenate([layout.nodes, far])] = np.arange(layout.rows + len(far))
-        self._underway = Underway.empty(layout.rows, layout.rows + len(far), dim, dtype)
+        self._place[np.concatenate([layout.nodes, remote_starters])] = np.arange(layout.rows + len(remote_starters))
+        self._underway = Underway.empty(layout.rows, layout.rows + len(remote_starters), dim, dtype)
         self._nodes = self._arrays()
 
     def _start_seconds(self) -> float:
@@ -113,21 +114,22 @@ class ClusterEvents(Events):
         return Batch(counted.time, self._row[counted.node], other, counted.edge)
 
     def _play_entries(self, entries: Entries) -> None:
-        mine = self._owner[entries.node] == self._layout.rank
+        """Simulate the entries of this rank's nodes, and count those up to the first one that diverges."""
+        is_local = self._owner[entries.node] == self._layout.rank
         if self._layout.size == 1:
             bad = self._play_moves(self._moves(entries))
-            own = entries
+            played = entries
         else:
             level = passes(
                 entries.node, entries.kind, entries.edge, self._starts, self._others, self._owner,
                 np.zeros(self._layout.n, np.int64), np.zeros(len(self._starts), np.int64),
             )  # fmt: skip
-            order = np.flatnonzero(mine)[np.argsort(level[mine], kind="stable")]
-            own = entries.part(order)
+            order = np.flatnonzero(is_local)[np.argsort(level[is_local], kind="stable")]
+            played = entries.part(order)
             bad = self._play_passes(entries, order, level)
-        self._charge(own if bad < 0 else own.part(slice(bad + 1)))
-        rows = self._row[own.node]
-        self._refuse_divergence(Batch(own.time, rows, rows, own.edge), bad)
+        self._charge(played if bad < 0 else played.part(slice(bad + 1)))
+        rows = self._row[played.node]
+        self._refuse_divergence(Batch(played.time, rows, rows, played.edge), bad)
 
     def _moves(self, entries: Entries) -> MoveTable:
         edge = np.maximum(entries.edge, 0)
@@ -161,21 +163,22 @@ class ClusterEvents(Events):
 
     def _play_passes(self, entries: Entries, order: Ints, level: Ints) -> int:
         """Simulate this rank's entries, and exchange messages after each pass. Return the first bad entry, or -1."""
-        told = np.flatnonzero((entries.kind == OFFER) | (entries.kind == ACCEPT))
-        edge = entries.edge[told]
-        answers = entries.kind[told] == ACCEPT
-        sender = self._owner[entries.node[told]]
+        messages = np.flatnonzero((entries.kind == OFFER) | (entries.kind == ACCEPT))
+        edge = entries.edge[messages]
+        answers = entries.kind[messages] == ACCEPT
+        sender = self._owner[entries.node[messages]]
         receiver = self._owner[np.where(answers, self._starts[edge], self._others[edge])]
         across = sender != receiver
-        told, edge, answers, sender, receiver = (x[across] for x in (told, edge, answers, sender, receiver))
+        messages, edge, answers, sender, receiver = (x[across] for x in (messages, edge, answers, sender, receiver))
         moves = self._moves(entries.part(order))
-        own = level[order]
+        level_in_order = level[order]
         bad = -1
         for number in range(int(level.max(initial=0)) + 1):
-            begin, end = np.searchsorted(own, [number, number + 1])
-            found = self._play_moves(MoveTable(*(column[begin:end] for column in moves)))  # pyright: ignore
-            bad = begin + found if found >= 0 and bad < 0 else bad
-            now = level[told] == number
+            begin, end = np.searchsorted(level_in_order, [number, number + 1])
+            bad_in_pass = self._play_moves(MoveTable(*(column[begin:end] for column in moves)))  # pyright: ignore
+            if bad < 0 <= bad_in_pass:
+                bad = begin + bad_in_pass
+            now = level[messages] == number
             self._trade(self._starts[edge[now]], answers[now], sender[now], receiver[now])  # pyright: ignore
         return int(bad)
 
@@ -183,27 +186,32 @@ class ClusterEvents(Events):
         """Send messages of exchanges that `starts` have started. Every rank knows all transfers from the schedule."""
         rank = self._layout.rank
         dim = self._problem.dim
-        told = self._underway
-        both = [(told.offers.reshape(-1, dim), told.offered), (told.answers.reshape(-1, dim), told.answered)]
-        sends, receives = {}, {}
+        underway = self._underway
+        offers = underway.offers.reshape(-1, dim), underway.offered
+        replies = underway.answers.reshape(-1, dim), underway.answered
+
+        def pieces(is_chosen: NDArray[np.bool_]) -> list[tuple[NDArray, Ints]]:
+            """Return the arrays and the rows of some messages, in their order within a transfer."""
+            of_offers = self._place[starts[is_chosen & ~answers]]
+            of_replies = self._place[starts[is_chosen & answers]]
+            return [(array, of_offers) for array in offers] + [(array, of_replies) for array in replies]
+
+        sends = {}
         for peer in np.unique(receiver[sender == rank]):
-            chosen = (sender == rank) & (receiver == peer)
-            sends[int(peer)] = np.concatenate([
-                as_bytes(part[self._place[starts[chosen & (answers == kind)]]])
-                for kind in (False, True) for part in both[kind]
-            ])  # fmt: skip
-        width = 8 + dim * told.offers.itemsize
+            outgoing = pieces((sender == rank) & (receiver == peer))
+            sends[int(peer)] = np.concatenate([as_bytes(array[places]) for array, places in outgoing])
+        width = 8 + dim * underway.offers.itemsize
+        receives = {}
         for peer in np.unique(sender[receiver == rank]):
-            receives[int(peer)] = np.empty(int(((sender == peer) & (receiver == rank)).sum()) * width, np.uint8)
+            count = np.count_nonzero((sender == peer) & (receiver == rank))
+            receives[int(peer)] = np.empty(count * width, np.uint8)
         if sends or receives:
             self._layout.transport.exchange(sends, receives)
         for peer, body in receives.items():
-            for kind in (False, True):
-                places = self._place[starts[(sender == peer) & (receiver == rank) & (answers == kind)]]
-                for part in both[kind]:
-                    size = len(places) * part[:1].nbytes
-                    part[places] = body[:size].view(part.dtype).reshape(len(places), *part.shape[1:])
-                    body = body[size:]
+            for array, places in pieces((sender == peer) & (receiver == rank)):
+                size = len(places) * array[:1].nbytes
+                array[places] = body[:size].view(array.dtype).reshape(len(places), *array.shape[1:])
+                body = body[size:]
 
     def _charge(self, entries: Entries) -> None:
         edges = entries.edge[entries.kind == ACCEPT]
@@ -238,7 +246,8 @@ class ClusterEvents(Events):
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
         self._load_state(saved)
-        self._gossip.load({name[6:]: array for name, array in saved.items() if name.startswith("clock.")})
+        clocks = {name.removeprefix("clock."): array for name, array in saved.items() if name.startswith("clock.")}
+        self._gossip.load(clocks)
         for name in BY_ROW:
             array = saved[f"underway.{name}"].reshape(-1)
             getattr(self._underway, name)[: len(array)] = array
@@ -301,9 +310,10 @@ class GossipTime:
         ticks = self.tried.progress.ticks
         done = self.tried.progress.done
         mean = max(int(done.sum()), 1) / max(int(ticks.sum()), 1)
-        part = np.where(ticks >= OFTEN, (done + 1) / np.maximum(ticks, 1), mean)
-        there = availability(self.platform.churn, self.layout.n)[self.layout.topology.edges].prod(axis=1)
-        return self.rates * np.where(part > KEPT, 1.0, part) * there
+        # An edge with few ticks gets the mean fraction of all edges.
+        served = np.where(ticks >= OFTEN, (done + 1) / np.maximum(ticks, 1), mean)
+        both_available = availability(self.platform.churn, self.layout.n)[self.layout.topology.edges].prod(axis=1)
+        return self.rates * np.where(served > KEPT, 1.0, served) * both_available
 
     @property
     def keeps_up(self) -> bool:

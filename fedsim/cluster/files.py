@@ -58,20 +58,22 @@ def _completed(section: Mapping[str, Any], base: Path) -> dict[str, Any]:
         return dict(section)
     name = str(section["file"])
     known = shipped()
-    place = next((p for p in (base / name, known.get(name)) if p is not None and p.is_file()), None)
-    if place is None:
+    candidates = [path for path in (base / name, known.get(name)) if path is not None and path.is_file()]
+    if not candidates:
         hint = f"{did_you_mean(name, known)}. Give the path of a file, or one of {', '.join(known)}"
         text = f"found neither a file {name!r} in the scenario's folder nor a cluster of that name{hint}"
         raise refusal([(("cluster", "file"), text)])
-    content, _ = read_yaml(place, otherwise="this file describes no cluster. Write the sections compute: and links:")
+    content, _ = read_yaml(
+        candidates[0], otherwise="this file describes no cluster. Write the sections compute: and links:"
+    )
     kept = {key: value for key, value in content.items() if key not in ABOUT}
     return _merged(kept, {key: value for key, value in section.items() if key != "file"})
 
 
 def _merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
     """Merge two sections. Keys of `above` take precedence."""
-    found = dict(below)
+    merged = dict(below)
     for key, value in above.items():
-        both = isinstance(value, Mapping) and isinstance(found.get(key), Mapping)
-        found[key] = _merged(found[key], value) if both else value
-    return found
+        are_sections = isinstance(value, Mapping) and isinstance(merged.get(key), Mapping)
+        merged[key] = _merged(merged[key], value) if are_sections else value
+    return merged

@@ -25,26 +25,26 @@ def factor(seed, node, count, jitter, probability, multiple):  # pragma: no cove
 @njit(cache=True)
 def factors(seed, nodes, before, gradients, jitter, probability, multiple):  # pragma: no cover - compiled
     """Return the mean factor of the next `gradients` of each node, `[nodes]`; it has taken `before[node]`."""
-    found = np.empty(len(nodes))
+    means = np.empty(len(nodes))
     for place in range(len(nodes)):
         node = nodes[place]
         total = 0.0
         for count in range(before[node], before[node] + gradients[place]):
             total += factor(seed, node, count, jitter, probability, multiple)
-        found[place] = total / gradients[place]
-    return found
+        means[place] = total / gradients[place]
+    return means
 
 
 @njit(cache=True)
 def finished(time, usual, seed, nodes, before, gradients, jitter, probability, multiple):  # pragma: no cover - compiled
     """Return the number of its `gradients` that each node finishes within `time [nodes]` s, at `usual` s each."""
-    found = np.zeros(len(nodes), np.int64)
+    done = np.zeros(len(nodes), np.int64)
     for place in range(len(nodes)):
         node = nodes[place]
         left = time[place] * (1.0 + 1e-12)
-        while found[place] < gradients[place]:
-            left -= usual[place] * factor(seed, node, before[place] + found[place], jitter, probability, multiple)
+        while done[place] < gradients[place]:
+            left -= usual[place] * factor(seed, node, before[place] + done[place], jitter, probability, multiple)
             if left < 0.0:
                 break
-            found[place] += 1
-    return found
+            done[place] += 1
+    return done

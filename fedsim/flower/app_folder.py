@@ -89,7 +89,9 @@ def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
     config = _changed(flat(app.get("config", {})), flat(changes))
     name = content.get("project", {}).get("name", path.resolve().name)
     clients = flat(federations).get(f"{federations.get('default')}.options.num-supernodes")
-    return AppFolder(path.resolve(), name, components, config, clients if type(clients) is int else None)
+    if type(clients) is not int:
+        clients = None
+    return AppFolder(path.resolve(), name, components, config, clients)
 
 
 def read_toml(file: Path, key: str) -> dict[str, Any]:

@@ -115,6 +115,7 @@ class FirstCalls:
             silent: clients and kinds of messages that have no reply.
         """
         answering = [opener for opener in openers if opener[:2] not in silent]
+        # Keep the first opener of each kind.
         openers = list({opener.kind: opener for opener in reversed(answering)}.values())[::-1]
         repeated = [opener for opener in openers if opener[:3] != call[:3] and opener[:2] not in self._made]
         self._made |= {opener[:2] for opener in openers}

@@ -133,6 +133,7 @@ class SimulatedGrid(internals.Grid):
         self._of_batch = {}
 
     def _in_company(self, messages: list[Any]) -> list[Any]:
+        """Wait for the messages of all threads of the server, send them together, and return the replies to these."""
         with self._gathered:
             self._batch += messages
             if len(self._batch) == self._expected:
@@ -164,7 +165,8 @@ class SimulatedGrid(internals.Grid):
         replies = {}
         for number, wave in waves.items():
             replies |= self._wave(wave, timeout, number > 0, is_polled)
-        return [replies[name] for message in messages if (name := message.metadata.message_id) in replies]
+        identifiers = [message.metadata.message_id for message in messages]
+        return [replies[identifier] for identifier in identifiers if identifier in replies]
 
     def _wave(self, messages: list[Any], timeout: float | None, follows: bool, is_polled: bool) -> dict[str, Any]:
         """Send messages to different clients, and return the replies that come in time, by the id of the message."""
@@ -186,9 +188,9 @@ class SimulatedGrid(internals.Grid):
         else:
             label = self._round
         trains = messages[0].metadata.message_type.startswith("train")
-        asked = self._hash.hexdigest()
+        request_hash = self._hash.hexdigest()
         exchange = Exchange(
-            self._round, label, calls, sizes, trains, timeout, asked, self._strategies, follows, is_polled
+            self._round, label, calls, sizes, trains, timeout, request_hash, self._strategies, follows, is_polled
         )
         self._exchanges += 1
         replies = {}

@@ -48,14 +48,15 @@ class Ranks(Caller):
         self._openers = list(openers)
         self.tell(_Share([0, *map(len, parts.values())], self._openers if has_changed else None))
         self._transport.exchange(parts, {})
-        mine = self._replies_or_error(shares[0], openers)
+        of_root = self._replies_or_error(shares[0], openers)
         lengths = self._transport.gather_objects(0)
         packed = {rank: np.empty(lengths[rank], np.uint8) for rank in range(1, size)}
         self._transport.exchange({}, packed)
-        answers = [mine, *(pickle.loads(part.data) for part in packed.values())]
+        answers = [of_root, *(pickle.loads(part.data) for part in packed.values())]
         for answer in answers:
             if isinstance(answer, FedsimError):
                 raise answer
+        # Each rank has answered its calls in their order.
         of_ranks = [*map(iter, answers)]
         return [next(of_ranks[call.client % size]) for call in calls]
 

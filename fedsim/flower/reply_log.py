@@ -74,7 +74,8 @@ class ReplyLog:
         head = json.dumps([asked, sizes]).encode()
         try:
             self._file.write(len(head).to_bytes(LENGTH, "little") + head)
-            self._file.writelines(part for reply in replies for part in reply[:2])
+            for reply in replies:
+                self._file.writelines([reply.message, reply.state])
             self._file.flush()
         except OSError as error:
             raise unwritable(self._path, error) from error
@@ -91,19 +92,19 @@ def _entries(data: bytes) -> tuple[list[tuple[str, list[Reply]]], int]:
     entries = []
     end = 0
     while end + LENGTH <= len(data):
-        place = end + LENGTH
-        start = place
-        place = place + int.from_bytes(data[end:place], "little")
+        head_begin = end + LENGTH
+        place = head_begin + int.from_bytes(data[end:head_begin], "little")
         if place > len(data):
             break
-        asked, sizes = json.loads(data[start:place])
+        request_hash, sizes = json.loads(data[head_begin:place])
         replies = []
-        for message, state, *rest in sizes:
-            parts = data[place : place + message], data[place + message : place + message + state]
-            replies.append(Reply(*parts, *rest))
-            place += message + state
+        for message_size, state_size, *rest in sizes:
+            state_begin = place + message_size
+            state_end = state_begin + state_size
+            replies.append(Reply(data[place:state_begin], data[state_begin:state_end], *rest))
+            place = state_end
         if place > len(data):
             break
-        entries.append((asked, replies))
+        entries.append((request_hash, replies))
         end = place
     return entries, end

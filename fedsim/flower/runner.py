@@ -190,11 +190,14 @@ class AppRunner(Runner):
             "the app polls for replies with pull_messages, but fedsim delivers those of one push_messages together,"
             " when the last one has arrived. An asynchronous server therefore runs synchronously"
         )
-        if self._clock is None:
-            of_clock = []
-        else:
-            of_clock = [idle] * self._clock.idle + [waited] * self._clock.has_waited
-        return [*failed, *missing, *of_clock, *([self._overdue] if self._overdue else [])]
+        notes = failed + missing
+        if self._clock is not None and self._clock.idle:
+            notes.append(idle)
+        if self._clock is not None and self._clock.has_waited:
+            notes.append(waited)
+        if self._overdue:
+            notes.append(self._overdue)
+        return notes
 
     def close(self) -> None:
         self._abandoned = True
@@ -312,6 +315,7 @@ class AppRunner(Runner):
             results = self._results
         else:
             results = self._results[: self._strategies]
+        # The newest strategy that has metrics for this round provides them.
         rows = (internals.metrics_of(result, self._label) for result in reversed(results or self._results))
         row = next(filter(None, rows), {})
         if not self._results:

@@ -68,15 +68,20 @@ class Workers(Caller):
         self._silent: set[tuple[int, str]] = set()  # clients and kinds of messages without a reply in time
 
     def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
-        def of_worker(number: int) -> list[tuple[int, tuple[Reply, str]]]:
-            mine = [(k, call) for k, call in enumerate(calls) if call.client // self._share % count == number]
-            return [(k, self._reply(self._workers[number], call, openers)) for k, call in mine]
-
         count = len(self._workers)
-        replies = dict(reply for part in self._threads.map(of_worker, range(count)) for reply in part)
+
+        def of_worker(number: int) -> dict[int, tuple[Reply, str]]:
+            """Return the replies of a worker's clients, by the place of their call."""
+            places = [k for k, call in enumerate(calls) if call.client // self._share % count == number]
+            return {k: self._reply(self._workers[number], calls[k], openers) for k in places}
+
+        replies = {}
+        for of_one_worker in self._threads.map(of_worker, range(count)):
+            replies |= of_one_worker
         return [replies[k] for k in range(len(calls))]
 
     def _reply(self, worker: _Worker, call: Call, openers: Sequence[Call]) -> tuple[Reply, str]:
+        """Return the reply to a call, after the worker has repeated the earlier calls that prepare it."""
         while True:
             repeated = worker.first.missing(call, openers, self._silent)
             silent = next((past for past in repeated if worker.reply(past, self._timeout)[0].silent), None)

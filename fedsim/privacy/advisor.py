@@ -73,12 +73,15 @@ def advise(
         b = period / 2 * differences * clip_diff**2 * eta**2 * noise
         return min(0.95, max(0.5, math.sqrt(a) / (math.sqrt(a) + math.sqrt(b))))
 
+    def recommended(share: float) -> int:
+        return max(1, min(math.floor(stable(share) / 2), rounds // 10))
+
     share = refresh_share or 0.8
-    period = 1
-    for _ in range(0 if refresh_share else 20):  # fixed-point iteration, since share and period depend on each other
-        period = max(1, min(math.floor(stable(share) / 2), rounds // 10))
-        share = balanced(share, period)
-    period = max(1, min(math.floor(stable(share) / 2), rounds // 10))
+    if not refresh_share:
+        # This is a fixed-point iteration, since share and period depend on each other.
+        for _ in range(20):
+            share = balanced(share, recommended(share))
+    period = recommended(share)
     limit = stable(share if period > 1 or refresh_share else 0.8)
     if limit < 2:
         why = (

@@ -81,11 +81,11 @@ def simulated_delta(
     for z, rate in releases:
         noise = rng.standard_normal(draws) * z
         is_sampled = rng.random(draws) < rate
-        for losses, own, other in ((with_record, first, second), (without, second, first)):
-            seen = noise + own * is_sampled
-            losses += _log_density(seen, own, z, rate) - _log_density(seen, other, z, rate)
-    found = [np.maximum(0.0, -np.expm1(epsilon - losses)) for losses in (with_record, without)]
-    return max((float(part.mean()), float(part.std() / math.sqrt(draws))) for part in found)
+        for losses, true_mean, other_mean in ((with_record, first, second), (without, second, first)):
+            seen = noise + true_mean * is_sampled
+            losses += _log_density(seen, true_mean, z, rate) - _log_density(seen, other_mean, z, rate)
+    excesses = [np.maximum(0.0, -np.expm1(epsilon - losses)) for losses in (with_record, without)]
+    return max((float(part.mean()), float(part.std() / math.sqrt(draws))) for part in excesses)
 
 
 def _log_density(seen: NDArray[np.float64], contribution: float, z: float, rate: float) -> NDArray[np.float64] | float:

@@ -27,10 +27,10 @@ def refuse_mixtures(sections: Iterable[tuple[str, dict[str, Any] | None]]) -> No
     promised = [(name, section) for name, section in sections if section is not None]
     for name, section in promised[1:]:
         for key in SAME:
-            first, there = promised[0]
-            if section[key] != there[key]:
+            first, first_section = promised[0]
+            if section[key] != first_section[key]:
                 raise InputError(
-                    f"privacy.{key}: got {there[key]!r} in {first}, and {section[key]!r} in {name}. "
+                    f"privacy.{key}: got {first_section[key]!r} in {first}, and {section[key]!r} in {name}. "
                     "The runs of a study need the same guarantee, so that their epsilons can be "
                     "compared and added"
                 )
@@ -43,12 +43,12 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
     guarantee.
     """
     texts = [(folder / FILE).read_text(encoding="utf-8") for folder in folders if (folder / FILE).exists()]
-    found = [read(text) for text in texts if whole(text)]  # an empty ledger means that the run had no release
-    if not found:
+    ledgers = [read(text) for text in texts if whole(text)]  # an empty ledger means that the run had no release
+    if not ledgers:
         return None
-    head = found[0][0]
+    head = ledgers[0][0]
     events = Counter[tuple[float, float]]()
-    for header, entries in found:
+    for header, entries in ledgers:
         ledger = Ledger(header["delta"], header["relation"], header["exposure"])
         ledger.write(entries)
         # The most exposed workers can differ between runs, so the sum is an upper bound.
@@ -60,9 +60,9 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
         "unit": head["unit"],
         "relation": head["relation"],
         "delta": head["delta"],
-        "runs": len(found),
-        "unprotected_runs": len(folders) - len(found),
+        "runs": len(ledgers),
+        "unprotected_runs": len(folders) - len(ledgers),
         "epsilon_of_private_runs": spent,
-        "epsilon": spent if len(found) == len(folders) else math.inf,
+        "epsilon": spent if len(ledgers) == len(folders) else math.inf,
         "note": "all runs used the same data: together they spend this, at the same delta",
     }

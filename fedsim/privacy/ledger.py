@@ -167,8 +167,11 @@ class Ledger:
         costs = self._costs_so_far if so_far and self._ahead else self._costs
         if all(rate == 1 for _, rate, _ in costs):
             return self.epsilon_so_far() if so_far else self.epsilon()
-        counts = {cost: min(_rounded_up(count), count * growth + 1e-6) for cost, count in costs.items() if count}
-        return self._worst(Counter({cost: int(count) for cost, count in counts.items()}))
+        bounds = Counter()
+        for cost, count in costs.items():
+            if count:
+                bounds[cost] = int(min(_rounded_up(count), count * growth + 1e-6))
+        return self._worst(bounds)
 
     def _epsilon(self, costs: Counter[tuple[float, float, int | None]], square: NDArray[np.float64]) -> float:
         if any(rate < 1 for _, rate, _ in costs):
@@ -185,7 +188,7 @@ class Ledger:
         events = [self._events(self._costs, worker) for worker in range(len(self.exposure))]
         if len(set(events)) > 32:
             return [self.epsilon()] * len(events)
-        return [total_epsilon(own, self.delta, self.relation) for own in events]
+        return [total_epsilon(of_worker, self.delta, self.relation) for of_worker in events]
 
     def fits(self, entries: Sequence[Entry], budget: float) -> bool:
         """Return whether these releases fit into the budget."""
@@ -222,41 +225,48 @@ class Ledger:
         Among workers with the same individual releases, only the most exposed one counts, because the accountant is
         slow.
         """
-        own: dict[int, list[tuple[float, float, int]]] = {}
+        individual: dict[int, list[tuple[float, float, int]]] = {}
         for (z, rate, only), count in costs.items():
             if only is not None:
-                own.setdefault(only, []).append((z, rate, count))
+                individual.setdefault(only, []).append((z, rate, count))
+        # Of the workers with the same individual releases, the most exposed one has the largest epsilon.
         worst: dict[tuple[tuple[float, float, int], ...], int] = {}
         for worker in np.argsort(self.exposure).tolist():
-            worst[tuple(sorted(own.get(worker, ())))] = worker
-        found = {self._events(costs, worker) for worker in worst.values()}
-        return {a for a in found if not any(a != b and _less(a, b) for b in found)}
+            worst[tuple(sorted(individual.get(worker, ())))] = worker
+        candidates = {self._events(costs, worker) for worker in worst.values()}
+        return {a for a in candidates if not any(a != b and _less(a, b) for b in candidates)}
 
     def bound(self) -> list[tuple[float, float, int]]:
         """Return an upper bound for the events (z, rate, count) of any worker.
 
         For each kind of event, it has the count of the worker with the largest one.
         """
-        every = [self._events(self._costs, worker) for worker in range(len(self.exposure))]
-        square = max((sum(count / z**2 for z, rate, count in own if rate == 1) for own in every), default=0.0)
+        largest_square = 0.0
         most: dict[tuple[float, float], int] = {}
-        for own in every:
-            for z, rate, count in own:
-                if rate < 1:
+        for worker in range(len(self.exposure)):
+            square = 0.0
+            for z, rate, count in self._events(self._costs, worker):
+                if rate == 1:
+                    square += count / z**2
+                else:
                     most[z, rate] = max(count, most.get((z, rate), 0))
-        return [*([(square**-0.5, 1.0, 1)] if square else []), *((z, r, c) for (z, r), c in most.items())]
+            largest_square = max(largest_square, square)
+        # Releases without sampling compose to a single Gaussian release.
+        events = [(largest_square**-0.5, 1.0, 1)] if largest_square else []
+        return events + [(z, rate, count) for (z, rate), count in most.items()]
 
     def _events(self, costs: Counter[tuple[float, float, int | None]], worker: int) -> Events:
         """Return the events of a worker. Those without sampling are combined into one Gaussian release."""
         square = 0.0
         sampled = Counter[tuple[float, float]]()
         for (z, rate, only), count in costs.items():
-            own = z / float(self.exposure[worker]) if only is None else z
-            if only is None or only == worker:
-                if rate == 1:
-                    square += count / own**2
-                else:
-                    sampled[own, rate] += count
+            if only is not None and only != worker:
+                continue
+            multiplier = z / float(self.exposure[worker]) if only is None else z
+            if rate == 1:
+                square += count / multiplier**2
+            else:
+                sampled[multiplier, rate] += count
         merged = [(square**-0.5, 1.0, 1)] if square else []
         return (*merged, *((z, rate, count) for (z, rate), count in sorted(sampled.items())))
 

@@ -30,6 +30,7 @@ def multipliers(privacy: Privacy, plan: Sequence[Planned]) -> dict[str, float]:
 
 
 def _given(values: dict[str, float], plan: Sequence[Planned]) -> dict[str, float]:
+    """Return the user's noise multipliers, if they name exactly the releases of the algorithm."""
     names = [kind.name for kind in plan]
     for name in values:
         if name not in names:
