@@ -22,12 +22,13 @@ class Checkpoints:
     """
 
     def __init__(self, section: Mapping[str, Any] | None, now: float) -> None:
-        given = section or {}
-        self._every = float(given.get("every") or math.inf)
-        minutes = given.get("minutes")
+        keys = section or {}
+        self._every = float(keys.get("every") or math.inf)
+        minutes = keys.get("minutes")
         self._adapts = minutes is None
         if minutes is None:
             minutes = MINUTES if self._every == math.inf else 0
+        # An interval of 0 minutes means never.
         self._seconds = 60 * float(minutes) or math.inf
         self.saves_end = section is not None and min(self._every, self._seconds) < math.inf
         self._start = self._last = monotonic()

@@ -28,7 +28,8 @@ def digest(state: Mapping[str, NDArray], hashes: Mapping[str, NDArray[np.uint8]]
         array = np.ascontiguousarray(state[name])
         whole.update(f"{name}|{array.dtype.str}|{array.shape[1:]}|".encode())
         whole.update(hashes[name].tobytes() if name in hashes else array.data)
-    whole.update(json.dumps({name: count for name, count in sorted(counts.items()) if count}).encode())
+    nonzero_counts = {name: count for name, count in sorted(counts.items()) if count}
+    whole.update(json.dumps(nonzero_counts).encode())
     return whole.hexdigest()
 
 
@@ -39,9 +40,9 @@ def row_hashes(rows: NDArray | Kept | RowBlocks, count: int) -> NDArray[np.uint8
     if isinstance(rows, Kept):
         if len(rows.at) == count:
             return row_hashes(rows.rows, count)
-        found = row_hashes(rows.others, 1).repeat(count, axis=0)
-        found[rows.at] = row_hashes(rows.rows, len(rows.at))
-        return found
+        of_all = row_hashes(rows.others, 1).repeat(count, axis=0)
+        of_all[rows.at] = row_hashes(rows.rows, len(rows.at))
+        return of_all
     hashes = b"".join(hashlib.sha256(np.ascontiguousarray(row).data).digest() for row in rows)
     return np.frombuffer(hashes, np.uint8).reshape(count, 32)
 

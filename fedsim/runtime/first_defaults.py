@@ -31,5 +31,6 @@ def _has_coarse_compressor(scenario: Sections, facts: Sections) -> bool:
     algorithm = scenario["algorithm"]
     if algorithm["kind"] not in ("choco_sgd", "beer", "cdproxsgt"):
         return False
-    largest = max((c["value"] for c in facts["constants"] if c["name"].startswith("omega")), default=0.0)
-    return largest > (0.65 if algorithm["compress"]["kind"] == "random_k" else 1.6)
+    omegas = [constant["value"] for constant in facts["constants"] if constant["name"].startswith("omega")]
+    threshold = 0.65 if algorithm["compress"]["kind"] == "random_k" else 1.6
+    return max(omegas, default=0.0) > threshold

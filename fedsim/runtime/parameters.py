@@ -33,7 +33,9 @@ def parameters_of(algorithm: Algorithm) -> dict[str, Any]:
     changing = algorithm._changing
     rounds = algorithm._rounds_planned
     if changing and rounds <= ROUNDS:
-        plain["_changing"] = {name: [_plain(value(k)) for k in range(rounds)] for name, value in changing.items()}
+        plain["_changing"] = {}
+        for name, schedule in changing.items():
+            plain["_changing"][name] = [_plain(schedule(k)) for k in range(rounds)]
     return plain
 
 
@@ -58,8 +60,8 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
     kept = compute_on_root(lambda: _started(folder), prepared.layout.transport)
     if not kept:
         return prepared, Started()
-    given = prepared.scenario.algorithm or {}
-    old_defaults = {name: value for name, value in kept["defaults"].items() if name not in given}
+    section = prepared.scenario.algorithm or {}
+    old_defaults = {name: value for name, value in kept["defaults"].items() if name not in section}
     saved = {**old_defaults, **from_json(to_json(kept["parameters"]))}
     algorithm = prepared.algorithm
     if saved and is_dataclass(algorithm):
@@ -148,8 +150,11 @@ def _restored(now: Any, saved: Any) -> Any:
         current = {str(key): (key, value) for key, value in now.items()}
     else:
         current = {}
-    entries = [(*current.get(name, (name, None)), value) for name, value in saved.items()]
-    return {key: _restored(before, value) for key, before, value in entries}
+    restored = {}
+    for name, value in saved.items():
+        key, current_value = current.get(name, (name, None))
+        restored[key] = _restored(current_value, value)
+    return restored
 
 
 def _of_class(now: Any, name: str | None) -> Any:
@@ -176,6 +181,12 @@ def _with_schedule(algorithm: Any, saved: Mapping[str, Any]) -> Any:
 
     def table(name: str, values: Sequence[Any]) -> Any:
         fresh = algorithm._changing.get(name)
-        return lambda k: _restored(fresh(k) if fresh else None, values[min(k, len(values) - 1)])
+
+        def in_round(k: int) -> Any:
+            # The current value only provides the type. The last saved value holds for all later rounds.
+            current = fresh(k) if fresh else None
+            return _restored(current, values[min(k, len(values) - 1)])
+
+        return in_round
 
     return algorithm.derived(_changing={name: table(name, values) for name, values in saved.items()})

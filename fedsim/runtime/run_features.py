@@ -67,7 +67,7 @@ def guard_of(p: Prepared) -> Guard | None:
     else:
         z = multipliers(privacy, p.algorithm.plan(p.setting))
     bounds = [privacy.epsilon if privacy else None, (p.scenario.stop or {}).get("epsilon")]
-    budget = min((float(b) for b in bounds if b is not None), default=None)
+    budget = min((float(bound) for bound in bounds if bound is not None), default=None)
     # Every scenario has another seed, because noise that is common to two releases could be subtracted.
     seed = int(hashlib.sha256(f"noise {p.scenario.digest()}".encode()).hexdigest()[:16], 16)
     guard = Guard(privacy, z, p.problem, p.layout, seed, budget)

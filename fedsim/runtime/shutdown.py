@@ -73,13 +73,14 @@ class GracefulShutdown:
             # Observations may take much longer than the rounds between them. Ranks cannot decide by their own clocks.
             is_overdue = live or layout.size > 1 or self.asked or time.perf_counter() - self._clock > PIECE
             if self._since >= self._piece * (1 - 1e-9) or (is_overdue and runner.now >= until):
-                asked, over, due = self._start_piece(
-                    layout, whole, time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
-                )
-                if asked or over or due:
-                    if asked:
-                        return SIGNAL
-                    return CHECKPOINT if due and not over else None
+                is_late = time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
+                has_signal, is_over, is_due = self._start_piece(layout, whole, is_late)
+                if has_signal:
+                    return SIGNAL
+                if is_over:
+                    return None
+                if is_due:
+                    return CHECKPOINT
             if runner.now <= before:  # A budget is used up, so the run cannot continue.
                 break
         return None
@@ -98,10 +99,12 @@ class GracefulShutdown:
         self._since = 0.0
         piece = max(1, math.floor(wanted)) if whole else wanted
         # Other ranks read these bytes as float64, whatever the types of the four values are.
-        mine = np.array([self.asked, piece, over, self.is_due()], dtype=np.float64)
-        parts = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(mine))]
-        self._piece = float(parts[0][1])
-        return any(part[0] for part in parts), bool(parts[0][2]), bool(parts[0][3])
+        of_rank = np.array([self.asked, piece, over, self.is_due()], dtype=np.float64)
+        by_rank = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(of_rank))]
+        # A signal on any rank counts. Rank 0 decides everything else.
+        has_signal = any(values[0] for values in by_rank)
+        _, self._piece, is_over, is_due = by_rank[0].tolist()
+        return has_signal, bool(is_over), bool(is_due)
 
 
 @contextmanager

@@ -58,13 +58,14 @@ def starts_together(scenario: Scenario, problem: Problem) -> bool:
 
 
 def _given(scenario: Scenario) -> NDArray[np.float64]:
+    """Return the numbers of `start.value`, which may name a file."""
     value = scenario.start["value"]
     try:
         if isinstance(value, str):
-            given = np.load(scenario.base / value, allow_pickle=False)
+            numbers = np.load(scenario.base / value, allow_pickle=False)
         else:
-            given = value
-        array = np.asarray(given).astype(np.float64, casting="same_kind")
+            numbers = value
+        array = np.asarray(numbers).astype(np.float64, casting="same_kind")
     except (OSError, EOFError, ValueError, TypeError) as error:
         raise InputError(f"start.value: {value!r} cannot be read as a .npy file of numbers: {error}") from None
     if not np.isfinite(array).all():

@@ -79,14 +79,16 @@ def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
     Raises:
         InputError: the algorithm cannot be built, or an object does not accept the keys of a cell.
     """
-    given = {name: _changed(name, sections[name], base) for name in _READY if isinstance(sections.get(name), Provided)}
+    objects = {
+        name: _changed(name, sections[name], base) for name in _READY if isinstance(sections.get(name), Provided)
+    }
     algorithm = sections.get("algorithm")
     problem = sections.get("problem")
     if isinstance(algorithm, Mapping) and any(isinstance(value, Provided) for value in algorithm.values()):
-        given["algorithm"] = build("algorithm", _values(algorithm), base)
+        objects["algorithm"] = build("algorithm", _values(algorithm), base)
     if isinstance(problem, Mapping) and isinstance(problem.get("data"), Provided):
-        given["problem"] = _on_arrays(_values(problem))
-    return ProvidedObjects(**given)
+        objects["problem"] = _on_arrays(_values(problem))
+    return ProvidedObjects(**objects)
 
 
 def score_functions(sections: dict[str, Any]) -> dict[str, Any]:
@@ -130,8 +132,10 @@ def plain_section(value: Any) -> Any:
     """Return the section that describes a component, with its kind and the keys that differ from their defaults."""
     if not is_dataclass(value):
         return value
-    values = {one: getattr(value, one.name) for one in fields(value) if one.init}
-    keys = {one.name: plain_section(own) for one, own in values.items() if own != one.default}
+    keys = {}
+    for one in fields(value):
+        if one.init and getattr(value, one.name) != one.default:
+            keys[one.name] = plain_section(getattr(value, one.name))
     kind = getattr(value, "kind", None)
     return {"kind": kind, **keys} if kind else keys
 

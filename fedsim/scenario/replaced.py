@@ -73,10 +73,15 @@ def lost_in_sweep(
         return
     names = {key: own_name(key, merged.get("algorithm"), base) for key in (*common, *axes, *changes)}
     swept = {names[key] for key in axes}
-    if "sweep" in changes and (lost := [key for key in common if names[key] and names[key] not in swept]):
+    if "sweep" not in changes:
+        for key in changes:
+            if names[key] and names[key] in swept:
+                yield (
+                    f"{variant}: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in the"
+                    " variant"
+                )
+    elif lost := [key for key in common if names[key] and names[key] not in swept]:
         yield (
             f"{variant}: its sweep replaces the common one, and so lacks the axes {', '.join(lost)}. To add an axis"
             f" instead, write sweep.{next(iter(axes))}: ... in the variant"
         )
-    for key in (key for key in changes if names[key] and names[key] in swept and "sweep" not in changes):
-        yield f"{variant}: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in the variant"

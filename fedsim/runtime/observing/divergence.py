@@ -61,6 +61,7 @@ class Growth:
             self._place = self._locate(x, value)
 
     def _locate(self, x: Models, value: float) -> str:
+        """Return a sentence about the metric's last value, with the layer and the node of the largest parameter."""
         p = self._p
         words = f"At {self._p.kind.clock} {self._last_at:g}, it was {value:.3g}"
         # The guarantee of a private run does not cover single nodes.
@@ -71,12 +72,15 @@ class Growth:
         sizes[np.isnan(sizes)] = math.inf
         largest = np.flatnonzero(sizes == sizes.max())
         row = int(largest[p.layout.nodes[largest].argmin()])
-        mine = np.array([sizes[row], -p.layout.nodes[row], int(x[row][:dim].abs().argmax())], float)
-        _, node, index = max(tuple(part.view(np.float64)) for part in p.layout.transport.all_gather(as_bytes(mine)))
-        layers = [one["name"] for one in p.problem.tensors()[0] if one.get("begin", 0) <= index < one.get("end", 0)]
-        places = [f"in {name}" for name in layers[:1]]
+        # The largest size of all ranks wins. The node is negated, so that the lowest one wins a tie.
+        candidate = np.array([sizes[row], -p.layout.nodes[row], int(x[row][:dim].abs().argmax())], float)
+        candidates = [tuple(part.view(np.float64)) for part in p.layout.transport.all_gather(as_bytes(candidate))]
+        _, negated_node, index = max(candidates)
+        tensors, _ = p.problem.tensors()
+        layers = [tensor["name"] for tensor in tensors if tensor.get("begin", 0) <= index < tensor.get("end", 0)]
+        places = [f"in {layers[0]}"] if layers else []
         if not p.topology.is_server:
-            places += [f"on node {p.topology.label(int(-node))}"]
+            places += [f"on node {p.topology.label(int(-negated_node))}"]
         if not places:
             return f"{words}."
         return f"{words}, and the largest parameter was {' '.join(places)}."
@@ -109,7 +113,9 @@ def _advice(p: Prepared) -> str:
         keys = {one.name: one.default for one in fields(chosen)}
     else:
         keys = {}
-    for key in (key for key in ("eta", "gamma") if keys.get(key) == "auto" and vars(chosen)[key] != "auto"):
+    for key in ("eta", "gamma"):
+        if keys.get(key) != "auto" or vars(chosen)[key] == "auto":
+            continue
         with suppress(InputError):
             automatic = chosen.derived(**{key: "auto"})
             step = vars(automatic.scheduled(math.ceil(p.scenario.schedule["horizon"]), p.setting))[key]

@@ -38,29 +38,29 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
         return []
     x = runner.models()
     mean = observer.mean_of(x)
-    apart = observer.mean_square(x, mean)
+    spread_now = observer.mean_square(x, mean)
     size = float((mean[:, : p.problem.dim] ** 2).sum())
-    if apart <= size:
+    if spread_now <= size:
         return []
     first = start_rows(p.scenario, p.problem, p.layout)
-    before = observer.mean_square(first, observer.mean_of(first))
-    if apart <= before:
+    spread_at_start = observer.mean_square(first, observer.mean_of(first))
+    if spread_now <= spread_at_start:
         return []
-    own = observer.own_loss(x)
+    at_end = observer.own_loss(x)
     at_start = observer.own_loss(x, first)
-    if math.isfinite(own) and own <= at_start + (WORSE - 1) * abs(at_start):
+    if math.isfinite(at_end) and at_end <= at_start + (WORSE - 1) * abs(at_start):
         return []
     return [
-        f"the nodes' models have drifted apart: their mean squared distance from the mean model grew from {before:.3g}"
-        f" to {apart:.3g}, and on average they are worse than at the start. Metrics of the mean model may not show it."
+        f"the nodes' models have drifted apart: their mean squared distance from the mean model grew from {spread_at_start:.3g}"
+        f" to {spread_now:.3g}, and on average they are worse than at the start. Metrics of the mean model may not show it."
         + _with_compressor(p, " The likely cause is a compressor that is too coarse for gamma and alpha: {}")
     ]
 
 
 def _with_compressor(p: Prepared, sentence: str) -> str:
     """Return a sentence with the method's compressor in place of `{}`; empty if it has none."""
-    compress = next((v for v in vars(p.algorithm).values() if isinstance(v, Compressor)), None)
-    if not isinstance(compress, Compressor):
+    compress = next((value for value in vars(p.algorithm).values() if isinstance(value, Compressor)), None)
+    if compress is None:
         return ""
     quality = compress.quality(p.setting.tensor_sizes)._asdict()
     kept = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)

@@ -62,7 +62,8 @@ class MetricTimes:
         if is_first or observing < max(computing, NOTICEABLE) or MetricTimes.has_advised:
             return
         MetricTimes.has_advised = True
-        slow = [name for name, seconds in self.seconds.items() if seconds >= max(self.seconds.values()) / 4]
+        slowest = max(self.seconds.values())
+        slow = [name for name, seconds in self.seconds.items() if seconds >= slowest / 4]
         # Metrics of one forward pass are computed together, and the first of them takes the time.
         slow += [name for name in self.seconds if name.replace("accuracy", "loss") in slow and name not in slow]
         rarer = ", ".join(f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in slow)

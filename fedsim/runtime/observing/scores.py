@@ -68,18 +68,31 @@ def _f1(p: Predictions) -> float:
     return _of_sklearn("f1_score", *_labelled(p), average="macro")
 
 
+def _has_diverged(p: Predictions) -> bool:
+    if p.losses.isnan().any():
+        return True
+    if p.outputs is None:
+        return False
+    # Masked classes have infinite outputs, but a finite loss.
+    is_infinite = not p.outputs.isfinite().all() and not p.losses.isfinite().all()
+    return is_infinite or bool(p.outputs.isnan().any())
+
+
 def _auc(p: Predictions) -> float:
     """Return the mean AUC of each class against the rest, over the classes that occur, or nan if only one does."""
     assert p.scores is not None
-    ranks = p.scores.nan_to_num()  # Masked classes have the score -inf.
-    counts = p.labels != IGNORED
+    scores = p.scores.nan_to_num()  # Masked classes have the score -inf.
+    has_label = p.labels != IGNORED
     if _has_several_labels(p):
-        pairs = [(p.labels[own, k] == 1, ranks[own, k, 1]) for k, own in enumerate(counts.T)]
+        questions = [(p.labels[rows, k] == 1, scores[rows, k, 1]) for k, rows in enumerate(has_label.T)]
     else:
-        labels = p.labels[counts].long()
-        scores = ranks[counts]
-        pairs = [(labels == k, scores[:, k]) for k in labels.unique().tolist()]
-    values = [_of_sklearn("roc_auc_score", *pair) for pair in pairs if pair[0].any() and not pair[0].all()]
+        labels = p.labels[has_label].long()
+        labelled_scores = scores[has_label]
+        questions = [(labels == k, labelled_scores[:, k]) for k in labels.unique().tolist()]
+    values = []
+    for is_positive, score in questions:
+        if is_positive.any() and not is_positive.all():
+            values.append(_of_sklearn("roc_auc_score", is_positive, score))
     return float(np.mean(values)) if values else math.nan
 
 
@@ -91,7 +104,7 @@ def _targets(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor
     if not labels.isnan().any():
         return [(labels, outputs)]
     columns = zip(labels.T, outputs.T, ~labels.T.isnan(), strict=True)
-    return [(label[counts], output[counts]) for label, output, counts in columns if counts.any()]
+    return [(label[is_known], output[is_known]) for label, output, is_known in columns if is_known.any()]
 
 
 def _of_numbers(name: str, p: Predictions) -> float:
@@ -160,7 +173,8 @@ class Scores:
         self._guesses: list[str] = []
         self._custom_scores: list[CustomScore] = []
         for name, score in custom.items():
-            function = (objects or {}).get(name, score["function"] if isinstance(score, Mapping) else score)
+            function = score["function"] if isinstance(score, Mapping) else score
+            function = (objects or {}).get(name, function)
             if str(function).startswith(OF_SCRIPT):
                 raise InputError(
                     f"record.scores.{name}: it was a function of a script, which the folder does not contain. Run the "
@@ -287,7 +301,7 @@ class Scores:
         """Return the score of each of this rank's nodes, `[rows]`, with nan where it is undefined."""
         scope, records, score, _ = self._parts(name)
         if (scope, records, score) not in cache:
-            values = [self._score(score, own) for own in self._predictions(scope, records, x, cache)]
+            values = [self._score(score, of_node) for of_node in self._predictions(scope, records, x, cache)]
             cache[scope, records, score] = torch.from_numpy(np.array(values, np.float64))
         return cache[scope, records, score]
 
@@ -302,10 +316,12 @@ class Scores:
         return scope, records, score, over
 
     def _predictions(self, scope: str, records: str, x: Models, cache: Cache) -> list[Predictions]:
+        """Return the predictions of each of this rank's nodes, or those of the common model if there is no scope."""
         if (scope, records) not in cache:
             states = self._problem.node_states
             answers = []
-            for place, node in enumerate(self._layout.nodes.tolist() if scope else [None]):
+            nodes = self._layout.nodes.tolist() if scope else [None]
+            for place, node in enumerate(nodes):
                 with states.viewing(node) if states else nullcontext():
                     owner = node if scope == "own_" else None
                     arguments = x[place], records, owner, self._needs_outputs
@@ -318,6 +334,7 @@ class Scores:
         return cache[scope, records]
 
     def _score(self, score: str, p: Predictions) -> float:
+        """Return a score of some predictions: nan without labels, and the worst value if the model has diverged."""
         if score in ("loss", "accuracy"):
             return self._functions[score](p)
         if not (p.labels != IGNORED).any():
@@ -327,9 +344,7 @@ class Scores:
                 f"{score} is a mean over the columns of the labels, each of which is a separate question. If they are "
                 "the positions of a sequence, flatten outputs and labels in step"
             )
-        # Masked classes have infinite outputs, but a finite loss.
-        is_infinite = p.outputs is not None and not p.outputs.isfinite().all() and not p.losses.isfinite().all()
-        if p.losses.isnan().any() or is_infinite or (p.outputs is not None and p.outputs.isnan().any()):
+        if _has_diverged(p):
             if score in RATES:
                 return 0.0
             return -math.inf if higher_is_better(f"test_{score}", self.directions) else math.inf
@@ -338,9 +353,11 @@ class Scores:
     def _pooled(self, own: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:
         """Return the predictions of all nodes in the mask `counted`."""
         owners = np.repeat(self._layout.nodes, [len(one.labels) for one in own])
-        fields = zip(*own, strict=True)
-        parts: Any = [None if v[0] is None else self._gathered(torch.cat(v), owners, counted) for v in fields]
-        return Predictions(*parts)
+        fields: Any = []
+        for of_nodes in zip(*own, strict=True):
+            is_missing = of_nodes[0] is None
+            fields.append(None if is_missing else self._gathered(torch.cat(of_nodes), owners, counted))
+        return Predictions(*fields)
 
     def _gathered(self, rows: torch.Tensor, owners: NDArray[np.int64], counted: NDArray[np.bool_]) -> torch.Tensor:
         """Return the rows of all ranks whose owners are in the mask `counted`, in the order of the node numbers."""

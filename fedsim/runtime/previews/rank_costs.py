@@ -32,28 +32,31 @@ def spread(p: Prepared, ranks: int) -> dict[str, Any]:
     ends = p.topology.position[p.topology.edges]
     owner = layout.owner(ends)
     cut = owner[:, 0] != owner[:, 1]
-    crossing = np.concatenate([np.c_[ends[cut, 0], owner[cut]], np.c_[ends[cut, 1], owner[cut][:, ::-1]]])
+    # Each row has a node, its rank, and another rank that needs its values.
+    from_first = np.c_[ends[cut, 0], owner[cut]]
+    from_second = np.c_[ends[cut, 1], owner[cut][:, ::-1]]
+    crossing = np.concatenate([from_first, from_second])
     if len(crossing):
         once = np.unique(crossing, axis=0)
     else:
         once = np.empty((0, 3), np.int64)
     pairs = np.unique(once[:, 1:], axis=0)
     rows = np.diff(layout.ranges)
-    rounds = p.rates is None
-    if rounds:
+    in_rounds = p.rates is None
+    if in_rounds:
         sent = np.bincount(once[:, 1], minlength=ranks)
-        own = rows
+        work = rows
     else:
-        sent, own = _exchanges(p, owner, cut, rows)
-    share = float(np.max(sent / np.maximum(own, 1e-300)))
+        sent, work = _exchanges(p, owner, cut, rows)
+    share = float(np.max(sent / np.maximum(work, 1e-300)))
     return {
         "ranks": ranks,
         "rows": rows.tolist(),
         "neighbours": np.bincount(pairs[:, 0], minlength=ranks).tolist(),
         "sent": sent.tolist(),
-        "per": "mixing" if rounds else "unit of time",
+        "per": "mixing" if in_rounds else "unit of time",
         "share": share,
-        "verdict": _verdict(share, int(rows.max()) * p.problem.dim * 8, rounds),
+        "verdict": _verdict(share, int(rows.max()) * p.problem.dim * 8, in_rounds),
     }
 
 
