@@ -114,10 +114,11 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
     if kind := vars(type(value)).get("kind"):
         keys["kind"] = kind
     for key, one in zip(_keys(type(value)), _arguments(value), strict=True):
-        given = getattr(value, one.name)
+        given: Any = getattr(value, one.name)
         if given is None and one.default is None:
             continue
-        keys[key] = given.tolist() if hasattr(given, "tolist") else as_data(given, mark)
+        is_array = given is not None and hasattr(given, "tolist")
+        keys[key] = given.tolist() if is_array else as_data(given, mark)  # pyright: ignore[reportOptionalMemberAccess]
     return keys
 
 

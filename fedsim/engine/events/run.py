@@ -216,8 +216,8 @@ class Events(Runner):
         """Return the gradients that the start needs. Only these are computed and counted."""
         if self._table is not None:
             # The first column has the weights of x0.
-            is_used = self._table.start[:, 1:].any(axis=0)
-            return [name for name, used in zip(GRADIENTS, is_used, strict=True) if used]
+            weights = self._table.start[:, 1:].T
+            return [name for name, column in zip(GRADIENTS, weights, strict=True) if column.any()]
         assert isinstance(self._algorithm, EventAlgorithm)
         return gradients_taken(self._algorithm)
 

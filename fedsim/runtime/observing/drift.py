@@ -38,21 +38,22 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
         return []
     x = runner.models()
     mean = observer.mean_of(x)
-    spread_now = observer.mean_square(x, mean)
+    spread = observer.mean_square(x, mean)
     size = float((mean[:, : p.problem.dim] ** 2).sum())
-    if spread_now <= size:
+    if spread <= size:
         return []
     first = start_rows(p.scenario, p.problem, p.layout)
-    spread_at_start = observer.mean_square(first, observer.mean_of(first))
-    if spread_now <= spread_at_start:
+    first_spread = observer.mean_square(first, observer.mean_of(first))
+    if spread <= first_spread:
         return []
     at_end = observer.own_loss(x)
     at_start = observer.own_loss(x, first)
     if math.isfinite(at_end) and at_end <= at_start + (WORSE - 1) * abs(at_start):
         return []
     return [
-        f"the nodes' models have drifted apart: their mean squared distance from the mean model grew from {spread_at_start:.3g}"
-        f" to {spread_now:.3g}, and on average they are worse than at the start. Metrics of the mean model may not show it."
+        "the nodes' models have drifted apart: their mean squared distance from the mean model grew from"
+        f" {first_spread:.3g} to {spread:.3g}, and on average they are worse than at the start. Metrics of the mean"
+        " model may not show it."
         + _with_compressor(p, " The likely cause is a compressor that is too coarse for gamma and alpha: {}")
     ]
 

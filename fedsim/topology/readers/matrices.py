@@ -196,7 +196,7 @@ def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
 
 def _refuse_totals(file: str, matrix: TextMatrix) -> None:
     """Raise an error if the last row has the sums of the others, as in a pivot table."""
-    names = matrix.names or ()
+    names = list(matrix.names or ())
     values = np.nan_to_num(matrix.values)
     is_named_total = len(names) > 2 and names[-1].lower() in TOTALS
     if is_named_total and np.allclose(values[-1, :-1], values[:-1, :-1].sum(axis=0)):
