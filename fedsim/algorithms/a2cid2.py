@@ -104,10 +104,10 @@ class GossipSGD(DynamicsAlgorithm):
 
 def steps(step: float, setting: Setting) -> tuple[Constant, ...]:
     """Return the step and, if L is known, the largest step that plain gradient descent allows."""
-    given = (Constant("step", step, "from the scenario"),)
+    of_scenario = Constant("step", step, "from the scenario")
     if setting.L is None:
-        return given
-    return (*given, Constant("1/L", 1 / setting.L, "for comparison"))
+        return (of_scenario,)
+    return of_scenario, Constant("1/L", 1 / setting.L, "for comparison")
 
 
 def with_momentum(table: Dynamics, step: float, momentum: float) -> Dynamics:

@@ -225,11 +225,13 @@ class LTADMM(GradientMethod):
         """Run one round: tau gradients, one exchange."""
         x = s.x
         memory = s.memory
-        own = self.penalty * self._degrees[f.nodes].to(s.x)
-        pull = own * s.x - s.s
+        own_weight = self.penalty * self._degrees[f.nodes].to(s.x)
+        pull = own_weight * s.x - s.s
         for t in range(self.local_steps):
             g, memory = self.estimator(f, x, memory, k * self.local_steps + t, self.batch, rng)
             x = x - self.step * g - (self.dual_step or self.step) * pull
-        theirs = own * x - self.penalty * await Mix(x, "laplacian")
+        of_neighbours = own_weight * x - self.penalty * await Mix(x, "laplacian")
         a = self.relaxation
-        return EdgeState(x, (1 - a) * s.s - a * s.t + 2 * a * theirs, (1 - a) * s.t - a * s.s + 2 * a * own * x, memory)
+        return EdgeState(
+            x, (1 - a) * s.s - a * s.t + 2 * a * of_neighbours, (1 - a) * s.t - a * s.s + 2 * a * own_weight * x, memory
+        )

@@ -76,17 +76,17 @@ class Compressed(WithUpdateRule):
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a note for each scaled compressor, and for each gamma that is too large for its compressor."""
-        said = [*super().notes(setting), *self._scaled]
-        for name, _, gamma, who in self._messages():
-            allowed = allowed_gamma(who, self._sizes)
+        notes = [*super().notes(setting), *self._scaled]
+        for name, _, gamma, compressor in self._messages():
+            allowed = allowed_gamma(compressor, self._sizes)
             if gamma > 2 * allowed:
-                kept = f"keeps delta = {_kept(who.quality(self._sizes)):.3g}"
+                kept = f"keeps delta = {_kept(compressor.quality(self._sizes)):.3g}"
                 if allowed:
                     cure = f"{name}: {allowed:.2g} is safer"
                 else:
                     cure = "scaled: true, or a finer compressor, cures it"
-                said.append(f"{self.kind}: {name} = {gamma:g} with a compressor that {kept} may diverge; {cure}")
-        return tuple(said)
+                notes.append(f"{self.kind}: {name} = {gamma:g} with a compressor that {kept} may diverge; {cure}")
+        return tuple(notes)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step, rho, the gammas, and the quality of the compressors (of x and y, if they differ)."""

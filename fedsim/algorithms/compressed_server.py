@@ -94,13 +94,13 @@ class EF21(CompressedGradients):
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error for compressors that are not contractions."""
-        made = super().resolve(setting)
-        if made.compress.quality(made._sizes).delta is None:
+        resolved = super().resolve(setting)
+        if resolved.compress.quality(resolved._sizes).delta is None:
             raise InputError(
                 "algorithm.compress: ef21 needs a contraction, and this unbiased compressor can make vectors "
                 "longer. Use top_k, or the method diana"
             )
-        return made
+        return resolved
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> KnownState:
         """Start with the clients' uncompressed gradients."""

@@ -110,7 +110,8 @@ class DADAO(DynamicsAlgorithm):
                 "algorithm.nu: auto is half of the strong convexity mu, which is 0 here. Give a number (some "
                 "hundredths of L), or add l2 to the problem"
             )
-        setting.require("dadao", "L", *(["mu"] if self.nu == "auto" else []), "rates")
+        needs_mu = ["mu"] if self.nu == "auto" else []
+        setting.require("dadao", "L", *needs_mu, "rates")
         values = theory(setting, self.nu)
         return replace(self, init=init, **{name: values[name] for name in missing})
 
@@ -147,7 +148,8 @@ class DADAO(DynamicsAlgorithm):
             Constant("chi2", setting.chi2, "half the largest effective resistance over edges"),
             Constant("c", c, "max(1, sqrt(2 chi1 chi2))"),
         )
-        return head + tuple(Constant(n, float(field_values(self)[n]), self._formula(n, setting)) for n in FORMULAS)
+        values = field_values(self)
+        return head + tuple(Constant(name, float(values[name]), self._formula(name, setting)) for name in FORMULAS)
 
     def _formula(self, name: str, setting: Setting) -> str:
         if self._is_derived(name, setting):
@@ -168,11 +170,13 @@ class DADAO(DynamicsAlgorithm):
         kappa = setting.L / setting.mu
         rate = 1.0 / (8 * math.sqrt(2 * kappa) * slowdown(setting))
         changed = [name for name in FORMULAS if not self._is_derived(name, setting)]
-        broken = [
-            *(["the start is not Theorem 4's (init: theorem4)"] if self.init != "theorem4" else []),
-            *(["gradients are stochastic"] if self.batch is not None else []),
-            *([f"set in the scenario instead of derived: {', '.join(changed)}"] if changed else []),
-        ]
+        broken = []
+        if self.init != "theorem4":
+            broken.append("the start is not Theorem 4's (init: theorem4)")
+        if self.batch is not None:
+            broken.append("gradients are stochastic")
+        if changed:
+            broken.append(f"set in the scenario instead of derived: {', '.join(changed)}")
         source = "JMLR 26(207), Theorem 4, with the rate its proof gives"
         void = self.batch is not None or bool(changed)
         return Guarantee("distance", rate, 4 * (1 + kappa + kappa * kappa), source, tuple(broken), void)

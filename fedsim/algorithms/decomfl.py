@@ -89,6 +89,7 @@ class DeComFL(SyncAlgorithm):
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         clients = np.arange(f.n) if f.cohort is None else f.cohort
+        # Each client first downloads the slopes of the rounds that it has missed.
         owed = s.missed[0, clients, None].cpu() * (self.local_steps * self.directions)
         if owed.any():
             # Old slopes lead to the model that the state already has, so only their number matters.
@@ -99,9 +100,11 @@ class DeComFL(SyncAlgorithm):
         x = s.x.expand(len(f.nodes), -1)
         slopes = []
         for z in directions:
-            values = f.query(torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1), batch=f.sample(self.batch, rng))
+            points = torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1)
+            values = f.query(points, batch=f.sample(self.batch, rng))
             slopes.append(((values[:, 1:] - values[:, :1]) / self.mu).nan_to_num(0.0).to(x))
             x = self.step(x, slopes[-1], z, f)
+        # Only slopes are sent. Everybody repeats the steps with their means, from the common model.
         x = s.x
         means = await Mean(torch.cat(slopes, dim=1))
         missed = s.missed + 1

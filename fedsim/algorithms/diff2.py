@@ -108,26 +108,27 @@ class DIFF2GD(PrivateAlgorithm):
 
     def resolve(self, setting: Setting) -> Any:
         """Compute step, period and budget shares. Raise an error if a value that `auto` needs is missing."""
-        made = super().resolve(setting).derived(_rounds=setting.rounds)
-        if made.eta == "auto":
+        resolved = super().resolve(setting).derived(_rounds=setting.rounds)
+        if resolved.eta == "auto":
             setting.require(f"algorithm {self.kind}, eta: auto,", "L")
             assert setting.L is not None
-            made = made.derived(eta=1 / setting.L, _step_from_L=True)
-        advice = made._advised(setting)
+            resolved = resolved.derived(eta=1 / setting.L, _step_from_L=True)
+        advice = resolved._advised(setting)
         if advice is None:
-            if "auto" in (made.restart_period, made.refresh_share):
+            if "auto" in (resolved.restart_period, resolved.refresh_share):
                 raise InputError(
                     "algorithm.restart_period, refresh_share: auto needs privacy.epsilon, clip_grad and "
                     "clip_diff. Set these, or give numbers"
                 )
-            return made
-        if made.restart_period == "auto":
-            made = made.derived(restart_period=advice.period)
-        if made.refresh_share == "auto":
-            made = made.derived(refresh_share=min(advice.refresh_share, 0.95))
-        return made.derived(_advice=advice)
+            return resolved
+        if resolved.restart_period == "auto":
+            resolved = resolved.derived(restart_period=advice.period)
+        if resolved.refresh_share == "auto":
+            resolved = resolved.derived(refresh_share=min(advice.refresh_share, 0.95))
+        return resolved.derived(_advice=advice)
 
     def _advised(self, setting: Setting) -> Advice | None:
+        """Return the recommended period and budget share, or None without an epsilon and both clipping radii."""
         p = setting.privacy
         if p is None or p.epsilon is None or not setting.rounds or self.clip_grad is None or self.clip_diff is None:
             return None
@@ -170,10 +171,11 @@ class DIFF2GD(PrivateAlgorithm):
             c1 = radius(self.clip_grad)
             return await Release(k, f.clipped(s.x, self._clip(c1)), REFRESH, c1)
         moved = float(torch.linalg.vector_norm(s.x - s.x_before))
-        still = moved == 0.0  # all differences are 0 for any data, so nothing is released
-        await Spend(k, (*(() if still else (DIFFERENCE,)), *self.local_charges(k, f)))
-        if still:
+        if moved == 0.0:
+            # All differences are 0 for any data, so nothing is released.
+            await Spend(k, tuple(self.local_charges(k, f)))
             return s.v
+        await Spend(k, (DIFFERENCE, *self.local_charges(k, f)))
         c2 = radius(self.clip_diff, moved)
         return s.v + await Release(k, f.clipped(s.x, self._clip(c2), before=s.x_before), DIFFERENCE, c2)
 
@@ -198,34 +200,34 @@ class DIFF2GD(PrivateAlgorithm):
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return T, the step, the budget share, the stable period, kappa T, and the noise."""
-        found = [
+        constants = [
             Constant("T", float(self.restart_period), "rounds from refresh to refresh"),
             Constant("eta", float(self.eta), "step"),
         ]
         p = setting.privacy
         if p is not None:
-            found.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
+            constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
             z = multipliers(p, self.plan(setting))
             noise = float(self.eta) * p.factor * radius(self.clip_diff) * setting.unit_weight * z.get("difference", 0.0)
             kappa = setting.dim * noise**2
-            found.append(Constant("kappa T", kappa * float(self.restart_period), "below 1: noise stays bounded"))
+            constants.append(Constant("kappa T", kappa * float(self.restart_period), "below 1: noise stays bounded"))
         if self._advice is not None:
             formula = "(1 - share) mu^2 / (d R (k eta C2 w)^2): kappa T = 1; below 2, DIFF2 cannot help"
-            found.append(Constant("stable period", self._advice.stable_period, formula))
-        return (*super().constants(setting), *found)
+            constants.append(Constant("stable period", self._advice.stable_period, formula))
+        return (*super().constants(setting), *constants)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return the advice on the period, and a warning if the noise of the differences amplifies itself."""
-        found = list(super().notes(setting))
+        notes = list(super().notes(setting))
         if self._advice is not None:
-            advised = self._advice.period == int(self.restart_period)
-            given = f"restart_period is {self.restart_period}, but "
-            found.append(("" if advised else given) + self._advice.why)
+            is_advised = self._advice.period == int(self.restart_period)
+            contrast = "" if is_advised else f"restart_period is {self.restart_period}, but "
+            notes.append(contrast + self._advice.why)
         if setting.privacy is not None and self._step_from_L:
-            found.append("eta = 1/L: where L is computed from records, as in regressions, it is not covered by epsilon")
+            notes.append("eta = 1/L: where L is computed from records, as in regressions, it is not covered by epsilon")
         kappa = next((c.value for c in self.constants(setting) if c.name == "kappa T"), 0.0)
         if kappa > 1 and int(self.restart_period) > 1:
-            found.append(
+            notes.append(
                 f"kappa T = {kappa:.3g} > 1: the noise of differences amplifies itself. Use a shorter restart_period"
             )
-        return tuple(found)
+        return tuple(notes)

@@ -180,11 +180,10 @@ class FZooS(Federated):
     def resolve(self, setting: Setting) -> Self:
         """Apply the preset. Raise an error for options that contradict each other."""
         made = super().resolve(setting)
+        values = field_values(made)
         for few, many in (("active", "candidates"), ("server_active", "server_candidates")):
-            if field_values(made)[few] > field_values(made)[many]:
-                raise InputError(
-                    f"algorithm.{few}: got {field_values(made)[few]}. Use at most {many} = {field_values(made)[many]}"
-                )
+            if values[few] > values[many]:
+                raise InputError(f"algorithm.{few}: got {values[few]}. Use at most {many} = {values[many]}")
         if made.gamma == "theory" and made.heterogeneity is None:
             raise InputError(
                 "algorithm.heterogeneity: missing. gamma: theory needs this bound of mean_i ||grad f_i - grad F||^2. "
@@ -222,7 +221,7 @@ class FZooS(Federated):
         rows = len(f.nodes)
         dim = x0.shape[1]
         empty = x0.new_zeros((rows, 0, dim), dtype=torch.float64), x0.new_zeros((rows, 0), dtype=torch.float64)
-        asks = self.initial + (not self.repeat_query)
+        asks = self.initial if self.repeat_query else self.initial + 1  # The start itself is queried only once.
         clients = Clients(f, *empty, np.zeros(f.n, np.int64), asks, None, self._history)
         centre = x.double().expand(rows, -1)
         design = self._around(centre, self.radius, rng.uniform("initial", self.initial * dim, dtype=torch.float64), f)
@@ -260,11 +259,11 @@ class FZooS(Federated):
         if self.server_active:
             new, scale, _ = await self._average(x, x[:, :0], s, clients, f)
             self._ask_around(new, x, clients, f, rng)
-            own, wide = self._weights(new.double().expand(len(x), -1), s, scale, clients)
-            mean = await self.mean(own, f)
+            weights, wide = self._weights(new.double().expand(len(x), -1), s, scale, clients)
+            mean = await self.mean(weights, f)
         else:
-            own, wide = self._weights(x, s, s.scale, clients)
-            new, scale, mean = await self._average(x, own, s, clients, f)
+            weights, wide = self._weights(x, s, s.scale, clients)
+            new, scale, mean = await self._average(x, weights, s, clients, f)
         here = torch.full((1, f.n), f.cohort is None)
         if f.cohort is not None:
             here[0, torch.from_numpy(f.cohort)] = True
@@ -276,8 +275,8 @@ class FZooS(Federated):
             here=here,
             points=clients.points,
             values=clients.values,
-            delta=(mean - own).double(),
-            own=None if s.own is None else own.double(),
+            delta=(mean - weights).double(),
+            own=None if s.own is None else weights.double(),
             scale=scale,
             wide=wide,
             raised=s.raised + raised,
@@ -416,9 +415,9 @@ class FZooS(Federated):
             points, values, spread, noise = history.normalised(centre[row], self.feature_window)
             if self.feature_noise is not None:
                 noise = self.feature_noise
-            own, raised = phi.weights(points, values, float(wide[row]), noise)
+            normalised, raised = phi.weights(points, values, float(wide[row]), noise)
             history.raised += raised
-            return own * spread
+            return normalised * spread
 
         return clients.per_row(weights, s.delta).to(s.x.dtype), wide
 

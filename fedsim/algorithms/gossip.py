@@ -22,10 +22,15 @@ class _Averaging(DynamicsAlgorithm):
         # A2CiD2 is accelerated gossip with gradients, and minimises any problem.
         if self.dynamics(setting).gradient_jump.any():
             return ()
-        start = "start: {kind: problem} (of problem: consensus) or {kind: normal}"
-        same = f"all nodes start from one point, which averaging leaves as it is; give {start}"
-        other = f"{self.called} takes no gradients: it averages the nodes' starts, and does not minimise this problem"
-        return (*((other,) if setting.problem.kind != "consensus" else ()), *((same,) if setting.common_start else ()))
+        notes = []
+        if setting.problem.kind != "consensus":
+            notes.append(
+                f"{self.called} takes no gradients: it averages the nodes' starts, and does not minimise this problem"
+            )
+        if setting.common_start:
+            start = "start: {kind: problem} (of problem: consensus) or {kind: normal}"
+            notes.append(f"all nodes start from one point, which averaging leaves as it is; give {start}")
+        return tuple(notes)
 
 
 @dataclass(frozen=True)

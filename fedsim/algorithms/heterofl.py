@@ -191,11 +191,15 @@ class HeteroFL(WithEta):
                 return None, self._robust_mean(uploads, trained, s, f)
             weights = trained * self._weights[nodes, None].to(s.x)
             mean = (uploads * weights).sum(dim=0) / weights.sum(dim=0)
-            return None, torch.where(weights.any(dim=0), mean, 0 * s.x if self._sends_changes else s.x)
+            unchanged = 0 * s.x if self._sends_changes else s.x
+            return None, torch.where(weights.any(dim=0), mean, unchanged)
 
         sent = await self.sent(self.submodels(message[0], f.nodes).dense, f)
-        _, mean = await Serve(self.submodels(sent, f.nodes) if isinstance(sent, torch.Tensor) else sent, combine)
-        return (mean,), {} if self.robust is None else {"change": mean}
+        if isinstance(sent, torch.Tensor):
+            sent = self.submodels(sent, f.nodes)
+        _, mean = await Serve(sent, combine)
+        memory = {} if self.robust is None else {"change": mean}
+        return (mean,), memory
 
     def _robust_mean(self, changes: torch.Tensor, trained: torch.Tensor, s: ServerState, f: Oracle) -> torch.Tensor:
         assert self.robust is not None

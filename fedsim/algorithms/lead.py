@@ -129,13 +129,13 @@ class LEAD(GradientMethod):
                 " such as choco_sgd or beer",
             )
         allowed = {"gamma": stable_gamma(omega, self.step, setting), "alpha": 1 / (1 + omega)}
-        bold = [name for name, value in allowed.items() if float(field_values(self)[name]) > 2 * value]
-        said = [
+        too_large = [name for name, value in allowed.items() if float(field_values(self)[name]) > 2 * value]
+        warnings = [
             f"algorithm.{name}: {field_values(self)[name]:g} is too large for {self.compress.kind} with omega ="
             f" {omega:.3g}, so that the nodes' models may drift apart. Leave {name} out, or take {allowed[name]:.2g}"
-            for name in bold
+            for name in too_large
         ]
-        return (*super().notes(setting), *said)
+        return (*super().notes(setting), *warnings)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> LeadState:
         """Take a local step. Send the starting points if the neighbours do not know them."""

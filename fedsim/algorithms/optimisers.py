@@ -62,19 +62,27 @@ class _Rule(ABC):
         """
         if not (missing or self._skipped):
             return self._step(x, g, moments, k, step, reuse)
-        kept: list[tuple[Any, torch.Tensor]] = []
+        # As in torch, a tensor without a gradient keeps its values and its moments. Save them, and put them back.
         rows = max(len(x), len(g))
-        for (begin, end), chosen in (dict.fromkeys(self._skipped, range(rows)) if missing is None else missing).items():
+        candidates = dict.fromkeys(self._skipped, range(rows)) if missing is None else missing
+        kept_values = []
+        kept_moments = []
+        for (begin, end), possible_rows in candidates.items():
             is_zero = (~g.expand(rows, -1)[:, begin:end].any(dim=1)).tolist()
-            if chosen := [row for row in chosen if is_zero[row]]:
-                kept.append(((chosen, slice(begin, end)), x.expand(rows, -1)[chosen, begin:end]))
-                if moments is None:
-                    continue
+            chosen = [row for row in possible_rows if is_zero[row]]
+            if not chosen:
+                continue
+            columns = slice(begin, end)
+            kept_values.append((chosen, columns, x.expand(rows, -1)[chosen, columns]))
+            if moments is not None:
                 for part in self._moments_of(begin, end, x.shape[1]):
-                    kept.append(((chosen, slice(None), part), moments.expand(rows, -1, -1)[chosen, :, part]))
+                    kept_moments.append((chosen, part, moments.expand(rows, -1, -1)[chosen, :, part]))
         after, new = self._step(x, g, moments, k, step, reuse)
-        for place, values in kept:
-            (after if len(place) == 2 or new is None else new)[place] = values
+        for chosen, columns, values in kept_values:
+            after[chosen, columns] = values
+        if new is not None:
+            for chosen, part, values in kept_moments:
+                new[chosen, :, part] = values
         return after, new
 
     @abstractmethod
@@ -297,6 +305,7 @@ class Muon(_Rule):
         return after, new
 
     def _moments_of(self, begin: int, end: int, dim: int) -> list[slice]:
+        # A matrix has one moment. All other tensors have a second one, which is stored behind the first moments.
         if any(start == begin for start, _, _ in self._matrices):
             return [slice(begin, end)]
         shift = dim - sum(rows * columns for start, rows, columns in self._matrices if start < begin)

@@ -92,28 +92,28 @@ class PrivateAlgorithm(SyncAlgorithm):
         plan = self.plan(setting)
         z = multipliers(p, plan)
         counts = {kind.name: kind.count for kind in plan}
-        how = "from the scenario"
+        source = "from the scenario"
         if p.epsilon is not None:
-            how = f"as epsilon = {p.epsilon:g} needs ({p.calibration} calibration)"
-        found = [
-            Constant(f"z {name}", value, f"noise over sensitivity of {counts[name]} releases, {how}")
+            source = f"as epsilon = {p.epsilon:g} needs ({p.calibration} calibration)"
+        constants = [
+            Constant(f"z {name}", value, f"noise over sensitivity of {counts[name]} releases, {source}")
             for name, value in z.items()
         ]
         if p.epsilon is None and any(counts.values()):
-            found.append(Constant("epsilon", spent(p, z, plan), f"that these spend at delta = {p.delta:g}"))
-        return (weight, *found)
+            constants.append(Constant("epsilon", spent(p, z, plan), f"that these spend at delta = {p.delta:g}"))
+        return (weight, *constants)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return notes about missing protection, and about the assumptions of `add_remove`."""
         if setting.privacy is None:
             return ("no privacy section: no noise is added, and the run is not differentially private",)
-        found = []
+        notes = []
         if setting.privacy.relation == "add_remove":
             if self.unit == "user":
                 sizes = "number of workers"
             else:
                 sizes = "numbers of records"
-            found.append(f"add_remove: sums are divided by the {sizes}, which therefore count as public")
+            notes.append(f"add_remove: sums are divided by the {sizes}, which therefore count as public")
         if self.unit == "user":
             units = setting.n
         else:
@@ -121,14 +121,14 @@ class PrivateAlgorithm(SyncAlgorithm):
         delta = setting.privacy.delta
         if units and delta >= 1 / units:
             if self.unit == "user":
-                what = "all data of one worker"
+                one_unit = "all data of one worker"
             else:
-                what = "one record"
-            found.append(
-                f"privacy.delta = {delta:g} is too large: even publishing {what}, sampled at random from {units:,},"
+                one_unit = "one record"
+            notes.append(
+                f"privacy.delta = {delta:g} is too large: even publishing {one_unit}, sampled at random from {units:,},"
                 f" would satisfy it. Use much less than 1/{units} = {1 / units:.2g}"
             )
-        return tuple(found)
+        return tuple(notes)
 
 
 def radius(value: float | None, distance: float = 1.0) -> float:

@@ -99,11 +99,13 @@ def _linear_layer(problem: Problem, head: str) -> str:
     """Return the name of the linear layer that gets the features: the head, or the layer after its dropout."""
     assert problem.module is not None
     layers = [(name, layer) for name, layer in problem.module.named_modules() if not list(layer.children())]
-    first = next(place for place, (name, _) in enumerate(layers) if f"{name}.".startswith(f"{head}.".lstrip(".")))
+    prefix = f"{head}." if head else ""
+    first = next(place for place, (name, _) in enumerate(layers) if f"{name}.".startswith(prefix))
     # In an evaluation, these layers do not change the features.
     unchanged = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
     name = next((name for name, layer in layers[first:] if not isinstance(layer, unchanged)), "?")
-    if not {f"{name}.{tensor}".lstrip(".") for tensor in ("weight", "bias")} <= {*problem.tensor_names}:
+    needed = {f"{name}.{tensor}".lstrip(".") for tensor in ("weight", "bias")}
+    if not needed.issubset(problem.tensor_names):
         raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
     return name
 

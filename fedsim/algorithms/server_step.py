@@ -71,10 +71,10 @@ def moved_towards(
     new = torch.empty_like(x)
     after = None if moments is None else torch.empty_like(moments)
     for part in parts(x):
-        own = None if moments is None else moments[..., part]
-        new[:, part], own = optimiser(x[:, part], x[:, part] - to[:, part], own, k)
-        if after is not None and own is not None:
-            after[..., part] = own
+        of_part = None if moments is None else moments[..., part]
+        new[:, part], of_part = optimiser(x[:, part], x[:, part] - to[:, part], of_part, k)
+        if after is not None and of_part is not None:
+            after[..., part] = of_part
     return new, after
 
 

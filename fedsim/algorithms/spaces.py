@@ -145,6 +145,7 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
 
 
 def _checked(cls: type, space: Any) -> Space:
+    """Return the result of a custom `search_space`, or raise an error if it has another form."""
     axes = space.values() if isinstance(space, dict) else [None]
     if not all(isinstance(axis, Around | list | tuple) for axis in axes):
         raise InputError(

@@ -71,7 +71,9 @@ class ZORankSGD(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         xi = rng.normal("directions", self.m * s.x.shape[1]).view(len(s.x), self.m, -1).to(s.x)
         places = f.rank(s.x[:, None] + self.mu * xi, best=self.k, batch=f.sample(self.batch, rng))
+        # A direction's weight is the number of better points minus that of worse ones, over all ordered pairs.
         worse = (places[:, :, None] - places[:, None]).sign()
-        weights = worse.sum(dim=2).to(xi) / (worse > 0).sum(dim=(1, 2)).clamp(min=1)[:, None]
+        ordered_pairs = (worse > 0).sum(dim=(1, 2)).clamp(min=1)
+        weights = worse.sum(dim=2).to(xi) / ordered_pairs[:, None]
         g = sum((weights[:, j, None] * xi[:, j] for j in range(self.m)), torch.zeros_like(s.x))
         return State(f.inside(s.x - self.eta * await Mean(g)))

@@ -61,11 +61,17 @@ class Dynamics:
     def __post_init__(self) -> None:
         k = self.k
         counts = np.shape(self.gradient_jump)[:-1]
-        for name, shape in {
-            "flow": (k, k), "point": (k,), "residual": (k,), "gradient_jump": (*counts, k), "message": (k,),
-            "gossip_jump": (k,), "start": (k, 3), "output": (k,), "gradient_map": (*counts, k, k), "edge_jump": (k,),
-            "edge_scale": (0 if self.edge_scale is None else np.size(self.edge_scale),),
-        }.items():  # fmt: skip
+        shapes = dict.fromkeys(("point", "residual", "message", "gossip_jump", "output", "edge_jump"), (k,))
+        shapes = {
+            "flow": (k, k),
+            **shapes,
+            "start": (k, 3),
+            "gradient_jump": (*counts, k),
+            "gradient_map": (*counts, k, k),
+        }
+        if self.edge_scale is not None:
+            shapes["edge_scale"] = (np.size(self.edge_scale),)
+        for name, shape in shapes.items():
             given = field_values(self)[name]
             if given is None:
                 continue

@@ -114,9 +114,9 @@ def _each(one: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
     """Return a function that computes `one(x, a, b)` for one record after another."""
 
     def gradients(x: torch.Tensor, a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-        found = x.new_empty(len(a), len(x))
+        rows = x.new_empty(len(a), len(x))
         for place, record in enumerate(zip(a, b, strict=True)):
-            found[place] = one(x, *record)
-        return found
+            rows[place] = one(x, *record)
+        return rows
 
     return gradients

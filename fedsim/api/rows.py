@@ -194,8 +194,8 @@ def descended(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool = False
         return x - change
     # NumPy asks the system for huge pages, which are much faster to obtain.
     out = x if reuse else torch.from_numpy(empty_array(tuple(x.shape), x.numpy().dtype))
-    a, b, c = (part.view(-1).numpy() for part in (x, g, out))
-    _descend(a, b, a.dtype.type(step), c)
+    x_values, g_values, out_values = (part.view(-1).numpy() for part in (x, g, out))
+    _descend(x_values, g_values, x_values.dtype.type(step), out_values)
     return out
 
 

@@ -166,15 +166,15 @@ else:
 
 def by_round(part: Any, rounds: int) -> dict[str, Callable[[int], Any]]:
     """Return the scheduled fields of a component, by name, as functions of the round."""
-    found: dict[str, Callable[[int], Any]] = {}
+    functions: dict[str, Callable[[int], Any]] = {}
     if is_dataclass(part):
         for name in [f.name for f in fields(part)]:
             value = getattr(part, name, None)
             if isinstance(value, Schedule | Listed):
-                found[name] = partial(value.value, rounds=rounds)
+                functions[name] = partial(value.value, rounds=rounds)
             elif is_dataclass(value) and (inner := by_round(value, rounds)):
-                found[name] = partial(_in_round, value, inner)
-    return found
+                functions[name] = partial(_in_round, value, inner)
+    return functions
 
 
 def _in_round(part: Any, changing: dict[str, Callable[[int], Any]], k: int) -> Any:
@@ -183,13 +183,13 @@ def _in_round(part: Any, changing: dict[str, Callable[[int], Any]], k: int) -> A
 
 def largest(part: Any, rounds: int) -> dict[str, Any]:
     """Return the largest value of each scheduled field of a component, by name."""
-    found = {}
+    values = {}
     for name in by_round(part, rounds):
         value = getattr(part, name)
         if isinstance(value, Listed):
-            found[name] = max(value.values)
+            values[name] = max(value.values)
         elif isinstance(value, Schedule):  # after the warm-up, schedules are monotone
-            found[name] = max(value.first, value.value(rounds - 1, rounds))
+            values[name] = max(value.first, value.value(rounds - 1, rounds))
         else:
-            found[name] = replace(value, **largest(value, rounds))
-    return found
+            values[name] = replace(value, **largest(value, rounds))
+    return values

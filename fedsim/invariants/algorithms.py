@@ -273,18 +273,18 @@ def _called(
     algorithm: EventAlgorithm, name: str, arguments: tuple[Argument, ...], rows: slice
 ) -> dict[str, NDArray[Any]]:
     """Return the result of a function for some rows. Raise an error if it modifies its arguments."""
-    given = [_part(argument, rows) for argument in arguments]
-    tensors = [tensor for part in given for tensor in (part.values() if isinstance(part, dict) else [part])]
+    inputs = [_part(argument, rows) for argument in arguments]
+    tensors = [tensor for part in inputs for tensor in (part.values() if isinstance(part, dict) else [part])]
     before = [_bits(tensor) for tensor in tensors]
     with no_own_generators():
-        value = getattr(algorithm, name)(*given)
+        value = getattr(algorithm, name)(*inputs)
     parts = value if isinstance(value, dict) else {name: value}
-    found = {part: tensor.detach().contiguous().numpy().copy() for part, tensor in parts.items()}
+    arrays = {part: tensor.detach().contiguous().numpy().copy() for part, tensor in parts.items()}
     if [_bits(tensor) for tensor in tensors] != before:
         raise AssertionError(
             f"{name} modified what it was given; state, sent values and answers are read-only, return new ones"
         )
-    return found
+    return arrays
 
 
 def _part(argument: Argument, rows: slice) -> Argument:
@@ -309,9 +309,11 @@ def _resumed(trials: _Trials, length: int) -> Runner:
 
 
 def _state(runner: Runner) -> State:
+    """Return copies of the variables, the output and the counts of a runner."""
     state = {name: np.array(value) for name, value in runner.final().items()}
     counts = {f"count of {name}": np.array([value]) for name, value in runner.counts.as_dict().items()}
     output = runner.outputs().numpy().copy()
+    # Computing the metrics must not change the run, which later states would show.
     runner.state_metrics()
     return {**state, "output": output, **counts}
 
@@ -328,6 +330,7 @@ def _same(trials: _Trials, expected: list[State], got: list[State], how: str) ->
 
 
 def _difference(name: str, one: NDArray, other: NDArray, nodes: NDArray[np.int64]) -> str:
+    """Return a sentence about the first row in which two arrays differ."""
     if one.shape != other.shape:
         return f"{name} has shape {other.shape} instead of {one.shape}"
     if name.startswith("count of "):

@@ -48,9 +48,9 @@ def broken_bits(p: Prepared) -> str | None:
     with unseen():
         findings = {"problem": _of_problem(p.problem), "algorithm": _of_algorithm(_separate(p.algorithm), p.problem)}
         findings["algorithm"] = findings["algorithm"] or _of_late_rounds(p)
-    for what, found in findings.items():
-        if found is not None:
-            return f"the result may depend on engine.block and on the number of processes. Custom {what}: {found}"
+    for what, finding in findings.items():
+        if finding is not None:
+            return f"the result may depend on engine.block and on the number of processes. Custom {what}: {finding}"
     return None
 
 
@@ -66,6 +66,7 @@ def _separate(algorithm: AnyAlgorithm) -> AnyAlgorithm:
 
 
 def _of_problem(problem: Problem) -> str | None:
+    """Return the finding for a custom problem, at as many random points as fit into the time, or None."""
     if comes_with_fedsim(problem) or not problem.has_gradient:
         return None
     from fedsim.invariants.problems import check_rows
@@ -91,6 +92,7 @@ def _seconds(problem: Problem) -> float:
 
 
 def _of_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
+    """Return the finding for a custom algorithm, or None. It is tried on the run's problem, too, if that is cheap."""
     if comes_with_fedsim(algorithm):
         return None
     from fedsim.invariants.algorithms import check_functions, check_rounds
@@ -98,15 +100,15 @@ def _of_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
 
     small = problem.has_gradient and problem.n * problem.dim <= SMALL  # values of a black box may be expensive
     if small and _seconds(problem) * problem.n * SEEDS < SECONDS:
-        own = [problem]
+        cheap_problems = [problem]
     else:
-        own = []
+        cheap_problems = []
     if isinstance(algorithm, EventAlgorithm):
-        on = (own or [default_problem(ROWS)])[0]
+        on = (cheap_problems or [default_problem(ROWS)])[0]
         return _words(lambda: [check_functions(algorithm, on, seed, min(ROWS, on.n)) for seed in range(SEEDS)])
     if isinstance(algorithm, SyncAlgorithm):
-        found = (_words(partial(check_rounds, algorithm, on, ROUNDS)) for on in (*own, default_problem()))
-        return next((words for words in found if words), None)
+        findings = (_words(partial(check_rounds, algorithm, on, ROUNDS)) for on in (*cheap_problems, default_problem()))
+        return next((words for words in findings if words), None)
     return None
 
 

@@ -140,18 +140,18 @@ class _Subject:
         return self.problem.prox(self.x[torch.from_numpy(nodes)], 0.3)
 
     def quantities(self) -> dict[str, Rows]:
-        found: dict[str, Rows] = {"loss": self.loss, "prox": self.prox}
+        functions: dict[str, Rows] = {"loss": self.loss, "prox": self.prox}
         if goal_of(self.problem) != "equilibrium":
-            found["values"] = self.values
+            functions["values"] = self.values
         if self.problem.has_hessian:
-            found["Hessian product"] = self.hessian_product
+            functions["Hessian product"] = self.hessian_product
         if self.problem.has_gradient:
-            found["gradient"] = self.gradient
+            functions["gradient"] = self.gradient
         if self.sampled is not None:
-            found["minibatch gradient"] = self.minibatch_gradient
+            functions["minibatch gradient"] = self.minibatch_gradient
         if self.has_dual:
-            found["dual gradient"] = self.dual_gradient
-        return found
+            functions["dual gradient"] = self.dual_gradient
+        return functions
 
     def blocks(self) -> Iterator[NDArray[np.int64]]:
         """Yield blocks of 1, 2, 3, 7 rows in order, and blocks of random sizes in a random order."""
@@ -207,14 +207,14 @@ def _refuse_own_points_only(s: _Subject) -> None:
     """Raise an error if the loss does not accept a single point for all nodes, `[1, dim]`."""
     x = s.x[:1].contiguous()
     what = "the loss at a point that all nodes share, x [1, dim]"
-    own = s.problem.loss(x.expand(len(s.all), -1).contiguous(), s.all)
+    at_copies = s.problem.loss(x.expand(len(s.all), -1).contiguous(), s.all)
     try:
         shared = s.problem.loss(x, s.all)
     except (IndexError, RuntimeError, ValueError) as error:
         raise AssertionError(f"{what}: {error}") from error
-    if shared.shape != own.shape:
-        raise AssertionError(f"{what} has shape {tuple(shared.shape)}, {tuple(own.shape)} needed")
-    _close(f"{what} differs from the loss at copies of this point", shared, own, TIGHT, _sizes(own))
+    if shared.shape != at_copies.shape:
+        raise AssertionError(f"{what} has shape {tuple(shared.shape)}, {tuple(at_copies.shape)} needed")
+    _close(f"{what} differs from the loss at copies of this point", shared, at_copies, TIGHT, _sizes(at_copies))
 
 
 def _same(name: str, got: torch.Tensor, expected: torch.Tensor, nodes: NDArray[np.int64], how: str) -> None:
@@ -331,19 +331,20 @@ def _refuse_change(step: torch.Tensor, change: torch.Tensor, L: torch.Tensor, mu
 
 
 def _optimum(s: _Subject) -> str | None:
+    """Raise an error if the problem's optimum is no fixed point. Return what was checked, or None without one."""
     best = s.problem.optimum()
     if best is None or goal_of(s.problem) == "bilevel":
         return None
     x = best.expand(s.problem.n, -1).contiguous()
-    own = s.problem.gradient(x, s.all)
+    gradients = s.problem.gradient(x, s.all)
     if s.problem.L is None:
         step = 1.0
     else:
         step = 1.0 / float(np.mean(s.problem.L))
     common = s.problem.dim - private_dim(s.problem)
-    direction = torch.cat([own[:, :common].mean(dim=0).expand(len(x), -1), own[:, common:]], dim=1)
+    direction = torch.cat([gradients[:, :common].mean(dim=0).expand(len(x), -1), gradients[:, common:]], dim=1)
     moved = s.problem.prox(x - step * direction, step)
-    scale = step * float(_sizes(own).max()) + float(best.abs().max())
+    scale = step * float(_sizes(gradients).max()) + float(best.abs().max())
     _close("the optimum is not one: a proximal gradient step moves it", moved, x, 1e-8, scale)
     return "the optimum is a fixed point of the proximal gradient step"
 

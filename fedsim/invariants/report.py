@@ -56,12 +56,12 @@ def no_own_generators() -> Iterator[None]:
     find here.
     """
     makers = [(np.random, "default_rng"), (np.random, "RandomState"), (torch, "Generator"), (random, "Random")]
-    before = [getattr(module, name) for module, name in makers]
-    playing = [True]
+    originals = [getattr(module, name) for module, name in makers]
+    is_active = True
 
-    def guarded(made: Any, called: str) -> Any:
+    def guarded(original: Any, called: str) -> Any:
         def refuse() -> None:
-            if playing[0] and not _importing():
+            if is_active and not _importing():
                 raise AssertionError(
                     f"{called} was called, but its numbers do not depend on the seed of the run."
                     " Use `rng` (or `Streams`)"
@@ -69,24 +69,25 @@ def no_own_generators() -> Iterator[None]:
 
         def new(cls: Any, *args: Any, **kwargs: Any) -> Any:
             refuse()
-            return made.__new__(cls, *args, **kwargs)
+            return original.__new__(cls, *args, **kwargs)
 
         def call(*args: Any, **kwargs: Any) -> Any:
             refuse()
-            return made(*args, **kwargs)
+            return original(*args, **kwargs)
 
-        if not isinstance(made, type):
+        if not isinstance(original, type):
             return call
-        return type(made.__name__, (made,), {"__new__": new})
+        # A class must be replaced by a class, because libraries derive from it.
+        return type(original.__name__, (original,), {"__new__": new})
 
     try:
-        for (module, name), made in zip(makers, before, strict=True):
-            setattr(module, name, guarded(made, f"{module.__name__}.{name}"))
+        for (module, name), original in zip(makers, originals, strict=True):
+            setattr(module, name, guarded(original, f"{module.__name__}.{name}"))
         yield
     finally:
-        playing[0] = False
-        for (module, name), made in zip(makers, before, strict=True):
-            setattr(module, name, made)
+        is_active = False
+        for (module, name), original in zip(makers, originals, strict=True):
+            setattr(module, name, original)
 
 
 def _importing() -> bool:

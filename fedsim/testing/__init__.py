@@ -74,8 +74,8 @@ def check(
         InputError: the candidate is neither an algorithm nor a problem, or does not support this problem.
     """
     prepare()
-    given = {"problem": problem, "topology": topology, "seed": seed, **sections}
-    sections = {name: value for name, value in given.items() if value is not None}
+    arguments = {"problem": problem, "topology": topology, "seed": seed, **sections}
+    sections = {name: value for name, value in arguments.items() if value is not None}
     candidate = candidate() if isinstance(candidate, type) else candidate
     role = _role(candidate)
     if role == "scenario" and isinstance(candidate, Mapping | None):
@@ -153,7 +153,9 @@ def _check_variants(
 ) -> Report:
     """Check the first run of every variant, and return one report."""
     study = study_of(file, sections, overrides, short)
-    first_runs = {run.of or run.variant: place for place, run in reversed(list(enumerate(study.runs)))}
+    first_runs = {}
+    for place, run in enumerate(study.runs):
+        first_runs.setdefault(run.of or run.variant, place)
     reports = []
     for place in sorted(first_runs.values()):
         run = study.runs[place]

@@ -52,8 +52,12 @@ def network(make: Callable[[], nn.Module], inputs: str = "numbers", **more: Any)
 
     def problem() -> Network:
         torch.manual_seed(0)
-        a = torch.randint(5, (70, 3)) if inputs == "tokens" else torch.randn(70, 6, dtype=torch.float64)
-        b = a[:, 0].clone() if inputs == "tokens" else a[:, :3].argmax(1)
+        if inputs == "tokens":
+            a = torch.randint(5, (70, 3))
+            b = a[:, 0].clone()
+        else:
+            a = torch.randn(70, 6, dtype=torch.float64)
+            b = a[:, :3].argmax(1)
         pair = a[:60], b[:60]
         records = torch.utils.data.TensorDataset(*pair) if inputs == "dataset" else pair
         return Network(make().double(), records, test=(a[60:], b[60:]), partition=UNEQUAL, **more)

@@ -49,7 +49,8 @@ def compare_devices(show: Callable[[str], None], cases: Mapping[str, Case] = CAS
             except Exception as error:
                 problem = f"{type(error).__name__}: {error}"
             show(f"  {name:<24} {problem or 'agrees'}")
-            problems += [f"{name}: {problem}"] if problem else []
+            if problem:
+                problems.append(f"{name}: {problem}")
         job.gather_objects(None)  # The others may still read their results.
     finally:
         if job.rank == 0:
