@@ -38,6 +38,7 @@ def raise_to(counts: NDArray[np.int64], least: int) -> NDArray[np.int64]:
     """
     counts = counts.copy()
     sizes = counts.sum(axis=1)
+    # The heap has negated sizes, so that the largest node gives a record first, from its largest class.
     donors = [(-int(size), node) for node, size in enumerate(sizes) if size > least]
     heapq.heapify(donors)
     for node in np.flatnonzero(sizes < least):

@@ -64,7 +64,9 @@ class Batches(Unloaded):
             inputs, labels = self.read(places)
             return inputs.reshape(len(places), -1), labels
 
-        return self if self.names else replace(self, read=read, record_shape=(int(np.prod(self.record_shape)),))
+        if self.names:
+            return self
+        return replace(self, read=read, record_shape=(int(np.prod(self.record_shape)),))
 
 
 @dataclass(frozen=True)
@@ -93,5 +95,8 @@ def label_in(record: Any, label: Label) -> Any:
     if label is None and isinstance(record, Sequence):
         return record[1] if len(record) == 2 else None
     keys = LABELS if label is None else (label,)
-    values = (record.get(key) if isinstance(record, Mapping) else getattr(record, key, None) for key in keys)
-    return next((value for value in values if value is not None), None)
+    for key in keys:
+        value = record.get(key) if isinstance(record, Mapping) else getattr(record, key, None)
+        if value is not None:
+            return value
+    return None

@@ -169,14 +169,14 @@ def _sha256(file: str, content: bytes) -> str:
 
 def _from_home(name: str, origin: Origin) -> dict[str, bytes]:
     """Download the files one after the other, and return their contents."""
-    found = {}
+    contents = {}
     for file in origin.files:
         try:
             with urllib.request.urlopen(f"{origin.home}/{file}", timeout=60) as answer:
-                found[file] = answer.read()
+                contents[file] = answer.read()
         except OSError as error:
             raise FedsimError(f"data {name!r}: {origin.home}/{file} cannot be fetched: {error}") from None
-    return found
+    return contents
 
 
 def _from_package(origin: Origin, folder: Path) -> dict[str, bytes]:

@@ -85,9 +85,11 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
     features = data.features.copy()
     labels = data.labels.copy()
     for node in changes.nodes:
-        own = parts[node]
+        records = parts[node]
         rng = generator(seed, f"records of node {node}")
-        features[own], labels[own] = _changed(data, part(data, own), changes.attack, changes.base, rng, None)
+        features[records], labels[records] = _changed(
+            data, part(data, records), changes.attack, changes.base, rng, None
+        )
     return replace(data, features=features, labels=labels, room=[], further=further)
 
 
@@ -121,7 +123,8 @@ def _changed(
     if ":" in change.kind:
         may_resize = test_key is not None and share == 1
         new = _by_function(registry.find(key, change.kind, base), (inputs, labels), rng, key, may_resize)
-        if data.task != "regression" and not np.isin(new[1], (*range(len(data.classes)), *np.unique(labels))).all():
+        known_classes = (*range(len(data.classes)), *np.unique(labels))
+        if data.task != "regression" and not np.isin(new[1], known_classes).all():
             raise InputError(f"{key}: the function returns unknown classes. Use 0 to {len(data.classes) - 1}")
         if may_resize:
             return new

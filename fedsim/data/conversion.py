@@ -96,7 +96,10 @@ def as_labels(given: Any) -> Labels:
     if not isinstance(given, torch.Tensor):
         try:
             are_tensors = isinstance(given, list | tuple) and len(given) and isinstance(given[0], torch.Tensor)
-            given = torch.stack(list(map(torch.as_tensor, given))) if are_tensors else np.asarray(given)
+            if are_tensors:
+                given = torch.stack(list(map(torch.as_tensor, given)))
+            else:
+                given = np.asarray(given)
         except (ValueError, RuntimeError):
             raise InputError("data: the labels have different lengths. Use step and collate") from None
     if isinstance(given, np.ndarray):

@@ -47,8 +47,10 @@ def has_transform(data: Any) -> bool:
 
 
 def _own_classes(data: Any, label: Label) -> Classes | None:
+    """Return the label column of a data set with the names of its classes, or None if it names none."""
     features = data.features if is_dataset(data) else {}
-    column = next((key for key in ((label,) if isinstance(label, str) else LABELS) if key in features), None)
+    keys = (label,) if isinstance(label, str) else LABELS
+    column = next((key for key in keys if key in features), None)
     if column is None or not hasattr(features[column], "names"):
         return None
     return Classes(column, tuple(features[column].names))
@@ -69,14 +71,18 @@ def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
     """
     datasets = [source for part in parts for source in sources(part)]
     longest: dict[str, tuple[str, ...]] = {}
-    for column, names in (item for one in datasets for item in _named_columns(one).items()):
-        shorter, longest[column] = sorted((longest.get(column, ()), names), key=len)
-        if shorter != longest[column][: len(shorter)]:
-            raise InputError(
-                f"data: the splits or clients number the classes of {column} differently: {few(longest[column])}, and "
-                f"{few(shorter)}. Call align_labels_with_mapping on each with the same mapping"
-            )
-    return next((longest[own.column] for one in datasets if (own := _own_classes(one, label))), ())
+    for dataset in datasets:
+        for column, names in _named_columns(dataset).items():
+            shorter, longest[column] = sorted((longest.get(column, ()), names), key=len)
+            if shorter != longest[column][: len(shorter)]:
+                raise InputError(
+                    f"data: the splits or clients number the classes of {column} differently: {few(longest[column])},"
+                    f" and {few(shorter)}. Call align_labels_with_mapping on each with the same mapping"
+                )
+    for dataset in datasets:
+        if classes := _own_classes(dataset, label):
+            return longest[classes.column]
+    return ()
 
 
 def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[Key, Any], tuple[str, ...]]:
@@ -97,9 +103,9 @@ def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[
             )
     removed = 0
     for key, part in list(result.items()):
-        if (own := _own_classes(part, label)) is None:
+        if (classes := _own_classes(part, label)) is None:
             continue
-        has_label = _numbers(part, own.column) != NO_LABEL
+        has_label = _numbers(part, classes.column) != NO_LABEL
         if key in ("test", "validation") and not has_label.any():
             notes.append(f"no record of the split {key} has a label, so the run leaves it out")
             del result[key]
@@ -116,14 +122,16 @@ def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], 
 
     The categories are numbered as in the first of the data sets that have the most.
     """
-    by_part = {key: own.names for key, part in parts.items() if (own := _own_classes(part, column))}
-    names = list(dict.fromkeys(name for own in sorted(by_part.values(), key=len, reverse=True) for name in own))
+    by_part = {key: classes.names for key, part in parts.items() if (classes := _own_classes(part, column))}
+    # The longest list of names decides the order.
+    longest_first = sorted(by_part.values(), key=len, reverse=True)
+    names = list(dict.fromkeys(name for of_part in longest_first for name in of_part))
     number_of = {name: number for number, name in enumerate(names)}
     changed = {}
-    for key, own in by_part.items():
-        if list(own) != names[: len(own)]:
+    for key, of_part in by_part.items():
+        if list(of_part) != names[: len(of_part)]:
             # The last entry is that of -1.
-            numbers = np.array([*map(number_of.__getitem__, own), NO_LABEL])
+            numbers = np.array([*(number_of[name] for name in of_part), NO_LABEL])
             changed[key] = _with_labels(parts[key], column, numbers[_numbers(parts[key], column)], names)
     return changed, names
 
@@ -168,8 +176,10 @@ def is_table(data: Any, label: str | None, accepted: Accepted | None, drop: Coll
     """Return whether a Dataset has several features, each in a separate column, like a frame."""
     if not is_dataset(data) or has_transform(data) or not set(_shown(data)) <= set(_single_values(data)):
         return False
-    features = set(_shown(data)) - {*drop, *(LABELS if label is None else (label,))}
-    return len(features) > 1 and "text" not in features and not features <= set(accepted.names if accepted else ())
+    labels = LABELS if label is None else (label,)
+    features = set(_shown(data)) - {*drop, *labels}
+    arguments = accepted.names if accepted else ()
+    return len(features) > 1 and "text" not in features and not features.issubset(arguments)
 
 
 def frame(table: Any, drop: Collection[str]) -> Any:

@@ -45,12 +45,16 @@ def refuse_missing(columns: Mapping[str, NDArray[Any]], name: str, label: str, r
     ]
     features = [key for key in gaps if key != label]
     if features:
-        dropped = f", or drop the column{'s' * (len(features) > 1)} (drop: [{', '.join(features)}])"
+        plural = "s" if len(features) > 1 else ""
+        dropped = f", or drop the column{plural} (drop: [{', '.join(features)}])"
     else:
         dropped = ""
-    infinite = any(a.dtype.kind == "f" and np.isinf(a).any() for a in (columns[key] for key in gaps))
-    ways = "set missing: drop (leave out these records) or missing: mean (fill them)" * (remedy and not infinite)
-    raise InputError(f"data {name!r}: {few(what)}; {ways or 'fill them, remove those records'}{dropped}")
+    has_infinite = any(columns[key].dtype.kind == "f" and np.isinf(columns[key]).any() for key in gaps)
+    if remedy and not has_infinite:
+        advice = "set missing: drop (leave out these records) or missing: mean (fill them)"
+    else:
+        advice = "fill them, remove those records"
+    raise InputError(f"data {name!r}: {few(what)}; {advice}{dropped}")
 
 
 def complete_records(
@@ -67,21 +71,21 @@ def complete_records(
     if infinite:
         raise InputError(f"data {name!r}: column {infinite[0]!r} has infinite values. Correct them, or drop the column"
                          f" (drop: [{infinite[0]}]).")  # fmt: skip
-    gone = missing_cells(columns[label])
+    is_removed = missing_cells(columns[label])
     notes = list[str]()
-    if gone.any():
-        notes.append(f"data: {int(gone.sum())} of {len(gone)} records have no {label!r} and are left out")
+    if is_removed.any():
+        notes.append(f"data: {int(is_removed.sum())} of {len(is_removed)} records have no {label!r} and are left out")
     if how == "drop":
         gaps = {key: missing_cells(values) for key, values in columns.items()}
-        some = np.logical_or.reduce(list(gaps.values()))
-        if some.any():
-            notes = [f"data: {int(some.sum())} of {len(some)} records have missing cells and are left out"]
-        gone = some
-        if gone.all() and len(gone):
+        has_gap = np.logical_or.reduce(list(gaps.values()))
+        if has_gap.any():
+            notes = [f"data: {int(has_gap.sum())} of {len(has_gap)} records have missing cells and are left out"]
+        is_removed = has_gap
+        if is_removed.all() and len(is_removed):
             worst = max(gaps, key=lambda key: int(gaps[key].sum()))
             raise InputError(f"data {name!r}: every record has a missing cell; the column with most of them is"
                              f" {worst!r}. Drop it (drop: [{worst}]), or set missing: mean.")  # fmt: skip
-    return np.flatnonzero(~gone), notes
+    return np.flatnonzero(~is_removed), notes
 
 
 def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
@@ -137,7 +141,11 @@ def gaps_of_records(gaps: tuple[Gap, ...], records: NDArray[np.int64], count: in
     if not gaps:
         return gaps
     places = places_of(records, count)
-    return tuple(replace(gap, records=np.sort(places[gap.records][places[gap.records] >= 0])) for gap in gaps)
+    renumbered = []
+    for gap in gaps:
+        new_numbers = places[gap.records]  # -1 for records outside the selection
+        renumbered.append(replace(gap, records=np.sort(new_numbers[new_numbers >= 0])))
+    return tuple(renumbered)
 
 
 def gaps_of_features(gaps: tuple[Gap, ...], kept: NDArray[np.bool_]) -> tuple[Gap, ...]:

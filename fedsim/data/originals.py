@@ -24,7 +24,9 @@ class Rows:
 
     def __init__(self, columns: Sequence[Any], which: str) -> None:
         self._columns = [dict(one) if isinstance(one, Mapping) else one for one in columns]
-        self._leaves = [leaf for one in self._columns for leaf in (one.values() if isinstance(one, dict) else [one])]
+        self._leaves = []
+        for column in self._columns:
+            self._leaves += column.values() if isinstance(column, dict) else [column]
         lengths = [len(leaf) if isinstance(leaf, Sized) else 0 for leaf in self._leaves]
         if len(set(lengths)) != 1:
             raise InputError(f"{which}: its parts have {lengths} records. Give the same number in each")
@@ -58,7 +60,8 @@ def dataset_of(given: Any, which: str) -> Any:
     """Return data as a Dataset. A tuple has one array or list for each part of a record, as a `TensorDataset` has."""
     if type(given) is torch.utils.data.TensorDataset:
         return Rows(given.tensors, which)
-    if isinstance(given, tuple) or (is_pair(given) and hasattr(given[1], "shape") and len(given[0]) == len(given[1])):
+    is_pair_of_arrays = is_pair(given) and hasattr(given[1], "shape")
+    if isinstance(given, tuple) or (is_pair_of_arrays and len(given[0]) == len(given[1])):
         return Rows(given, which)
     refuse_other_than_dataset(given, which)
     return given

@@ -103,9 +103,11 @@ def refuse_other_than_dataset(given: Any, which: str) -> None:
 def _of_arrays(inputs: Any, labels: Any) -> Pairs:
     """Return the records of arrays. Files and bytes are converted batch by batch if they are too large as floats."""
     may_grow = isinstance(inputs, np.memmap) or _is_bytes(inputs)
-    if may_grow and len(inputs) and _is_too_large(first := as_inputs(inputs[0]), len(inputs)):
-        batches = _batches(lambda places: (as_inputs(inputs[places]), None), len(inputs), first, TOO_LARGE)
-        return Pairs(batches, as_labels(labels), _notes_on(inputs))
+    if may_grow and len(inputs):
+        first = as_inputs(inputs[0])
+        if _is_too_large(first, len(inputs)):
+            batches = _batches(lambda places: (as_inputs(inputs[places]), None), len(inputs), first, TOO_LARGE)
+            return Pairs(batches, as_labels(labels), _notes_on(inputs))
     return Pairs(_in_memory(as_inputs(inputs)), as_labels(labels), _notes_on(inputs))
 
 
@@ -131,6 +133,7 @@ def _batches(read: Callable[[list[int]], Any], count: int, first: Inputs, why: s
 
 
 def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
+    """Return the records of a Dataset: in memory if they fit and never change, and else as a reader of batches."""
     count = len(dataset)
     bytes_in = {name for source in hugging_face.sources(dataset) for name in hugging_face.byte_columns(source)}
 
@@ -149,26 +152,26 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
 
     is_constant = all(map(_is_constant, hugging_face.sources(dataset)))
     watch = None if is_constant else _Watch(dataset)
-    given = record(0)[0]
-    first = as_inputs(given)
-    notes = _notes_on(given)
+    first_input = record(0)[0]
+    first = as_inputs(first_input)
+    notes = _notes_on(first_input)
     every = list(range(count))
-    why = watch and watch.reason()
+    reason_to_read_again = watch and watch.reason()
     is_large = _is_too_large(first, count)
-    if not why and is_large:
-        why = TOO_LARGE
-    if not why:
+    if not reason_to_read_again and is_large:
+        reason_to_read_again = TOO_LARGE
+    if not reason_to_read_again:
         inputs, labels = read(every)
-        why = watch and (watch.reason() or _why_different(read, inputs, labels))
-        if not why:
+        reason_to_read_again = watch and (watch.reason() or _why_different(read, inputs, labels))
+        if not reason_to_read_again:
             return Pairs(_in_memory(inputs), labels, notes)
-    notes += _repetition_notes(which, why, watch)
+    notes += _repetition_notes(which, reason_to_read_again, watch)
     labels = _stored_labels(dataset, record, keys.label) if is_large else None
     if labels is None:
         labels = as_labels([record(place)[1] for place in every])
     elif not is_constant:
         notes += (f"{which} is large, so partitions use its stored labels, even if its transform changes some",)
-    return Pairs(_batches(read, count, first, why), labels, notes)
+    return Pairs(_batches(read, count, first, reason_to_read_again), labels, notes)
 
 
 def _repetition_notes(which: str, why: str, watch: _Watch | None) -> tuple[str, ...]:

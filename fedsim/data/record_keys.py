@@ -54,10 +54,15 @@ class Keys:
         if lacking := [key for key in (*self._arguments, self._answer) if key not in item]:
             raise InputError(f"{which}: a record has no key {lacking[0]!r}. Give all records the same keys")
         inputs = {argument: item[key] for key, argument in self._arguments.items()}
-        return inputs if len(inputs) > 1 else next(iter(inputs.values())), item[self._answer]
+        if len(inputs) > 1:
+            return inputs, item[self._answer]
+        (only_input,) = inputs.values()
+        return only_input, item[self._answer]
 
     def _choose(self, item: Mapping[str, Any], which: str) -> None:
-        answer = next((key for key in (LABELS if self.label is None else (self.label,)) if key in item), None)
+        """Find the keys of the label and of the inputs, and the arguments of the model that get them."""
+        label_keys = LABELS if self.label is None else (self.label,)
+        answer = next((key for key in label_keys if key in item), None)
         others = [key for key in item if key != answer and key not in self._drop]
         names = self._accepted.names if self._accepted else ()
         candidates = self._candidates(item, others, names)

@@ -67,5 +67,5 @@ class RecordLists(Sequence[NDArray[np.int64]]):
     def __getitem__(self, node: int | slice) -> NDArray[np.int64] | list[NDArray[np.int64]]:
         if isinstance(node, slice):
             return [self[one] for one in range(*node.indices(len(self)))]
-        place = range(len(self))[node]
+        place = range(len(self))[node]  # This handles negative numbers, and raises IndexError like a list.
         return self.records[self.ends[place] : self.ends[place + 1]]

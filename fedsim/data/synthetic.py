@@ -112,12 +112,13 @@ class SyntheticRegression(Synthetic):
     shift: NonNegativeFloat = 0.0
 
     def draw_all(self, a: Features, seed: int) -> Labels:
-        own = np.empty((len(a), 2, self.dim))
+        # Each node has two vectors: the deviation of its weights, and the shift of its features.
+        of_nodes = np.empty((len(a), 2, self.dim))
         noise = np.empty((len(a), self.samples))
-        fill_with_normals(seed, self.kind, (own, a, noise))
-        w = self.shared(seed).standard_normal(self.dim) + self.heterogeneity * own[:, 0]
+        fill_with_normals(seed, self.kind, (of_nodes, a, noise))
+        w = self.shared(seed).standard_normal(self.dim) + self.heterogeneity * of_nodes[:, 0]
         if self.shift:
-            a += self.shift * own[:, 1:]
+            a += self.shift * of_nodes[:, 1:]
         return _products(a, w) + self.noise * noise
 
 

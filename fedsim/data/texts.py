@@ -112,14 +112,14 @@ class TextFile(Text):
     def sections(self, around: LoadContext) -> Mapping[str, str]:
         path = around.base / Path(self.file).expanduser()
         if path.is_dir():
-            found = sorted(path.glob("*.txt"))
+            files = sorted(path.glob("*.txt"))
         elif path.is_file():
-            found = [path]
+            files = [path]
         else:
-            found = []
-        if not found:
+            files = []
+        if not files:
             raise InputError(f"data.file: there is no text file, and no folder of .txt files, at {path}")
-        return {each.stem: decoded(each.read_bytes(), f"data.file: {each}") for each in found}
+        return {each.stem: decoded(each.read_bytes(), f"data.file: {each}") for each in files}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -293,8 +293,9 @@ class OnTensors(Term):
                 raise InputError(f"problem.composite.parameters: {pattern!r} matches none of {', '.join(names)}")
         self.term = term
         self.patterns = tuple(patterns)
-        taken = [any(fnmatchcase(name, pattern) for pattern in patterns) for name in names]
-        self._places = torch.repeat_interleave(torch.tensor(taken), torch.tensor(list(sizes))).nonzero()[:, 0]
+        is_chosen = [any(fnmatchcase(name, pattern) for pattern in patterns) for name in names]
+        by_coordinate = torch.repeat_interleave(torch.tensor(is_chosen), torch.tensor(list(sizes)))
+        self._places = by_coordinate.nonzero()[:, 0]
 
     @property
     def weak_convexity(self) -> float:  # pyright: ignore

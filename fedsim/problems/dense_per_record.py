@@ -71,13 +71,13 @@ class DenseSignals(Gradients):
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
         """Return the weighted sum `[dim]`: one matrix product per layer."""
-        found = []
+        sums = []
         for group, (layer, p) in enumerate(zip(self.layers, self.parts, strict=True)):
             s = p.s * weights[:, group, None].to(p.s.dtype)
-            found.append((s.T @ p.a).reshape(-1))
+            sums.append((s.T @ p.a).reshape(-1))
             if layer.bias:
-                found.append(s.sum(dim=0))
-        return torch.cat(found)
+                sums.append(s.sum(dim=0))
+        return torch.cat(sums)
 
     def scaled(self, factors: torch.Tensor) -> DenseSignals:
         scaled = [LayerSignals(p.a, p.s * factors[:, group, None].to(p.s.dtype)) for group, p in enumerate(self.parts)]
@@ -99,17 +99,17 @@ class DenseDifference(Signals):
 
     def squared_norms(self) -> torch.Tensor:
         """Return upper bounds `[m, layers]` for the squared norms of the terms that `sum` adds, including rounding."""
-        found = []
+        bounds = []
         for layer, (u, a, s_, w) in zip(self.layers, self._parts, strict=True):
             first = _square(u) * (_square(a) + layer.bias)
             if w is None:
-                found.append(first)
+                bounds.append(first)
                 continue
             second = _square(s_) * _square(w)
             square = first + second + 2 * _inner(u, s_) * _inner(a, w) + SUMMING * (first + second)
             hidden = ROUNDING * torch.finfo(u.dtype).eps * (first.sqrt() + second.sqrt())
-            found.append((square.clamp(min=0).sqrt() + hidden).square())
-        return torch.stack(found, dim=1)
+            bounds.append((square.clamp(min=0).sqrt() + hidden).square())
+        return torch.stack(bounds, dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
         """Return the weighted sum `[dim]`: at most two matrix products per layer."""
@@ -170,11 +170,12 @@ class DenseRecords:
         return DenseSignals(self.layers, parts[::-1])
 
     def _weights(self, x: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor | None]]:
-        found = []
+        """Return the weight matrix and the bias of each layer, as views of x."""
+        by_layer = []
         for layer, part in zip(self.layers, x.split([layer.size for layer in self.layers]), strict=True):
             weight, bias = part.split([layer.outputs * layer.inputs, layer.size - layer.outputs * layer.inputs])
-            found.append((weight.reshape(layer.outputs, layer.inputs), bias if layer.bias else None))
-        return found
+            by_layer.append((weight.reshape(layer.outputs, layer.inputs), bias if layer.bias else None))
+        return by_layer
 
 
 def softplus(z: torch.Tensor) -> torch.Tensor:

@@ -32,21 +32,20 @@ def named_columns(names: Sequence[str], columns: list[Any]) -> dict[str, NDArray
     Raises:
         InputError: two columns have the same name.
     """
-    index = [name.startswith("__index_level_") for name in names]
-    index[:1] = [name in ("", "Unnamed: 0") or index[0] for name in names[:1]]
-    repeated = [name for name, count in Counter(n for n, left in zip(names, index, strict=True) if not left).items()
-                if count > 1]  # fmt: skip
+    is_index = [name.startswith("__index_level_") for name in names]
+    if names and names[0] in ("", "Unnamed: 0"):
+        is_index[0] = True
+    uses = Counter(name for name, is_left_out in zip(names, is_index, strict=True) if not is_left_out)
+    repeated = [name for name, count in uses.items() if count > 1]
     if repeated:
         raise InputError(f"data: two columns have one name: {', '.join(map(repr, sorted(repeated)))}")
+    # Taking the columns out of their list frees each one as soon as it is converted.
     columns.reverse()
     arrays = dict[str, NDArray[Any]]()
-    for name, left in zip(names, index, strict=True):
+    for name, is_left_out in zip(names, is_index, strict=True):
         column = columns.pop()
-        if not left:
-            if isinstance(column, np.ndarray):
-                arrays[name] = column
-            else:
-                arrays[name] = _array(column)
+        if not is_left_out:
+            arrays[name] = column if isinstance(column, np.ndarray) else _array(column)
     return arrays
 
 
@@ -81,11 +80,15 @@ def levels_of_text(column: pyarrow.ChunkedArray) -> tuple[list[str], NDArray[np.
         chunks = [whole]
     if not chunks:
         return [], np.zeros(0, np.int64)
-    codes = [(chunk.indices.fill_null(-1) if chunk.null_count else chunk.indices).to_numpy() for chunk in chunks]
+    codes = []
+    for chunk in chunks:
+        indices = chunk.indices.fill_null(-1) if chunk.null_count else chunk.indices
+        codes.append(indices.to_numpy())
     return chunks[0].dictionary.to_pylist(), np.concatenate(codes)
 
 
 def _array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
+    """Return a column as numbers, or as texts with None for missing cells. Other types stay as they are."""
     import pyarrow
     import pyarrow.compute as pc
     from pyarrow import types

@@ -80,6 +80,7 @@ def total_row(columns: Mapping[str, NDArray[Any]]) -> list[str]:
 
 
 def _refuse_other_than_text(key: str, values: NDArray[Any], name: str, remedy: str) -> None:
+    """Raise an error if a column that is not numeric contains anything but text, such as dates or bytes."""
     if values.dtype.kind != "O":
         kinds = {}
     else:
@@ -93,10 +94,10 @@ def _refuse_other_than_text(key: str, values: NDArray[Any], name: str, remedy: s
         else:
             content = values.dtype
         if content == "bytes":
-            way = "Save the file as text in UTF-8 (in Excel: CSV UTF-8)"
+            advice = "Save the file as text in UTF-8 (in Excel: CSV UTF-8)"
         else:
-            way = remedy
-        raise InputError(f"data {name!r}: column {key!r} contains {content}, but inputs are numbers or text. {way}")
+            advice = remedy
+        raise InputError(f"data {name!r}: column {key!r} contains {content}, but inputs are numbers or text. {advice}")
 
 
 def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], name: str) -> None:
@@ -126,10 +127,12 @@ def _refuse_units_and_dates(key: str, levels: Sequence[str], codes: NDArray[np.i
         date = next(level for level in levels if DATE.fullmatch(level))
         raise InputError(f"data {name!r}: column {key!r} contains dates such as {date!r}, but inputs are numbers or"
                          f" categories. Leave it out with drop: [{key}], or convert it to numbers")  # fmt: skip
-    quantities = [WITH_UNIT.fullmatch(level) for level in levels]
-    if len(levels) < 3 or None in quantities or len({q[2].strip() for q in quantities if q}) > 1:
+    quantities = [match for level in levels if (match := WITH_UNIT.fullmatch(level))]
+    units = {quantity[2].strip() for quantity in quantities}
+    if len(levels) < 3 or len(quantities) < len(levels) or len(units) > 1:
         return
     # A few whole quantities, such as "36 months" and "60 months", are categories.
-    if any(q[1] for q in quantities if q) or len(levels) > 12 or 2 * len(levels) > len(codes):
+    has_decimals = any(quantity[1] for quantity in quantities)
+    if has_decimals or len(levels) > 12 or 2 * len(levels) > len(codes):
         raise InputError(f"data {name!r}: column {key!r} has numbers with a unit, such as {levels[0]!r}. Remove the"
                          f" unit, or leave the column out with drop: [{key}]")  # fmt: skip

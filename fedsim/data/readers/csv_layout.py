@@ -75,7 +75,8 @@ def layout(
         InputError: the layout is ambiguous, or the table has two header lines.
     """
     lines = re.split(r"\r\n|\n|\r", text)
-    lines = lines if whole or len(lines) < 2 else lines[:-1]
+    if not whole and len(lines) > 1:
+        lines.pop()  # The last line may be incomplete.
     sample = [line for line in lines[: 2 * ROWS] if line.strip() and not SEPARATOR_LINE.fullmatch(line)]
     if not sample:
         raise InputError(f"{file}: the file has no records")
@@ -84,6 +85,7 @@ def layout(
     ends, rows = _rows(lines, separator, quote, whole)
     widths = Counter(len(row) for row in rows if any(row))
     width = max(widths, key=widths.__getitem__, default=0)
+    # Lines above the first full row are a title.
     top = next((k for k, row in enumerate(rows) if len(row) == width and sum(map(bool, row)) > 1), 0)
     names, first = _names(file, rows, top, header, label)
     records = [row for row in rows[first:] if len(row) == len(names)]
@@ -106,7 +108,8 @@ def _separator(lines: Sequence[str], quote: str) -> str:
         # Tabs may only separate groups of numbers, which have blanks between them.
         cells = [cell for line in outside for cell in line.split(mark)]
         groups = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
-        mark = mark if 2 * groups < len(lines) else ""
+        if 2 * groups >= len(lines):
+            mark = ""
     if mark:
         return mark
     words = Counter(len(line.split()) for line in outside)
@@ -122,13 +125,15 @@ def _most_regular_mark(lines: Sequence[str]) -> str:
     shares = dict.fromkeys(MARKS, 0.0)
     fitting = dict[str, int]()
     for mark in MARKS:
-        counts = Counter(line.count(mark) for line in lines)
-        present = len(lines) - counts.pop(0, 0)
-        often, times = max(((count, number) for number, count in counts.items()), default=(0, 0))
+        lines_by_count = Counter(line.count(mark) for line in lines)
+        lines_with_mark = len(lines) - lines_by_count.pop(0, 0)
+        regular_lines, usual_count = max(((number, count) for count, number in lines_by_count.items()), default=(0, 0))
         # The first line decides between equally good candidates, because column names rarely contain separators.
-        if 2 * present >= len(lines):
-            shares[mark] = (often + (lines[0].count(mark) == times)) / len(lines)
-        fitting[mark] = sum(line.count(mark) == times for line in lines[:2])
+        if lines[0].count(mark) == usual_count:
+            regular_lines += 1
+        if 2 * lines_with_mark >= len(lines):
+            shares[mark] = regular_lines / len(lines)
+        fitting[mark] = sum(line.count(mark) == usual_count for line in lines[:2])
     best = max(shares.values())
     if not best:
         return ""
@@ -227,9 +232,11 @@ def _is_record(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | N
     """
     columns = list(zip(*below, strict=True))
     kinds = [_kind(cells) for cells in columns]
+    # A word above a column of numbers or dates is a name.
     typed = [(cell, kind) for cell, kind in zip(first, kinds, strict=False) if kind and cell not in MISSING]
     if not below or any(not kind.fullmatch(cell) for cell, kind in typed):
         return False
+    # A word that occurs again in its column is a value.
     texts = [(cell, cells) for cell, cells, kind in zip(first, columns, kinds, strict=False) if not kind and cell]
     repeated = sum(cell in cells for cell, cells in texts)
     if not typed:
@@ -268,16 +275,21 @@ def _point(
     columns = dict[str, list[str]]()
     for name, cells in zip(names, zip(*records, strict=True), strict=False):
         present = [cell for cell in cells if cell not in MISSING]
-        if name not in drop and 10 * sum(bool(NUMBER.fullmatch(cell)) for cell in present) >= 9 * len(present):
-            columns[name] = present
-    columns = {name: ["".join(cell.split()) for cell in cells] for name, cells in columns.items()}
+        numbers = sum(bool(NUMBER.fullmatch(cell)) for cell in present)
+        if name not in drop and 10 * numbers >= 9 * len(present):
+            columns[name] = ["".join(cell.split()) for cell in present]
+
+    def example(pattern: re.Pattern[str]) -> tuple[str, str] | None:
+        """Return the first cell that matches, and its column."""
+        matching = ((cell, name) for name, cells in columns.items() for cell in cells if pattern.fullmatch(cell))
+        return next(matching, None)
+
     if separator != ",":
-        contradiction = [
-            next(((cell, name) for name, cells in columns.items() for cell in cells if pattern.fullmatch(cell)), None)
-            for pattern in (DECIMAL_COMMA, DECIMAL_POINT)
-        ]
-        if None not in contradiction:
-            (comma, first), (point, second) = contradiction  # type: ignore[misc]
+        with_comma = example(DECIMAL_COMMA)
+        with_point = example(DECIMAL_POINT)
+        if with_comma and with_point:
+            comma, first = with_comma
+            point, second = with_point
             raise InputError(
                 f"{file}: {comma!r} in column {first!r} has a decimal comma, but {point!r} in column {second!r} has a"
                 " decimal point. Write all numbers in the same way, or drop one of the columns."

@@ -87,6 +87,7 @@ def _without_reports_of_decoding() -> Iterator[None]:
 def _columns(
     file: BinaryIO, name: str, header: bool | None, label: str, drop: Collection[str], quote: str
 ) -> dict[str, NDArray[Any]]:
+    """Return the columns of a text table, whose layout is found from the beginning of the file."""
     start = file.read(FIRST)
     if start.startswith(UTF16):
         file = io.BytesIO(utf8(start + file.read()))
@@ -261,7 +262,9 @@ def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[st
         empty = absent if empty is None else empty & absent
         if not empty.any():
             return arrays if matrix is None else Columns(arrays, matrix)
-    return {name: values if empty is None else values[~empty] for name, values in arrays.items()}
+    if empty is None:
+        return arrays
+    return {name: values[~empty] for name, values in arrays.items()}
 
 
 def _plain(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
@@ -277,7 +280,8 @@ def _plain(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
             return values.astype(np.int64)
         return values
     # Cells with the same text share one object.
-    return np.array([*(None if text in MISSING else text for text in texts), None], dtype=object)[codes]
+    cells = [None if text in MISSING else text for text in texts]
+    return np.array([*cells, None], dtype=object)[codes]  # The code -1 selects the last None.
 
 
 def _trimmed(text: str) -> str:

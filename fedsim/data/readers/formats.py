@@ -205,7 +205,8 @@ def _as_levels(values: NDArray, declaration: str) -> NDArray:
     if values.dtype.kind not in "fiu":
         return values
     levels = {_number(level): level for level in re.findall(r"[-+.\w]+", declaration)}
-    return np.array([None if np.isnan(v) else levels.get(float(v), f"{v:g}") for v in values], dtype=object)
+    texts = [None if np.isnan(value) else levels.get(float(value), f"{value:g}") for value in values]
+    return np.array(texts, dtype=object)
 
 
 def _of_arff(path: Path, where: str) -> Columns:

@@ -72,13 +72,13 @@ class BlackBox(Problem):
         inside = self.inside(points.double())
         if comes_with_fedsim(self):
             return torch.stack([self._values(inside[row], int(node)) for row, node in enumerate(nodes)])
-        found = []
+        by_node = []
         seeds = self.seeds_of(inside, nodes)
         with seeded():
             for row, node in enumerate(nodes):
                 follow(seeds[row, 0])
-                found.append(self._values(inside[row], int(node)))
-        return torch.stack(found)
+                by_node.append(self._values(inside[row], int(node)))
+        return torch.stack(by_node)
 
     def seeds_of(self, points: torch.Tensor, nodes: Nodes) -> NDArray[np.uint64]:
         """Return the random seeds `[rows, count]` for a user function at these points.
@@ -88,8 +88,10 @@ class BlackBox(Problem):
         """
         if self._seeds is not None:
             return self._seeds
-        pairs = zip(points.detach().numpy(), nodes, strict=True)
-        return np.array([[seed_at(x, int(node)) for x in row] for row, node in pairs], np.uint64)
+        seeds = []
+        for of_node, node in zip(points.detach().numpy(), nodes, strict=True):
+            seeds.append([seed_at(x, int(node)) for x in of_node])
+        return np.array(seeds, np.uint64)
 
     def answers(self, points: torch.Tensor, nodes: Nodes) -> tuple[torch.Tensor, int]:
         """Return the values after the retries and penalties of `failures`, and the total number of failed evaluations.

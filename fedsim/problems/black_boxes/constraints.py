@@ -159,9 +159,9 @@ def own_function(name: str, key: str, base: Path) -> Callable[..., Any]:
     if ":" not in name:
         raise InputError(f"{key}: got {name!r}. Use package.module:name or file.py:name")
     try:
-        found = registry.find("problem", name, base)
+        function = registry.find("problem", name, base)
     except InputError as error:
         raise InputError(f"{key}: {str(error).removeprefix('problem.kind: ')}") from error.__cause__
-    if not callable(found):
+    if not callable(function):
         raise InputError(f"{key}: {name} is not a function")
-    return found
+    return function

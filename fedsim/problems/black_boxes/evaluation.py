@@ -170,20 +170,20 @@ class Command:
     def __call__(self, x: Point, node: int, seed: int) -> float:
         """Return the number in the last line of the command's output."""
         command = [word.replace("{node}", str(node)) for word in self._words]
-        said = shlex.join(command)
+        line = shlex.join(command)
         try:
             code, out, err = self._output(command, "".join(f"{v!r}\n" for v in x.tolist()), seed % 2**32)
         except subprocess.TimeoutExpired:
-            raise Failed(f"{said} did not finish within {self._timeout:g} seconds") from None
+            raise Failed(f"{line} did not finish within {self._timeout:g} seconds") from None
         except OSError as error:
-            raise Failed(f"{said}: cannot be started: {error}") from None
+            raise Failed(f"{line}: cannot be started: {error}") from None
         if code:
-            raise Failed(f"{said}: {_ended(code)}: {err.strip()[-500:] or 'without an error message'}")
+            raise Failed(f"{line}: {_ended(code)}: {err.strip()[-500:] or 'without an error message'}")
         last = (out.strip().splitlines() or [""])[-1]
         try:
             return _finite(float(last))
         except ValueError:
-            raise Failed(f"{said}: printed {last[-500:]!r} as its last line. Print a finite number") from None
+            raise Failed(f"{line}: printed {last[-500:]!r} as its last line. Print a finite number") from None
 
     def _output(self, command: list[str], text: str, seed: int) -> tuple[int, str, str]:
         """Return the exit code, output and error output of a command.

@@ -62,7 +62,8 @@ class Attack(BlackBox):
         super().__init__(len(parts), data.features.shape[1], p.noise)
         if data.task == "regression":
             raise InputError(f"problem attack: data {data.name!r} has numbers as labels. Use images with classes")
-        self._p, self._widths = p, (self.dim, *p.hidden, len(data.classes))
+        self._p = p
+        self._widths = (self.dim, *p.hidden, len(data.classes))
         self._low = float(data.features.min())
         self._high = float(data.features.max())
         pixels = (data.features - self._low) / (self._high - self._low)

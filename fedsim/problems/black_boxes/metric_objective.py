@@ -65,6 +65,7 @@ class MetricOptimisation(BlackBox):
         self._p = p
         self._widths = widths
         labels = np.asarray(data.labels, dtype=np.int64)
+        # The even records of all nodes train the network, and each node scores it on its odd ones.
         pool = np.concatenate([part[::2] for part in parts])
         rng = generator(p.seed, "model")
         self._weights = tanh_network.trained(widths, data.features[pool], labels[pool], rng, 1e-5, p.iterations)
@@ -99,7 +100,9 @@ def score(metric: str, labels: np.ndarray, predicted: np.ndarray, classes: int) 
     table = np.bincount(labels * classes + predicted, minlength=classes * classes).reshape(classes, classes)
     hit = np.diag(table).astype(float)
     true = table.sum(axis=1)
-    said = table.sum(axis=0)
-    below = {"precision": said, "recall": true, "f1": (true + said) / 2.0, "jaccard": true + said - hit}[metric]
-    occurs = (true + said) > 0
-    return float((hit[occurs] / np.maximum(below[occurs], 1e-300) * (below[occurs] > 0)).mean())
+    chosen = table.sum(axis=0)
+    denominators = {"precision": chosen, "recall": true, "f1": (true + chosen) / 2.0, "jaccard": true + chosen - hit}
+    denominator = denominators[metric]
+    by_class = np.divide(hit, denominator, out=np.zeros(classes), where=denominator > 0)
+    occurs = (true + chosen) > 0
+    return float(by_class[occurs].mean())

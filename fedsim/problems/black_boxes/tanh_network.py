@@ -53,5 +53,5 @@ def trained(
         value = torch.nn.functional.cross_entropy(logits(w, widths, features), classes) + 0.5 * l2 * (w * w).sum()
         return float(value.detach()), torch.autograd.grad(value, w)[0].numpy()
 
-    found = minimize(objective, first, jac=True, method="L-BFGS-B", options={"maxiter": iterations})
-    return torch.from_numpy(np.ascontiguousarray(found.x))
+    solution = minimize(objective, first, jac=True, method="L-BFGS-B", options={"maxiter": iterations})
+    return torch.from_numpy(np.ascontiguousarray(solution.x))

@@ -86,9 +86,9 @@ class FunctionParameters(OwnParameters):
 
     def problem(self, n: int, seed: int, base: Path) -> OwnBlackBox:
         """Return the problem. This imports the function."""
-        found = own_function(self.function, "problem.function", base)
+        function = own_function(self.function, "problem.function", base)
         if self.workers == 1 and self.failures.timeout is None:
-            return OwnBlackBox(self, n, base, Here(found, self.function), {"function": self.function})
+            return OwnBlackBox(self, n, base, Here(function, self.function), {"function": self.function})
         evaluate = InProcesses(self.function, base, self.failures.timeout)
         return OwnBlackBox(self, n, base, evaluate, {"function": self.function})
 
@@ -135,7 +135,8 @@ def _refuse_what_cannot_start(words: list[str], base: Path) -> None:
                 f"problem.command: {unknown[0]} is unknown. Only {{node}} is replaced, by the number of the client"
             )
     program, *rest = (word.replace("{node}", "0") for word in words)
-    if shutil.which((base / program).absolute() if Path(program).name != program else program) is None:
+    is_path = Path(program).name != program
+    if shutil.which((base / program).absolute() if is_path else program) is None:
         raise InputError(f"problem.command: there is no program {program}, or it is not executable")
     script = next((word for word in rest if not word.startswith("-")), "")
     if script.endswith(SCRIPTS) and not (base / script).exists():
@@ -212,13 +213,15 @@ class OwnBlackBox(BlackBox):
         inside = self.inside(points.double())
         real = self.real(inside.numpy())
         seeds = self.seeds_of(inside, nodes).tolist()
-        rows = zip(real, nodes, seeds, strict=True)
-        tasks = [(x, int(node), seed) for row, node, own in rows for x, seed in zip(row, own, strict=True)]
+        tasks = []
+        for of_node, node, its_seeds in zip(real, nodes, seeds, strict=True):
+            tasks += [(x, int(node), seed) for x, seed in zip(of_node, its_seeds, strict=True)]
         if self._p.workers > 1 and self._pool is None:
             self._pool = ThreadPoolExecutor(self._p.workers)
         try:
             with seeded():
-                answers = list((self._pool.map if self._pool else map)(self._answer, tasks))
+                apply = self._pool.map if self._pool else map
+                answers = list(apply(self._answer, tasks))
         except BaseException:  # for example after Ctrl-C: end the remaining evaluations
             self._evaluate.stop()
             raise
