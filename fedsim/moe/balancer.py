@@ -185,11 +185,12 @@ class LoadBalancer(torch.nn.Module):
             self.velocity.copy_(velocity)
 
     def _follow_quantiles(self, processes: int) -> None:
+        """Move the biases towards those that would have balanced the stored scores, averaged over the processes."""
         assert self._scores is not None
-        found = self.bias.cpu().numpy()
+        bias = self.bias.cpu().numpy()
         if len(self._scores):
-            found = quantile_bias(self._scores.cpu().numpy(), found, self.top_k, self.rule.rule_rounds)
-        proposal = torch.from_numpy(found).to(self.bias)
+            bias = quantile_bias(self._scores.cpu().numpy(), bias, self.top_k, self.rule.rule_rounds)
+        proposal = torch.from_numpy(bias).to(self.bias)
         if processes > 1:
             torch.distributed.all_reduce(proposal)
         if self.rule.rate(int(self.steps)) > 0:

@@ -166,9 +166,11 @@ class ByteLanguage(Problem):
         """Split a model `[dim]` into the common weights by name, and the experts of every layer in order."""
         common = model.named(whole[: self.common], self.shape.common())
         hosts = [self.host_experts(part) for part in whole[self.common :].view(self.n, -1)]
-        one = self.shape.one_expert()
-        layers = range(self.shape.layers)
-        return common, [[model.named(e, one) for host in hosts for e in host[layer]] for layer in layers]
+        sizes = self.shape.one_expert()
+        by_layer = []
+        for layer in range(self.shape.layers):
+            by_layer.append([model.named(expert, sizes) for host in hosts for expert in host[layer]])
+        return common, by_layer
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Raise an error, because the gradients of a host need the experts of other hosts."""

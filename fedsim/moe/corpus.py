@@ -28,7 +28,8 @@ def load(name: str, base: Path) -> NDArray[np.uint8]:
             f"problem.corpus: there is no file {name!r}. Use python_docs (part of every Python), or a "
             "text file in the scenario's folder"
         )
-    return np.frombuffer(_joined(file) if tarfile.is_tarfile(file) else utf8(file.read_bytes()), np.uint8)
+    content = _joined(file) if tarfile.is_tarfile(file) else utf8(file.read_bytes())
+    return np.frombuffer(content, np.uint8)
 
 
 def _joined(archive: Path) -> bytes:

@@ -124,10 +124,10 @@ class Host:
         if bool(aux.any()):
             outputs = [*outputs, cut.gating.mean]
             gradients = [*gradients, aux.to(cut.gating.mean)]
-        own = losses.of(self.shape, cut.gating, self.weights[f"{layer + 1}.router"], len(self._targets))
-        if own is not None:
-            outputs = [*outputs, own]
-            gradients = [*gradients, torch.full_like(own, share)]
+        local_loss = losses.of(self.shape, cut.gating, self.weights[f"{layer + 1}.router"], len(self._targets))
+        if local_loss is not None:
+            outputs = [*outputs, local_loss]
+            gradients = [*gradients, torch.full_like(local_loss, share)]
         torch.autograd.backward(outputs, gradients)
 
     def play_experts(self, layer: int, received: torch.Tensor, counts: NDArray[np.int64]) -> torch.Tensor:
@@ -138,11 +138,11 @@ class Host:
             counts: number of rows from each source for each expert, `[n, E / n]`.
         """
         leaf = received.detach().clone().requires_grad_()
-        own = np.tile(np.arange(counts.shape[1]), len(counts)).repeat(counts.ravel())
-        order = torch.from_numpy(np.argsort(own, kind="stable")).to(leaf.device)
+        expert_of_row = np.tile(np.arange(counts.shape[1]), len(counts)).repeat(counts.ravel())
+        order = torch.from_numpy(np.argsort(expert_of_row, kind="stable")).to(leaf.device)
         parts = leaf[order].split(counts.sum(axis=0).tolist())
-        made = [model.feed_forward(w, part) for w, part in zip(self.experts[layer], parts, strict=True)]
-        results = torch.empty_like(leaf).index_copy(0, order, torch.cat(made))
+        outputs = [model.feed_forward(w, part) for w, part in zip(self.experts[layer], parts, strict=True)]
+        results = torch.empty_like(leaf).index_copy(0, order, torch.cat(outputs))
         self._away.append(Away(leaf, results))
         return results.detach()
 

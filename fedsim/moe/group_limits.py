@@ -88,8 +88,9 @@ def _prices(gamma: Floats, top_k: int, groups: int, opened: NDArray[np.int64]) -
         value = dual_value(float(choices.value.max(axis=1).sum()), prices, len(gamma), top_k)
         if value < least:
             best, least = prices, value
-        there = (opened[favourite][:, :, None] == group).any(axis=1)
-        loads = (there & (biased >= np.take_along_axis(choices.least, favourite[:, None], 1))).sum(axis=0)
+        is_open = (opened[favourite][:, :, None] == group).any(axis=1)
+        threshold = np.take_along_axis(choices.least, favourite[:, None], 1)
+        loads = (is_open & (biased >= threshold)).sum(axis=0)
         prices = prices + step / n**0.7 * (target - loads) / target
     return best, least
 
@@ -99,15 +100,15 @@ def _allowed(
 ) -> NDArray[np.bool_]:
     """Return the experts `[T, E]` with which a token loses at most `slack` against its best choice."""
     best = choices.value.max(axis=1, keepdims=True)
-    found = np.zeros(biased.shape, np.bool_)
+    is_allowed = np.zeros(biased.shape, np.bool_)
     width = biased.shape[1] // groups
     for place, chosen in enumerate(opened):
         value = choices.value[:, place, None]
         least = choices.least[:, place, None]
         for group in chosen:
             part = slice(group * width, (group + 1) * width)
-            found[:, part] |= value + np.minimum(0.0, biased[:, part] - least) >= best - slack
-    return found
+            is_allowed[:, part] |= value + np.minimum(0.0, biased[:, part] - least) >= best - slack
+    return is_allowed
 
 
 def _solved(
@@ -150,10 +151,11 @@ def _solved(
 
 
 def _choices(biased: Floats, opened: NDArray[np.int64], groups: int, top_k: int) -> Choices:
-    found = Choices(np.empty((len(biased), len(opened))), np.empty((len(biased), len(opened))))
+    """Return each token's sum of its top-k scores, and the least of them, for every set of open groups."""
+    choices = Choices(np.empty((len(biased), len(opened))), np.empty((len(biased), len(opened))))
     ordered = -np.sort(-biased.reshape(len(biased), groups, -1), axis=2)
-    _merge(np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf), opened, top_k, *found)
-    return found
+    _merge(np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf), opened, top_k, *choices)
+    return choices
 
 
 @njit(cache=True)

@@ -81,28 +81,28 @@ class Part:
     def sums(self, best: NDArray[np.float64] | None) -> dict[str, float]:
         """Return this host's contribution to every sum over tokens."""
         s = self.s
-        found = self.selected
-        values = {"score": found.score, "biased": found.biased, "kept": found.score}
+        selected = self.selected
+        values = {"score": selected.score, "biased": selected.biased, "kept": selected.score}
         if s.p.route_norm or self._drops:
-            chosen = np.take_along_axis(self.scores, found.experts, axis=1)
+            chosen = np.take_along_axis(self.scores, selected.experts, axis=1)
         else:
             chosen = None
-        values["gate"] = found.score * s.p.route_scale
+        values["gate"] = selected.score * s.p.route_scale
         if s.p.route_norm and s.top_k > 1:
             values["gate"] = s.p.route_scale * self._routed
         if self._drops:
             assert chosen is not None
             capacity = math.ceil(self.rule.capacity_factor * s.top_k * len(self.scores) / s.experts)  # type: ignore[operator]
-            fits = kept(found.experts, self.scores, capacity, self.rule.drop_policy)
+            fits = kept(selected.experts, self.scores, capacity, self.rule.drop_policy)
             values["dropped"] = float((~fits).sum())
             values["kept"] = float((chosen * fits).sum())
         if self.rule.bias_rule == "aux_loss":
-            values["aux"] = rules.aux_loss(self._shifted(), found.loads, s.top_k)[0] * len(self.scores)
+            values["aux"] = rules.aux_loss(self._shifted(), selected.loads, s.top_k)[0] * len(self.scores)
         if best is not None:
             target = len(self.scores) * s.top_k / s.experts
-            there = s.select(self.scores, best[self.layer])
-            mine = found.biased - target * self.bias.sum()
-            values["regret"] = mine - (there.biased - target * best[self.layer].sum())
+            at_best = s.select(self.scores, best[self.layer])
+            dual_value = selected.biased - target * self.bias.sum()
+            values["regret"] = dual_value - (at_best.biased - target * best[self.layer].sum())
         return values
 
     @property

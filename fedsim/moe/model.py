@@ -222,8 +222,8 @@ def dense_loss(
         g = gate(shape, w, layer + 1, h, bias[layer], rule)
         order = torch.argsort(g.experts.reshape(-1), stable=True)
         parts = h[order // shape.top_k].split(g.loads.tolist())
-        back = torch.cat([feed_forward(own, part) for own, part in zip(experts[layer], parts, strict=True)])
-        x = combined(x, g.gates, order, back)
+        results = torch.cat([feed_forward(weights, part) for weights, part in zip(experts[layer], parts, strict=True)])
+        x = combined(x, g.gates, order, results)
         loads.append(g.loads)
     return cross_entropy(w, x, text[:, 1:]), np.stack(loads)
 

@@ -89,14 +89,14 @@ def _warm(gamma: Floats, top_k: int, rounds: int) -> Floats:
     target = len(gamma) * top_k / gamma.shape[1]
     step = 0.5 * float(gamma.std())
     for n in range(1, rounds + 1):
-        found = select(gamma, bias, top_k)
-        value = found.biased - target * bias.sum()
+        selected = select(gamma, bias, top_k)
+        value = selected.biased - target * bias.sum()
         if value < least:
             best = bias.copy()
             least = value
-        if (found.loads == target).all():
+        if (selected.loads == target).all():
             break
-        bias = bias + step / n**0.5 * (target - found.loads) / max(target, 1.0)
+        bias = bias + step / n**0.5 * (target - selected.loads) / max(target, 1.0)
     return best
 
 

@@ -142,17 +142,17 @@ class RouterReplay(Balancing, SyncAlgorithm):
         """Return L, the floor of maxvio, the curvature at the optimal biases, the stable rate, and the regret."""
         s = self._problem
         floor = theory.sampling_floor(s.tokens, s.experts, s.top_k)
-        found = [
+        constants = [
             Constant("L", s.tokens * s.top_k / s.experts, "K T / E, tokens per expert"),
             Constant("maxvio_floor", floor, "kappa_E sqrt((1 - K/E)/L E/(E - 1)), mean MaxVio of i.i.d. batches at p*"),
         ]
         if not self._is_dual or not s.bends:
-            return tuple(found)
+            return tuple(constants)
         smallest = min(bend.smallest for _, bend in s.bends)
         spread = max(float(np.ptp(prices)) for prices, _ in s.bends)
         unit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
         formula = f"{self.error_unit} u below 2 sin(pi/(2(2d+1))) {unit[self.error_unit]} is stable"
-        found += [
+        constants += [
             Constant("lambda_2", smallest, "smallest positive eigenvalue of the tie-density Laplacian (estimate)"),
             Constant("lambda_max", self._largest, "its largest eigenvalue (estimate)"),
             Constant("prop_limit", self._limit, formula),
@@ -164,24 +164,24 @@ class RouterReplay(Balancing, SyncAlgorithm):
                 value = growth.power
             else:
                 value = growth.rate * s.layers
-            found.append(Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}"))
-        return tuple(found)
+            constants.append(Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}"))
+        return tuple(constants)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         s = self._problem
         u = self.bias_update_rate
-        found = [*rules.notes(self, s.p.score_func)]
+        notes = [*rules.notes(self, s.p.score_func)]
         constant = self.bias_rule == "prop" and self.bias_schedule == "const" and self._is_dual
         if constant and s.bends and u > self._limit:
-            found.append(f"bias_update_rate {u:g} is above prop_limit {self._limit:.3g}: loads will swing")
+            notes.append(f"bias_update_rate {u:g} is above prop_limit {self._limit:.3g}: loads will swing")
         if self.oracle == "auto" and not self._has_optimum:
             size = f"{s.layers} x {s.tokens} x {s.experts} scores"
             if not s.limited_groups:
                 why = "are new in every step"
             else:
                 why = "with group limits are a long integer program"
-            found.append(f"no optimum: {size} {why}; oracle: each computes it")
-        return tuple(found)
+            notes.append(f"no optimum: {size} {why}; oracle: each computes it")
+        return tuple(notes)
 
     @property
     def _largest(self) -> float:
@@ -238,11 +238,14 @@ class RouterReplay(Balancing, SyncAlgorithm):
             left_out |= {"maxvio_floor"}
         else:
             left_out |= {"benefit", "penalty"}
-        left_out |= {"aux"} if self.bias_rule != "aux_loss" else set()
+        if self.bias_rule != "aux_loss":
+            left_out |= {"aux"}
         if not self._has_optimum:
             left_out |= {"gap", "score_ratio"}
-        left_out |= {"dropped"} if self.capacity_factor is None else set()
-        left_out |= set() if self.regret else {"regret"}
+        if self.capacity_factor is None:
+            left_out |= {"dropped"}
+        if not self.regret:
+            left_out |= {"regret"}
         names = [*(name for name in names if name not in left_out), *theory.names_by_expert(s.layers, s.experts)]
         return {name: partial(self._metric, name) for name in names}
 
@@ -266,12 +269,13 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return self.oracle == "each" or (self.oracle == "auto" and small)
 
     def _comparator(self) -> NDArray[np.float64]:
+        """Return the biases `[layers, E]` against which the regret is measured."""
         s = self._problem
         if self.comparator is not None:
-            given = np.asarray(self.comparator, dtype=np.float64)
-            if given.shape != (s.layers, s.experts):
-                raise InputError(f"algorithm.comparator: got the shape {given.shape}. Use {(s.layers, s.experts)}")
-            return given
+            biases = np.asarray(self.comparator, dtype=np.float64)
+            if biases.shape != (s.layers, s.experts):
+                raise InputError(f"algorithm.comparator: got the shape {biases.shape}. Use {(s.layers, s.experts)}")
+            return biases
         return s.best_fixed
 
     async def _updated(self, s: ReplayState, n: int) -> tuple[torch.Tensor, torch.Tensor]:
@@ -298,19 +302,19 @@ class RouterReplay(Balancing, SyncAlgorithm):
     ) -> ReplayState:
         """Route the hosts' tokens, and return the state that follows `last`, which is None for the first batch."""
         p: RouterScores = self._problem
-        own = torch.zeros_like(bias, dtype=torch.int64)
+        host_loads = torch.zeros_like(bias, dtype=torch.int64)
         proposal = torch.zeros_like(bias)
         sums = bias.new_zeros(len(bias), len(SUMS), p.layers)
         for row, layer in np.ndindex(len(bias), p.layers):
             part = Part(self, p, batch, int(f.nodes[row]), layer, bias[row, layer].numpy())
-            own.numpy()[row, layer] = part.selected.loads
+            host_loads.numpy()[row, layer] = part.selected.loads
             proposal.numpy()[row, layer] = part.proposal()
             values = part.sums(self._best)
             if last is not None:
                 values["benefit"] = values["biased"] - float((bias[row, layer] * last.own[row, layer]).sum())
             sums.numpy()[row, :, layer] = [values.get(name, 0.0) for name in SUMS]
-        loads = (await Sum(own.flatten(1))).reshape(1, p.layers, p.experts)
-        newest = (own if self.bias_sync == "local" else loads.expand_as(own))[:, None]
+        loads = (await Sum(host_loads.flatten(1))).reshape(1, p.layers, p.experts)
+        newest = (host_loads if self.bias_sync == "local" else loads.expand_as(host_loads))[:, None]
         if last is None:
             known = newest.repeat(1, self.bias_delay + 1, 1, 1)
         else:
@@ -320,4 +324,4 @@ class RouterReplay(Balancing, SyncAlgorithm):
             sums[:, SUMS.index("penalty")] = self._penalty(last, bias)
             sums[:, SUMS.index("regret")] += before[:, SUMS.index("regret")]
         optimum = bias.new_full((1, 1), p.optimum_of(batch) if self._has_optimum else 0.0)
-        return ReplayState(bias, velocity, proposal, own, known, sums.flatten(1), loads, optimum)
+        return ReplayState(bias, velocity, proposal, host_loads, known, sums.flatten(1), loads, optimum)

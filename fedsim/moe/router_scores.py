@@ -132,13 +132,13 @@ class RouterScores(Problem):
     def _sizes(self) -> tuple[int, int, int, int]:
         """Return the numbers of steps, layers, tokens and experts. If there is a file, they are those of the file."""
         p = self.p
-        given = {"layers": p.layers, "tokens": p.tokens, "moe_num_experts": p.moe_num_experts}
+        declared = {"layers": p.layers, "tokens": p.tokens, "moe_num_experts": p.moe_num_experts}
         if self._recorded is None:
             return 1, p.layers or 1, p.tokens or 512, p.moe_num_experts or 8
-        for (name, value), found in zip(given.items(), self._recorded.shape[1:], strict=True):
-            if value not in (None, found):
+        for (name, value), in_file in zip(declared.items(), self._recorded.shape[1:], strict=True):
+            if value not in (None, in_file):
                 raise InputError(
-                    f"problem.{name}: got {value}, but {p.file} has {found}: [steps, layers, tokens, experts] ="
+                    f"problem.{name}: got {value}, but {p.file} has {in_file}: [steps, layers, tokens, experts] ="
                     f" {list(self._recorded.shape)}. Remove {name}"
                 )
         steps, layers, tokens, experts = self._recorded.shape
@@ -253,10 +253,10 @@ class RouterScores(Problem):
         if self.top_k == self.experts or layers.shape[1] < 40 * self.experts:
             return []
         prices = [exact_prices(part, self.top_k) for part in layers]
-        found = [(p, curvature(part, p, self.top_k)) for p, part in zip(prices, layers, strict=True)]
-        if any(bend.largest == 0 for _, bend in found):
+        by_layer = [(p, curvature(part, p, self.top_k)) for p, part in zip(prices, layers, strict=True)]
+        if any(bend.largest == 0 for _, bend in by_layer):
             return []
-        return found
+        return by_layer
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Raise an error, because biases follow loads, not gradients."""
@@ -312,6 +312,7 @@ class RouterScores(Problem):
         """Return the tokens of each host. With `shard: favourite`, the scores of the first layer decide."""
         shares = self._shares()
         if self.p.shard != "favourite":
+            # Slices of consecutive tokens need no copies.
             return [slice(int(part[0]), int(part[-1]) + 1) if len(part) else part for part in shares]
         order = np.argsort(scores[0].argmax(axis=1), kind="stable")
         return [np.sort(order[part]) for part in shares]

@@ -102,18 +102,19 @@ def recorded(file: Path) -> NDArray:
 
 def _from_numpy(file: Path) -> NDArray:
     try:
-        found = np.load(file, allow_pickle=False)
-        if isinstance(found, np.ndarray):
-            return found
-        with found:
-            if "scores" in found.files:
-                return found["scores"]
+        content = np.load(file, allow_pickle=False)
+        if isinstance(content, np.ndarray):
+            return content
+        with content:
+            if "scores" in content.files:
+                return content["scores"]
     except (OSError, ValueError, EOFError, BadZipFile) as error:
         raise InputError(f"problem.file: {file}: not a readable {file.suffix} of numbers ({error})") from error
-    raise InputError(f"problem.file: {file}: there is no array 'scores', only {', '.join(found.files)}")
+    raise InputError(f"problem.file: {file}: there is no array 'scores', only {', '.join(content.files)}")
 
 
 def _from_parquet(file: Path) -> NDArray:
+    """Return the scores `[steps, layers, tokens, experts]` of a table with one row for each token."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 

@@ -51,7 +51,8 @@ def balance_metric(name: str, loads: Floats, bias: Floats, biases: Floats) -> fl
     """Return a metric of the loads or the bias `[layers, E]`, or of the biases of all hosts `[n, layers, E]`."""
     what, *place = name.split(".")
     if place:
-        return float((loads if what == "load" else bias)[tuple(map(int, place))])
+        values = loads if what == "load" else bias
+        return float(values[tuple(map(int, place))])
     if name in ("bias_spread", "bias_range"):
         return float(np.ptp(biases, axis=0 if name == "bias_spread" else 2).max())
     return load_metrics(loads, len(biases))[name]

@@ -175,8 +175,8 @@ class MoETraining(Step, SyncAlgorithm):
         zero = torch.zeros_like(weights)
         none = torch.zeros_like(experts)
         loss = torch.zeros(rows, 1, dtype=torch.float64)
-        own = counts[:, 0]
-        return TrainingState(weights, zero, zero, experts, none, none, bias, bias, own, own, counts, loss)
+        loads = counts[:, 0]
+        return TrainingState(weights, zero, zero, experts, none, none, bias, bias, loads, loads, counts, loss)
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
         p: ByteLanguage = self._problem
@@ -185,8 +185,8 @@ class MoETraining(Step, SyncAlgorithm):
         losses = np.zeros(len(hosts))
         for micro in range(self.accumulation):
             part = slice(micro * self.sequences, (micro + 1) * self.sequences)
-            for host, node, own in zip(hosts, f.nodes, places, strict=True):
-                host.begin(p.sequences(int(node), own[part]))
+            for host, node, of_host in zip(hosts, f.nodes, places, strict=True):
+                host.begin(p.sequences(int(node), of_host[part]))
             losses += await self._micro_batch(hosts, f)
         f.charge(gradients=len(hosts) * self.accumulation, samples=places.numel())
         common = await Mean(torch.stack([_flat([host.weights]) for host in hosts]))
@@ -217,9 +217,10 @@ class MoETraining(Step, SyncAlgorithm):
         device = s.experts.device
         parts = [s.weights.expand(rows, -1).double()]
         for value in (s.experts, s.bias, s.own, s.sent):
-            own = value.flatten(1).to(device, torch.float64)
-            placed = own.new_zeros(rows, f.n, own.shape[1])
-            placed[torch.arange(rows), torch.from_numpy(f.nodes)] = own * f.n
+            flat = value.flatten(1).to(device, torch.float64)
+            # The mean over the n hosts is then the model with every host's part.
+            placed = flat.new_zeros(rows, f.n, flat.shape[1])
+            placed[torch.arange(rows), torch.from_numpy(f.nodes)] = flat * f.n
             parts.append(placed.flatten(1))
         return torch.cat([*parts, s.loss.to(device)], dim=1)
 
@@ -235,13 +236,15 @@ class MoETraining(Step, SyncAlgorithm):
         return TrainingView(mean[0].numpy(), self._problem, self).metric(name)
 
     def _host(self, s: TrainingState, row: int) -> Host:
+        """Return a host with differentiable copies of the common weights and of its experts."""
         p: ByteLanguage = self._problem
-        common = {n: w.clone().requires_grad_() for n, w in model.named(s.weights[0], p.shape.common()).items()}
-        flat = p.host_experts(s.experts[row])
-        one = p.shape.one_expert()
-        experts = [
-            [{n: w.clone().requires_grad_() for n, w in model.named(e, one).items()} for e in layer] for layer in flat
-        ]
+
+        def leaves(flat: torch.Tensor, sizes: Any) -> dict[str, torch.Tensor]:
+            return {name: w.clone().requires_grad_() for name, w in model.named(flat, sizes).items()}
+
+        common = leaves(s.weights[0], p.shape.common())
+        expert_sizes = p.shape.one_expert()
+        experts = [[leaves(expert, expert_sizes) for expert in layer] for layer in p.host_experts(s.experts[row])]
         capacity = None
         if self.capacity_factor is not None:
             tokens = self.sequences * p.p.sequence
@@ -254,17 +257,17 @@ class MoETraining(Step, SyncAlgorithm):
         The gradients are added up in the hosts' leaves.
         """
         share = 1.0 / self.accumulation
-        ways = []
+        addresses = []
         for layer in range(self._problem.shape.layers):
-            ways.append(await self._forward(hosts, layer, f))
+            addresses.append(await self._forward(hosts, layer, f))
         losses = np.array([host.loss(share) * share for host in hosts])
         pull = await self._aux_gradients(hosts)
         for layer in reversed(range(self._problem.shape.layers)):
-            there, back = ways[layer]
+            to_experts, to_owners = addresses[layer]
             gradients = [host.returned_gradient(layer) for host in hosts]
-            arrived = await Route(torch.cat(gradients), *there)
-            made = [host.back_experts(layer, part) for host, part in zip(hosts, arrived.by_row(), strict=True)]
-            home = await Route(torch.cat(made), *back)
+            arrived = await Route(torch.cat(gradients), *to_experts)
+            of_inputs = [host.back_experts(layer, part) for host, part in zip(hosts, arrived.by_row(), strict=True)]
+            home = await Route(torch.cat(of_inputs), *to_owners)
             for row, (host, part) in enumerate(zip(hosts, home.by_row(), strict=True)):
                 host.back(layer, part, pull[row, layer], self._losses, share)
         return losses
@@ -276,19 +279,20 @@ class MoETraining(Step, SyncAlgorithm):
         sends = [host.dispatch(layer) for host in hosts]
         row = np.arange(len(hosts))
         table = torch.from_numpy(np.concatenate([counts.reshape(n, each) for _, counts in sends]))
-        told = await Route(table.to(self._problem.text.device), np.tile(np.arange(n), len(hosts)), row.repeat(n))
+        # The hosts first learn how many tokens each of their experts gets from each host.
+        counts_here = await Route(table.to(self._problem.text.device), np.tile(np.arange(n), len(hosts)), row.repeat(n))
         per_host = np.stack([counts.reshape(n, each).sum(axis=1) for _, counts in sends])
-        there = np.tile(np.arange(n), len(hosts)).repeat(per_host.ravel()), row.repeat(per_host.sum(axis=1))
-        arrived = await Route(torch.cat([rows for rows, _ in sends]), *there)
-        made = [
+        to_experts = np.tile(np.arange(n), len(hosts)).repeat(per_host.ravel()), row.repeat(per_host.sum(axis=1))
+        arrived = await Route(torch.cat([rows for rows, _ in sends]), *to_experts)
+        results = [
             host.play_experts(layer, rows, counts.numpy(force=True))
-            for host, rows, counts in zip(hosts, arrived.by_row(), told.by_row(), strict=True)
+            for host, rows, counts in zip(hosts, arrived.by_row(), counts_here.by_row(), strict=True)
         ]
-        back = arrived.source, row.repeat(np.diff(arrived.offsets))
-        returned = await Route(torch.cat(made), *back)
+        to_owners = arrived.source, row.repeat(np.diff(arrived.offsets))
+        returned = await Route(torch.cat(results), *to_owners)
         for host, part in zip(hosts, returned.by_row(), strict=True):
             host.combine(part)
-        return there, back
+        return to_experts, to_owners
 
     async def _total_loads(self, own: torch.Tensor) -> torch.Tensor:
         """Return the sum `[1, layers, E]` of the hosts' loads. Messages start on the device of the run."""
@@ -301,8 +305,8 @@ class MoETraining(Step, SyncAlgorithm):
         if not self.aux_loss_coeff or self.aux_loss_scope == "sequence":
             return torch.zeros_like(loads)
         if self.aux_loss_scope == "global_batch":
-            own = torch.from_numpy(np.stack([host.loads for host in hosts]))
-            loads = (await self._total_loads(own)).double().expand_as(loads)
+            host_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
+            loads = (await self._total_loads(host_loads)).double().expand_as(loads)
         share = loads / loads.sum(dim=-1, keepdim=True)
         return self.aux_loss_coeff / self.accumulation * loads.shape[-1] * share
 

@@ -49,12 +49,12 @@ class TrainingView:
         n = problem.n
         shape = problem.shape
         size = n * shape.layers * shape.experts
-        model, bias, own, sent, loss = np.split(mean, np.cumsum([problem.dim, size, size, size]))
+        model, bias, host_loads, sent, loss = np.split(mean, np.cumsum([problem.dim, size, size, size]))
         self.model = model
         self.train_loss = float(loss[0])
         self.bias = bias.reshape(n, shape.layers, shape.experts)
         self.first_bias = self.bias.mean(axis=0)
-        self.loads = np.round(own.reshape(n, shape.layers, shape.experts)).sum(axis=0)
+        self.loads = np.round(host_loads.reshape(n, shape.layers, shape.experts)).sum(axis=0)
         self.sent = np.round(sent.reshape(n, shape.layers, shape.experts))
 
     def metric(self, name: str) -> float | None:
@@ -62,10 +62,10 @@ class TrainingView:
         problem = self.problem
         rule = self.rule
         if name in ("val_loss", "maxvio_global"):
-            found = problem.evaluate(torch.from_numpy(self.model), self.first_bias, rule.bias_rule)
+            evaluation = problem.evaluate(torch.from_numpy(self.model), self.first_bias, rule.bias_rule)
             if name == "val_loss":
-                return found["loss"]
-            return theory.load_metrics(found["loads"].astype(float), problem.n)["maxvio"]
+                return evaluation["loss"]
+            return theory.load_metrics(evaluation["loads"].astype(float), problem.n)["maxvio"]
         if name == "maxvio_floor":
             return theory.sampling_floor(rule.tokens(problem), problem.shape.experts, problem.shape.top_k)
         if not (name.startswith("bias") or self.loads.any()):

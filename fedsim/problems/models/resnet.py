@@ -51,10 +51,15 @@ class ResNet(nn.Module):
         self._colours, self._side = shape(features, "resnet", 8)
         self.conv = nn.Conv2d(self._colours, width, 3, padding=1, bias=False)
         self.bn = nn.BatchNorm2d(width)
-        widths = [width, *(width << stage for stage in range(3) for _ in range(depth))]
-        strides = [2 if stage and not place else 1 for stage in range(3) for place in range(depth)]
-        blocks = zip(widths[:-1], widths[1:], strides, strict=True)
-        self.blocks = nn.Sequential(*(Block(inner, outer, stride) for inner, outer, stride in blocks))
+        blocks = []
+        inner = width
+        # Each of the three stages doubles the width, and its first block halves the sides of the image.
+        for stage in range(3):
+            outer = width * 2**stage
+            for place in range(depth):
+                blocks.append(Block(inner, outer, 2 if stage and not place else 1))
+                inner = outer
+        self.blocks = nn.Sequential(*blocks)
         self.linear = nn.Linear(4 * width, outputs)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:

@@ -30,8 +30,8 @@ def crop_and_flip(images: torch.Tensor) -> torch.Tensor:
     rows = down[:, None] + torch.arange(height, device=images.device)
     columns = torch.arange(width, device=images.device).expand(m, -1)
     columns = right[:, None] + torch.where(mirrored[:, None], width - 1 - columns, columns)
-    found = padded.gather(2, rows[:, None, :, None].expand(-1, padded.shape[1], -1, padded.shape[3]))
-    return found.gather(3, columns[:, None, None, :].expand(-1, padded.shape[1], height, -1))
+    with_rows = padded.gather(2, rows[:, None, :, None].expand(-1, padded.shape[1], -1, padded.shape[3]))
+    return with_rows.gather(3, columns[:, None, None, :].expand(-1, padded.shape[1], height, -1))
 
 
 def refuse_misfit(augment: Augment, images: torch.Tensor) -> None:
@@ -42,16 +42,16 @@ def refuse_misfit(augment: Augment, images: torch.Tensor) -> None:
     """
     try:
         with seeded(0):
-            found = augment(images)
+            result = augment(images)
     except (RuntimeError, IndexError, ValueError, TypeError, AttributeError) as error:
         raise InputError(f"problem.augment: it fails on inputs of the shape {list(images.shape)}: {error}") from None
-    if not isinstance(found, torch.Tensor) or len(found) != len(images):
-        if isinstance(found, torch.Tensor):
-            made = list(found.shape)
+    if not isinstance(result, torch.Tensor) or len(result) != len(images):
+        if isinstance(result, torch.Tensor):
+            returned = list(result.shape)
         else:
-            made = type(found).__name__
+            returned = type(result).__name__
         raise InputError(
-            f"problem.augment: it returns {made} for inputs of the shape {list(images.shape)}. Return "
+            f"problem.augment: it returns {returned} for inputs of the shape {list(images.shape)}. Return "
             "the same number of records"
         )
 

@@ -46,14 +46,15 @@ class Operations(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run the operation and record it."""
-        found = func(*args, **(kwargs or {}))
+        result = func(*args, **(kwargs or {}))
         self.names.add(_name(func, args))
-        for value in found if isinstance(found, tuple | list) else [found]:
+        values = result if isinstance(result, tuple | list) else [result]
+        for value in values:
             if isinstance(value, torch.Tensor):
                 self.elements += value.numel()
                 if value.is_floating_point() and value.dim():
                     self.epsilon = max(self.epsilon, torch.finfo(value.dtype).eps)
-        return found
+        return result
 
 
 def _name(func: Any, args: Any) -> str:

@@ -75,6 +75,7 @@ def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | 
     output = output.detach()
     if output.numel() == label.numel():
         return _of_single_score(output, label, loss)
+    # An axis may hold the classes if the output without it has the shape of the labels.
     axes = [k for k in range(1, output.dim()) if output.shape[:k] + output.shape[k + 1 :] == label.shape]
     return _among(axes, output, label, loss) if axes else None
 
@@ -94,8 +95,10 @@ def _of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> C
     def value(score: float, answer: int) -> float:
         return _value(loss, torch.full_like(output, score), torch.full_like(label, answer))
 
-    if value(0.1, 0) < value(0.9, 0) and value(0.9, 1) < value(0.1, 1):
-        return Classes(threshold=0.0 if 0 <= value(-0.5, 0) < value(0.0, 0) else 0.5)
+    is_like_probability = value(0.1, 0) < value(0.9, 0) and value(0.9, 1) < value(0.1, 1)
+    if is_like_probability:
+        takes_logits = 0 <= value(-0.5, 0) < value(0.0, 0)
+        return Classes(threshold=0.0 if takes_logits else 0.5)
     unknown = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
     return Classes(note=f"{unknown}. {SETTLE}")
 

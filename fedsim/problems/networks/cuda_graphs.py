@@ -66,17 +66,17 @@ class Recorded:
 
     def _record(self, arguments: tuple[torch.Tensor, ...]) -> Function:
         """Return a function that replays the kernels on copies of its arguments, in memory that all graphs share."""
-        own = [argument.clone() for argument in arguments]
+        static_inputs = [argument.clone() for argument in arguments]
         self._pool = self._pool or torch.cuda.graph_pool_handle()
         graph = torch.cuda.CUDAGraph()
         # Other threads may use the device.
         capture = torch.cuda.graph(graph, pool=self._pool, capture_error_mode="thread_local")
         # After a failed capture, torch stays on its side stream. The outer context returns to the current one.
         with torch.cuda.stream(torch.cuda.current_stream()), capture:
-            value = self._function(*own)
+            value = self._function(*static_inputs)
 
         def play(*arguments: torch.Tensor) -> torch.Tensor:
-            for place, argument in zip(own, arguments, strict=True):
+            for place, argument in zip(static_inputs, arguments, strict=True):
                 place.copy_(argument)
             graph.replay()
             return value.clone()

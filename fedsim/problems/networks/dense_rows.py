@@ -38,8 +38,8 @@ class DenseRows:
     def __call__(self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
         """Return the gradients at `x [rows, dim]` for the record numbers `places` and their `weights`, `[rows, m]`."""
         g = empty_rows(x)
-        given = x.contiguous(), places, weights, g
-        _gradients(*self._network, *self._records, *(part.numpy(force=True) for part in given))
+        tensors = x.contiguous(), places, weights, g
+        _gradients(*self._network, *self._records, *(part.numpy(force=True) for part in tensors))
         return g
 
 

@@ -79,8 +79,13 @@ class Converted(Feed):
             return self.inputs[places], self.labels[places]
         records: Any = self._data.features
         inputs, labels = records.fetch(places.numpy(force=True))
-        typed = {k: self._typed(v) for k, v in inputs.items()} if isinstance(inputs, dict) else self._typed(inputs)
-        return typed, self.labels[places] if labels is None else self._like_known(labels)
+        if isinstance(inputs, dict):
+            typed = {name: self._typed(values) for name, values in inputs.items()}
+        else:
+            typed = self._typed(inputs)
+        if labels is None:
+            return typed, self.labels[places]
+        return typed, self._like_known(labels)
 
     def _typed(self, inputs: torch.Tensor) -> torch.Tensor:
         if inputs.is_floating_point():
@@ -130,11 +135,13 @@ class AsGiven(Feed):
             return batch, None
 
     def _of_pairs(self, places: torch.Tensor) -> tuple[Any, Any]:
+        """Return a batch of converted records and its labels. A custom `collate` gets them as single pairs."""
         if self._collate is None:
             inputs, labels = self._converted(places)
             return [inputs, labels], labels
         pair = self._converted(places.cpu())
-        batch = self._moved(self._collate([tree_map(lambda v, k=k: v[k], pair) for k in range(len(places))]))
+        records = [tree_map(lambda values, k=k: values[k], pair) for k in range(len(places))]
+        batch = self._moved(self._collate(records))
         return batch, label_in(batch, None)
 
     def _moved(self, value: Any) -> Any:

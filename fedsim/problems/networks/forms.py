@@ -59,7 +59,10 @@ class Form(ABC):
         self._dtype = next(p.dtype.to_real() for p in model.parameters() if p.requires_grad)
         # A last class of negative labels only serves partitions.
         are_numbers = all(name == str(k) or (k and name.startswith("-")) for k, name in enumerate(data.classes))
-        self.class_names = data.class_names or (() if are_numbers or data.label_values is not None else data.classes)
+        self.class_names = data.class_names
+        if not self.class_names:
+            has_names = not are_numbers and data.label_values is None
+            self.class_names = data.classes if has_names else ()
         self.notes: list[str] = []
 
     @abstractmethod
@@ -230,7 +233,8 @@ class ShortForm(Form):
         has_axis = self._labels.has_axis
         refuse_width(output, labels, self._data, model, loss)
         if not loss.of_model:
-            loss.find_ignored(output, every[:: 1 + every.numel() // (1 << 20)])
+            stride = 1 + every.numel() // 2**20  # About a million labels suffice.
+            loss.find_ignored(output, every[::stride])
         is_single = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
         is_binary = bool(((every == 0) | (every == 1) | (every == loss.ignored)).all())
         has_numbers = labels.is_floating_point() or (is_single and not is_binary)
@@ -243,9 +247,13 @@ class ShortForm(Form):
 
         if is_one_hot:
             return Task(compared, Classes(axis=1), has_accuracy=not labels.is_floating_point())
-        rule = None if has_numbers and predict is None else classes_of(output, loss.targets(labels), loss, predict)
+        if not has_numbers or predict is not None:
+            rule = classes_of(output, loss.targets(labels), loss, predict)
+        else:
+            rule = None
         if rule is not None:
-            self.notes += [rule.note] if rule.note else []
+            if rule.note:
+                self.notes.append(rule.note)
             return Task(compared, rule, has_accuracy=True, has_numbers=has_numbers)
         # Losses of torch need two classes as the numbers 0.0 and 1.0. Such labels have scores such as the AUC.
         rule = classes_of(output, labels.long(), loss, None) if is_single and is_binary else None

@@ -53,7 +53,7 @@ def _gru(
     """Return the outputs and the last states, as `torch.gru` does."""
     x = x.transpose(0, 1) if batch_first else x
     last = []
-    directions = 1 + both_directions
+    directions = 2 if both_directions else 1
     for layer in range(layers):
         outputs = []
         for direction in range(directions):
@@ -67,7 +67,9 @@ def _gru(
             x = torch.cat(outputs, dim=-1)
         else:
             x = outputs[0]
-    return x.transpose(0, 1) if batch_first else x, torch.stack(last)
+    if batch_first:
+        x = x.transpose(0, 1)
+    return x, torch.stack(last)
 
 
 class _Recurrence(torch.autograd.Function):
@@ -75,7 +77,8 @@ class _Recurrence(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, inputs: torch.Tensor, start: torch.Tensor, w: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-        steps, batch, hidden = len(inputs), *start.shape
+        steps = len(inputs)
+        batch, hidden = start.shape
         states = inputs.new_empty(steps + 1, batch, hidden)
         gates = inputs.new_empty(steps, batch, 4 * hidden)
         states[0] = start
