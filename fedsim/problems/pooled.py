@@ -134,7 +134,8 @@ class Pooled(Problem):
         The weights within the minibatch of a node add up to 1, so that a penalty in the objective counts only once.
         """
         used = np.flatnonzero(weights)
-        indices, weights = indices[used], weights[used] * self._weights[indices[used]]
+        indices = indices[used]
+        weights = weights[used] * self._weights[indices]
         order = np.argsort(indices, kind="stable")
         indices = indices[order]
         weights = weights[order]
@@ -146,9 +147,9 @@ class Pooled(Problem):
         else:
             totals = np.zeros(0)
         shape = len(nodes), int(counts.max(initial=1))
-        places = np.arange(shape[1]) < counts[:, None]
-        own = np.zeros(shape, np.int64)
-        parts = np.zeros(shape)
-        own[places] = indices - np.repeat(self._ends[nodes] - self._problem.records[nodes], counts)
-        parts[places] = weights / np.repeat(totals, counts)
-        return nodes, totals, Minibatch(own, parts)
+        is_filled = np.arange(shape[1]) < counts[:, None]
+        local_indices = np.zeros(shape, np.int64)
+        local_weights = np.zeros(shape)
+        local_indices[is_filled] = indices - np.repeat(self._ends[nodes] - self._problem.records[nodes], counts)
+        local_weights[is_filled] = weights / np.repeat(totals, counts)
+        return nodes, totals, Minibatch(local_indices, local_weights)

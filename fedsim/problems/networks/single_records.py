@@ -132,7 +132,9 @@ def first_that_agrees(
                 actual = [summary(shortcut.at(0, chosen, x)) for x in points]
         except FAILURES:
             continue
-        pairs = (pair for both in zip(expected, actual, strict=True) for pair in zip(*both, strict=True))
+        pairs = []
+        for of_plain, of_shortcut in zip(expected, actual, strict=True):
+            pairs += zip(of_plain, of_shortcut, strict=True)
         if all(close(*pair, plain.loop.effects.epsilon**0.5) for pair in pairs):
             return shortcut
     return plain

@@ -78,6 +78,7 @@ def _of_classes(outputs: Any, labels: Any) -> Pair:
 
 
 def _one_for_each(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return outputs and labels in the same shape, without an axis of length 1 behind the records."""
     outputs, labels = _tensors(task, outputs, labels)
     if outputs.squeeze().shape != labels.squeeze().shape:
         raise _misfit(task, outputs, labels, "Return one output for each label")
@@ -138,7 +139,8 @@ class Answers:
             if rule is not None:
                 self._classes.append(rule(outputs, labels).cpu())
             if self._with_outputs and isinstance(outputs, torch.Tensor) and outputs.dim():
-                self._outputs.append((outputs.float() if outputs.dtype == torch.bfloat16 else outputs).cpu())
+                full_precision = outputs.float() if outputs.dtype == torch.bfloat16 else outputs
+                self._outputs.append(full_precision.cpu())
         loss = float(outcome.loss)
         # The mean over no label is nan in torch. Such a batch has no loss, but its model has not diverged.
         is_undefined = math.isnan(loss) and self._task.has_no_label(labels)
@@ -159,7 +161,8 @@ class Answers:
         scores = None if rule is None or outputs is None else rule.scores(outputs, labels)
         losses = torch.full((len(labels),), self.loss, dtype=torch.float64)
         weights = torch.full_like(losses, self._count / max(len(labels), 1))
-        return Predictions(outputs, labels, _joined(self._classes) if self._classes else None, scores, losses, weights)
+        classes = _joined(self._classes) if self._classes else None
+        return Predictions(outputs, labels, classes, scores, losses, weights)
 
 
 def _joined(parts: Sequence[torch.Tensor]) -> torch.Tensor:
