@@ -27,7 +27,7 @@ AREAS = {
     "privacy": (["privacy/*.py", "engine/features/guard.py"], ["tests/privacy", "tests/engine/features"]),
     "counts": (
         ["engine/costs.py", "engine/oracle.py", "engine/network/answers.py", "engine/features/budget.py"],
-        ["tests/engine/features", "tests/engine/network", "tests/engine/rounds", "tests/engine/test_costs.py"],
+        [f"tests/engine/{name}" for name in ("features", "network", "rounds", "test_costs.py", "test_oracle.py")],
     ),
     "scores": (["runtime/observing/scores.py"], ["tests/runtime"]),
     "selection": (

@@ -8,9 +8,11 @@ import numpy as np
 import pytest
 import torch
 from cases import quadratic
+from threads import in_ranks
 
-from fedsim.api.requests import Gather, Mean, Mix, Request, Sum
+from fedsim.api.requests import Gather, Mean, Mix, Request, Route, Sum
 from fedsim.columns import Counts
+from fedsim.engine.feature_calls import FeatureCalls
 from fedsim.engine.network.answers import LocalNetwork
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.streams import Streams
@@ -200,3 +202,60 @@ def test_a_point_of_another_shape_is_refused(shape):
     """Points that do not fit the block are rejected before compiled code reads past their end."""
     with pytest.raises(RunError, match=r"one row for each of the block's 3 nodes, \(3, 4\), or one for all, \(1, 4\)"):
         _oracle([0, 3, 5]).gradient(torch.zeros(shape).double())
+
+
+def test_blocks_must_agree_on_whether_a_message_has_parts():
+    """The answer could not be the same for both."""
+    case = Case()
+    with pytest.raises(RunError, match="block"):
+        case.ask(lambda x, nodes: Sum((x, x) if len(x) == 1 else x))
+
+
+def test_copies_of_neighbours_need_all_nodes():
+    """A node that misses a round would keep outdated copies."""
+    case = Case()
+    with pytest.raises(Unsupported, match="same neighbours in every round"):
+        case.ask(lambda x, nodes: Mix(Ternary(x, nodes), copies=x, rows=np.arange(N) > 0))
+
+
+def test_features_learn_the_size_of_compressed_and_of_plain_messages():
+    """Their ratio is the compression factor in the results."""
+    case = Case()
+    sizes = []
+    case.network.hooks = FeatureCalls()
+    case.network.hooks.compressed = (lambda sent, plain: sizes.append((sent, plain)),)
+    case.ask(lambda x, nodes: Mix(Ternary(x, nodes)))
+    assert sizes == [(case.counts.bytes, 2 * (N - 1) * DIM * 8)]
+
+
+def test_routes_along_edges_need_all_nodes():
+    """An edge to an absent node could not carry its items."""
+    case = Case()
+    case.network.routes_anywhere = False
+    case.network.here = np.arange(N) > 0
+    with pytest.raises(Unsupported, match="Route needs a fixed graph"):
+        case.ask(lambda x, nodes: Route(x, nodes, np.arange(len(x))))
+
+
+def test_the_senders_of_a_mixing_have_the_weights_of_its_matrix():
+    """An attack for each receiver needs them."""
+    case = Case()
+    case.network = LocalNetwork(case.layout, [slice(0, N)], {"row": case.W, "double": 2 * case.W}, case.counts)
+    (by_rows,), (doubled,) = map(case.network.senders, (Gather(case.x), Mix(case.x, "double")))
+    assert doubled.weights.tolist() == (2 * by_rows.weights).tolist()
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_ranks_get_the_rows_and_the_sum_of_all_nodes(size):
+    """With three ranks, each has one node, and sums it where it is. The rows of the caller stay unchanged."""
+    topology = build("ring:n=3")
+    x = torch.tensor([[1.0, 2.0], [10.0, 20.0], [100.0, 200.0]], dtype=torch.float64)
+
+    def play(transport):
+        layout = Layout(topology, transport=transport)
+        network = LocalNetwork(layout, [slice(0, layout.rows)], {}, Counts())
+        rows = x[layout.nodes]
+        (total,) = network.answer([Sum(rows)])
+        return total.tolist(), network.everyone(rows)[0].tolist()
+
+    assert in_ranks(size, play) == [([[111.0, 222.0]], x.tolist())] * size

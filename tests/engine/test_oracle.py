@@ -1,0 +1,163 @@
+"""The computations of a block's oracle, and their costs, compared with closed forms."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import fedsim
+from fedsim.api.algorithm import Sampling
+from fedsim.columns import Counts
+from fedsim.engine.feature_calls import FeatureCalls
+from fedsim.engine.oracle import BlockOracle
+from fedsim.engine.streams import Streams
+from fedsim.errors import RunError, Unsupported
+from fedsim.problems.analytic.quadratic import Quadratic
+
+CURVATURES = np.array([[1.0, 2.0, 3.0], [4.0, 5.0, 6.0], [7.0, 8.0, 9.0]])
+CENTRES = np.array([[1.0, -1.0, 2.0], [0.5, 3.0, -2.0], [-4.0, 1.5, 0.25]])
+POINTS = np.array([[0.3, -0.7, 1.1], [2.0, 0.4, -0.6], [-1.5, 0.9, 0.2]])
+SIZES = [4, 6, 8]
+BLOCKS = pytest.mark.parametrize("nodes", [[2], [2, 0], [1, 2, 0]], ids=str)
+
+
+def oracle(problem, nodes):
+    f = BlockOracle(problem, np.array(nodes), Streams(3), Counts())
+    f.hooks = FeatureCalls()
+    if problem.buffers:
+        f.buffers = problem.initial_buffers.expand(len(nodes), -1)
+    return f
+
+
+def network(*layers):
+    """Return a problem with three clients of different sizes."""
+    torch.manual_seed(0)
+    clients = [(torch.randn(size, 3).double(), torch.arange(size) % 2) for size in SIZES]
+    model = nn.Sequential(*layers, nn.Linear(3, 2)).double()
+    return fedsim.Network(model, clients=clients, shortcuts=False).problem(3, 0, Path())
+
+
+def start(problem, rows):
+    return problem.initial.expand(rows, -1).contiguous()
+
+
+@BLOCKS
+def test_hessian_products_and_proximal_points_of_a_quadratic(nodes):
+    """A single row gets the same as several, and every node pays once."""
+    f = oracle(Quadratic(CURVATURES, CENTRES), nodes)
+    h, c, v = CURVATURES[nodes], CENTRES[nodes], POINTS[nodes]
+    points = torch.from_numpy(v)
+    np.testing.assert_allclose(f.hessian_product(0 * points, points), h * v)
+    np.testing.assert_allclose(f.local_prox(points, 0.3), (v + 0.3 * h * c) / (1 + 0.3 * h))
+    np.testing.assert_allclose(f.dual_gradient(points), c + v / h)
+    assert (f.counts.hessian_products, f.counts.dual_gradients) == (len(nodes), 2 * len(nodes))
+
+
+class Aligned(Quadratic):
+    """A problem whose rounding depends on whether a row comes alone, which the oracle must avoid."""
+
+    rows_alone = False
+
+    def hessian_product(self, x, v, nodes, batch=None):
+        self.rows = len(x)
+        return super().hessian_product(x, v, nodes, batch)
+
+    def local_prox(self, v, step, nodes):
+        self.rows = len(v)
+        return super().local_prox(v, step, nodes)
+
+
+@pytest.mark.parametrize(("nodes", "rows"), [([1], 2), ([0, 1, 2], 3)])
+def test_only_a_single_row_is_computed_twice(nodes, rows):
+    """Larger blocks are passed on as they are."""
+    f = oracle(Aligned(CURVATURES, CENTRES), nodes)
+    points = torch.from_numpy(POINTS[nodes])
+    f.hessian_product(points, points)
+    assert f.problem.rows == rows
+    f.local_prox(points, 0.3)
+    assert f.problem.rows == rows
+
+
+def test_the_place_of_a_point_is_the_number_of_better_ones():
+    """Ties share a place, failures come last, and `best` limits the places."""
+    f = oracle(Quadratic(CURVATURES, CENTRES), [0])
+    f.hooks.query = (lambda *_: torch.tensor([[5.0, 1.0, torch.nan, 1.0, 3.0]]),)
+    points = torch.zeros(1, 5, 3)
+    assert f.rank(points).tolist() == [[3, 0, 4, 0, 2]]
+    assert f.rank(points, best=2).tolist() == [[2, 0, 2, 0, 2]]
+
+
+def test_a_game_has_no_values_and_an_unknown_function_is_named():
+    """Both errors say what is possible instead."""
+    game = fedsim.Formula(lambda i, x, y: (x * y).sum(), 2, {"x": 1, "y": 1}, maximised=["y"])
+    with pytest.raises(Unsupported, match="asks for an equilibrium"):
+        oracle(game, [0, 1]).query(torch.zeros(2, 1, 2))
+    with pytest.raises(Unsupported, match="Its functions are: none"):
+        oracle(game, [0, 1]).of("inner")
+
+
+def test_features_enclose_the_computation_of_a_gradient():
+    """A feature that slows a rank down sees the number of rows."""
+    f = oracle(Quadratic(CURVATURES, CENTRES), [0, 2])
+    seen = []
+    f.hooks.computing = (lambda rows: seen.append(rows) or torch.no_grad(),)
+    np.testing.assert_allclose(f.gradient(torch.from_numpy(POINTS[:2])), CURVATURES[::2] * (POINTS[:2] - CENTRES[::2]))
+    assert seen == [2]
+
+
+def test_further_passes_of_a_custom_loss_are_counted_and_timed():
+    """Two more passes with a gradient and three without one cost whole multiples of a node's records."""
+
+    def loss(model, inputs, labels, other):
+        frozen = sum(model(inputs, at=other).sum(dim=1) for _ in range(3))
+        return model.loss(model(inputs) + model(inputs) + model(inputs), labels) + frozen
+
+    problem = network()
+    f = oracle(problem, [0, 2])
+    timed = []
+    f.hooks.computed = (lambda nodes, passes, records: timed.append((passes, records.tolist())),)
+    f.gradient(start(problem, 2), loss=loss, given=(start(problem, 1),))
+    assert (f.counts.gradients, f.counts.samples, f.counts.forwards) == (6, 3 * 12, 3 * 12)
+    assert timed == [(1, [4, 8]), (2, [8, 16]), (3, [12, 24])]
+
+
+def test_given_tensors_have_one_row_for_each_node_or_one_for_all():
+    """A statistic gets the row of its node. Other forms are errors."""
+    problem = network()
+    f = oracle(problem, [0, 2])
+    x = start(problem, 2)
+    both = lambda model, inputs, labels, own, common: len(inputs) * own + common
+    given = torch.tensor([[2.0], [3.0]]), torch.tensor([[0.5]])
+    assert f.statistic(both, x, given).tolist() == [[4 * 2 + 0.5], [8 * 3 + 0.5]]
+    assert f.first(1).statistic(both, x[:1], given).tolist() == [[4 * 2 + 0.5]]
+    for wrong in (torch.ones(2, 2), (torch.tensor(1.0),), ([1.0, 2.0],)):
+        with pytest.raises(RunError, match="pass a tuple of tensors"):
+            f.statistic(both, x, wrong)
+
+
+def test_a_statistic_uses_the_running_statistics_of_a_whole_model():
+    """Without them, it uses those of the node."""
+    problem = network(nn.BatchNorm1d(3))
+    f = oracle(problem, [1])
+    x = start(problem, 1)
+    outputs = lambda model, inputs, labels: model(inputs).sum(dim=0)
+    assert torch.equal(f.statistic(outputs, x), f.statistic(outputs, torch.cat([x, f.buffers], dim=1)))
+    assert not torch.equal(f.statistic(outputs, x), f.statistic(outputs, torch.cat([x, f.buffers + 1], dim=1)))
+
+
+@pytest.mark.parametrize("batch", [None, Sampling(2)], ids=["all records", "minibatch"])
+@pytest.mark.parametrize("has_dropout", [False, True])
+def test_all_blocks_count_the_same_draws(has_dropout, batch):
+    """A gradient takes one draw if it needs random numbers, whether or not a row of the block computes it."""
+    problem = network(nn.Dropout(0.5)) if has_dropout else network()
+    only_first = np.array([True, False, False])
+    plain_loss = lambda model, inputs, labels: model.loss(model(inputs), labels)
+    for nodes in ([0], [1]):
+        f = oracle(problem, nodes)
+        f.gradient(start(problem, 1), batch, rows=only_first)
+        assert f.draws == (has_dropout or batch is not None)
+        f.draws = 0
+        f.gradient(start(problem, 1), batch, rows=only_first, loss=plain_loss)
+        assert f.draws == 1
