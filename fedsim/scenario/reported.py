@@ -15,6 +15,7 @@ from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
 from fedsim.scenario.grid import RANGES, axes_of, written
+from fedsim.scenario.learning_rate import own_name
 from fedsim.scenario.overrides import apply
 from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.selection import MOST_RUNS
@@ -37,6 +38,7 @@ class Part:
         reported: the reported keys with their values.
         baseline: its name in `baselines`, if it is one.
         warnings: sentences about settings that it has lost.
+        shared: the keys of its algorithm that all methods of a study with baselines have in common.
     """
 
     variant: str | None
@@ -47,6 +49,7 @@ class Part:
     reported: Mapping[str, Any] = field(default_factory=dict)
     baseline: str = ""
     warnings: tuple[str, ...] = ()
+    shared: tuple[str, ...] = ()
 
 
 def reported_keys(parts: Sequence[Part]) -> str:
@@ -65,7 +68,7 @@ def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) 
         return list(parts)
     with errors.at("report"):
         axes = _axes(section, len(parts)) if section else {}
-        if axes and _fits(parts, [*axes], errors):
+        if axes and _fits(parts, [*axes], errors, base):
             return [one for part in parts for one in _each(part, axes, replace(errors, origin=part.origin), base)]
     return list(parts)
 
@@ -88,36 +91,42 @@ def _each(part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErro
         seen = apply(merged, changes, ("report",), errors, base)
         title = ", ".join(itertools.compress(labels, shown))
         name = f"{part.variant}, {title}" if part.variant else title
-        yield Part(name, merged, seen.origin, part.variant, title, changes, part.baseline, part.warnings)
+        yield replace(
+            part, variant=name, merged=merged, origin=seen.origin, method=part.variant, value=title, reported=changes
+        )
 
 
-def _fits(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors) -> bool:
+def _fits(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors, base: Path) -> bool:
     """Return whether the reported keys are set nowhere else, and add an error for each one that is."""
     count = len(errors.found)
     for key in keys:
-        path = tuple(key.split("."))
-        if path[0] in NOT_REPORTED:
+        if key.partition(".")[0] in NOT_REPORTED:
             errors.add(("report", key), "cannot be reported. Choose a key of a section, such as topology.n")
-            continue
-        if len(path) > 1 and path[-1] == "kind":
-            whole = path[:-1]
+        elif key in ("algorithm", "algorithm.kind") and any(part.baseline for part in parts):
+            errors.add(("report", key), "would replace the methods of the baselines. List your methods as variants")
         else:
-            whole = path
-        for part in parts:
-            for other, (where, source) in part.origin.changed.items():
-                if other[: len(whole)] == whole:
-                    text = f"{key} is in report, which gives its values. "
-                    if where == ("override",):
-                        way = f"Use report.{key}=..."
-                    else:
-                        way = "Remove it here, or from report"
-                    errors.add(source, text + way)
-            swept = part.merged.get("sweep")
-            if isinstance(swept, Mapping):
-                for axis in swept:
-                    if path[: axis.count(".") + 1] == tuple(str(axis).split(".")):
-                        errors.add(("report", key), "is in sweep as well. Tune over it, or report each value")
+            for part in parts:
+                _check_key(key, part, errors, base)
     return len(errors.found) == count
+
+
+def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> None:
+    """Add an error for each override and each axis of a variant that sets a reported key, under any of its names."""
+
+    def path_of(name: str) -> tuple[str, ...]:
+        return tuple((own_name(name, part.merged.get("algorithm"), base) or name).split("."))
+
+    path = path_of(key)
+    whole = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
+    for other, (where, source) in part.origin.changed.items():
+        if other[: len(whole)] == whole:
+            way = f"Use report.{key}=..." if where == ("override",) else "Remove it here, or from report"
+            errors.add(source, f"{key} is in report, which gives its values. {way}")
+    swept = part.merged.get("sweep")
+    if isinstance(swept, Mapping):
+        for axis in map(path_of, map(str, swept)):
+            if path[: len(axis)] == axis:
+                errors.add(("report", key), "is in sweep as well. Tune over it, or report each value")
 
 
 def _labelled(key: str, given: Any) -> dict[str, Any]:

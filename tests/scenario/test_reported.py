@@ -64,6 +64,13 @@ def test_each_value_has_its_own_tuning_and_cells():
             (),
             "variants.A.topology.n: topology.n",
         ),
+        ({"report": {"algorithm.lr": [1]}, "sweep": {"algorithm.eta": [2]}}, (), "is in sweep as well"),
+        ({"report": {"algorithm.lr": [1]}, "variants": {"A": {"algorithm.lr": 2}}}, (), "algorithm.lr is in report"),
+        (
+            {"report": {"algorithm.kind": ["dlm"]}, "baselines": ["nids"], "select": {"metric": "loss"}},
+            (),
+            "would replace the methods of the baselines",
+        ),
         ({"report": {"topology.n": [4]}}, ("topology.n=9",), "Use report.topology.n="),
         ({"variants": {"A": {"report.topology.n": [4]}, "B": {}}}, (), "variants: report is for all variants"),
     ],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from statistics import median_low
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -61,15 +62,15 @@ def outcomes(runs: Sequence[Result]) -> str:
 
 
 def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> tuple[NDArray[np.float64], ...] | None:
-    """Return costs up to the end of the shortest run, and the lower end, the median and the upper end of the metric.
+    """Return costs up to the `_common_end` of runs, and the lower end, the median and the upper end of the metric.
 
     The ends are the quartiles, or both of two runs. Straight lines join the observations of a metric, on a logarithmic
     axis if it has one. Counts and the privacy loss are steps. The result is None if no run has a value.
     """
-    curves = [(run.column(cost), run.column(metric)) for run in runs]
-    curves = [(costs[seen], values[seen]) for costs, values in curves if (seen := ~np.isnan(values)).any()]
-    if not curves:
+    runs = [run for run in runs if len(known(run, metric))]
+    if not runs:
         return None
+    curves = [(run.column(cost)[~np.isnan(run.column(metric))], known(run, metric)) for run in runs]
     grid = curves[0][0]
     values = [np.clip(own, 1 / HUGE if logarithmic else -HUGE, HUGE) for _, own in curves]
     if len(curves) == 1:
@@ -78,7 +79,8 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
         values = [np.log(own) for own in values]
     if not all(np.array_equal(grid, costs) for costs, _ in curves):
         grid = np.unique(np.concatenate([costs for costs, _ in curves]))
-        grid = grid[(grid >= max(costs[0] for costs, _ in curves)) & (grid <= min(costs[-1] for costs, _ in curves))]
+        end = _common_end(runs, metric, [costs[-1] for costs, _ in curves])
+        grid = grid[(grid >= max(costs[0] for costs, _ in curves)) & (grid <= end)]
         is_step = column_of(metric).kind != "metric"
         values = [
             own[np.searchsorted(costs, grid, side="right") - 1] if is_step else np.interp(grid, costs, own)
@@ -86,6 +88,21 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
         ]
     ends = np.quantile(values, [0.25, 0.5, 0.75] if len(curves) > 2 else [0.0, 0.5, 1.0], axis=0)
     return grid, *(np.exp(ends) if logarithmic else ends)
+
+
+def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]) -> float:
+    """Return the cost up to which the median of runs is known.
+
+    A run that `stop` has ended at the goal of this metric is ahead of those that continue. It therefore does not change
+    the median until half of the runs have ended. Any other run ends the line.
+    """
+    at_goal = f"{metric} <= ", f"{metric} >= "
+    ends = [
+        cost
+        for run, cost in zip(runs, last_costs, strict=True)
+        if not str(run.facts.get("stopped_by")).startswith(at_goal)
+    ]
+    return min([median_low(last_costs), *ends])
 
 
 def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | None:

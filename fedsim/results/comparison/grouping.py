@@ -113,7 +113,7 @@ def reported_axis(results: Sequence[Result | StudyResult]) -> str | None:
 
 
 def value_of(run: Result, key: str) -> Leaves:
-    """Return the value of a key of the run's scenario, or else of `run.json`, by the names of its leaves.
+    """Return the value of a key of the run's scenario, or else of `run.json`, by the dotted keys of its leaves.
 
     Several keys have commas between them.
     """
@@ -124,9 +124,7 @@ def value_of(run: Result, key: str) -> Leaves:
         for part in key.split("."):
             value = value.get(part) if isinstance(value, Mapping) else None
         if value is not None:
-            return {
-                name.rpartition(".")[2]: leaf for name, leaf in nested({key: value}) if not isinstance(leaf, Mapping)
-            }
+            return {name: leaf for name, leaf in nested({key: value}) if not isinstance(leaf, Mapping)}
     return {}
 
 
@@ -173,7 +171,7 @@ def _titles(by: str, values: Mapping[Path, Leaves]) -> dict[Path, str]:
     differing = [name for name in names if len({repr(leaves.get(name)) for leaves in values.values()}) > 1] or names
 
     def title(leaves: Leaves) -> str:
-        there = [(name, leaves[name]) for name in differing if leaves.get(name) is not None]
+        there = [(name.rpartition(".")[2], leaves[name]) for name in differing if leaves.get(name) is not None]
         return ", ".join(v if isinstance(v, str) else f"{name} = {_text(v)}" for name, v in there) or f"no {by}"
 
     return {folder: title(leaves) for folder, leaves in values.items()}

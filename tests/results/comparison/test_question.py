@@ -9,7 +9,7 @@ from written_results import study
 
 import fedsim
 from fedsim.report.page import live_data
-from fedsim.results.comparison.curves import rounding_level
+from fedsim.results.comparison.curves import band, rounding_level
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import latex
 
@@ -182,3 +182,60 @@ def test_the_overview_has_a_column_for_each_panel(tmp_path):
     assert all(sentence in parts["overview"] for sentence in answer.sentences)
     assert "Method: nids. Problem: ridge on t.csv. Graph: ring (4 nodes)." in parts["top"]
     assert "a note of a run" in parts["notes"]
+
+
+@pytest.mark.parametrize("question", [AT_20, TO_1])
+@pytest.mark.parametrize(
+    ("reason", "key"),
+    [("gradients >= 2", "stop.gradients"), ("round: the next step would exceed 2", "stop.round"), ("epsilon: no", "")],
+)
+def test_a_variant_that_another_limit_ended_early_is_not_beaten(question, reason, key, tmp_path):
+    """A limit on another cost hides the answer like the horizon, but a privacy budget is a condition of the study."""
+    cheap = {"bytes_each": 1, "stopped_by": reason}
+    runs = [one for s in range(3) for one in (("dense", s, [9, 4, 1]), ("cheap", s, [9, 5, 3], cheap))]
+    answer = fedsim.answer(study(tmp_path, runs, question=question))
+    assert answer.views[0].winner == (None if key else "dense")
+    assert (f"Increase {key}" in str(answer.notes)) == bool(key)
+
+
+def test_a_variant_that_misses_the_target_within_the_common_limit_is_beaten(tmp_path):
+    """Its next round would cost more than the winner has needed."""
+    late = {"bytes_each": 9, "stopped_by": "bytes: the next step would exceed 21"}
+    runs = [one for s in range(3) for one in (("A", s, [9, 4, 1]), ("B", s, [9, 5, 3], late))]
+    assert fedsim.answer(study(tmp_path, runs, question=TO_1)).views[0].winner == "A"
+
+
+def test_a_question_that_the_runs_cannot_answer_is_noted(tmp_path):
+    """A missing metric is not silently replaced, and a missing cost does not mean that the target was missed."""
+    result = ending(tmp_path / "metric", AT_END | {"metric": "test_loss"}, A=[1, 1], B=[2, 2])
+    for notes in (fedsim.answer(result).notes, fedsim.compare(result).attrs["notes"]):
+        assert "the runs of A, B do not record test_loss" in str(notes)
+    answer = fedsim.answer(ending(tmp_path / "cost", TO_1 | {"cost": "time"}, A=[1, 1], B=[2, 2]))
+    assert not answer.sentences
+    assert "The runs of A, B do not record time" in str(answer.notes)
+
+
+def test_the_median_line_ends_where_the_median_run_reaches_the_target(tmp_path):
+    """The luckiest seed does not end the line far above the target."""
+    curves = [8, 1], [8, 4, 2, 1], [8, 6, 5, 4, 2, 1]
+    runs = [("A", seed, curve, {"stopped_by": "loss <= 1"}) for seed, curve in enumerate(curves)]
+    costs, _, middle, _ = band(study(tmp_path, runs).runs, "loss", "bytes", logarithmic=False)
+    assert (costs.tolist(), middle.tolist()) == ([0, 10, 20, 30], [8, 4, 2, 1])
+
+
+def test_whole_medians_do_not_round_away_their_quartiles(tmp_path):
+    """A score of 1 on most seeds still shows the seeds with less."""
+    assert "[0.70, 1.00]" in latex(fedsim.compare(ending(tmp_path, A=[1, 1, 1, 0.7, 0.6])))
+
+
+def test_a_pivot_tells_equally_named_keys_apart_and_compares_with_the_reference(tmp_path):
+    """Two keys `kind` give separate columns, each with the ratio to the named variant."""
+    runs = []
+    for graph, cost in (("ring", 30), ("star", 50)):
+        facts = {"topology": {"kind": graph}, "problem": {"kind": "logistic"}}
+        lines = [("A", 0, [9, 1], facts), ("B", 0, [9, 1], facts | {"bytes_each": cost})]
+        runs.append(study(tmp_path / graph, lines))
+    frame = fedsim.compare(runs, to="loss=1", columns="bytes", pivot="topology.kind,problem.kind", reference="A")
+    assert "*ratio to A on common seeds*\n\n| variant | bytes, ring | bytes, star |" in str(frame)
+    assert "| B | 3 | 5 |" in str(frame)
+    assert "B & 3 & 5" in latex(frame)

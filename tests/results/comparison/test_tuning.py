@@ -5,7 +5,7 @@ from written_results import run
 
 import fedsim
 from fedsim.errors import InputError
-from fedsim.results.comparison.tuning import as_facts, choose
+from fedsim.results.comparison.tuning import as_facts, choose, score_at
 from fedsim.results.result import Result
 from fedsim.scenario.load import load_study
 from fedsim.scenario.selection import Select
@@ -121,3 +121,13 @@ def test_test_records_decide_no_tie_of_a_selection_on_other_records(tmp_path):
         runs.append(({"eta": eta}, result))
     (choice,) = choose(Select(metric="validation_accuracy"), {"A": runs}, {"A": {"eta": (0.1, 0.3)}})
     assert (choice.cell, choice.decided) == ({"eta": 0.1}, "their order alone")
+
+
+def test_halving_uses_the_last_value_of_a_rarely_computed_metric(tmp_path):
+    """A budget between two values of `record.intervals` does not make all cells equally bad."""
+    run(tmp_path, "A", 0, [9, float("nan"), 4, float("nan"), 1])
+    (tmp_path / "scenario.yaml").write_text("record: {intervals: {loss: 2}}")
+    select = Select(metric="loss")
+    assert score_at(select, [Result(tmp_path)], "round", 3) == [4]
+    with pytest.raises(InputError, match=r"record\.intervals"):
+        score_at(select, [Result(tmp_path)], "round", 1)
