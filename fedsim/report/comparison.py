@@ -20,18 +20,19 @@ ENDS = ("bytes", "queries", "samples", "gradients", "communications", "round", "
 
 def comparisons(result: Result | StudyResult) -> tuple[list[Table], list[str]]:
     """Return tables of the costs to reach a common value and of the values at a common cost, and notes on them."""
-    found: dict[str, Table] = {}
+    by_caption: dict[str, Table] = {}
     notes: list[str] = []
     end = _common_end(result)
-    for at in [None, *([end] if end else [])]:
+    budgets = [None, end] if end else [None]
+    for at in budgets:
         try:
             frame = compare([result], at=at)
         except InputError as error:
             notes.append(f"No table: {error}")
             continue
-        found |= {table.caption: table for table in _tables(frame)}
+        by_caption |= {table.caption: table for table in _tables(frame)}
         notes += frame.attrs.get("notes", [])
-    return list(found.values()), list(dict.fromkeys(notes))
+    return list(by_caption.values()), list(dict.fromkeys(notes))
 
 
 def _common_end(result: Result | StudyResult) -> tuple[str, float] | None:

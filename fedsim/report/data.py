@@ -79,20 +79,23 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
     graphs = GRAPHS
     for view in said.views:
         variants = []
-        for k, (name, own) in enumerate(view.lines.items()):
-            if k < DETAILED or looks[_look_key(name, own)] < COLOURED:
+        for k, (name, its_runs) in enumerate(view.lines.items()):
+            if k < DETAILED or looks[_look_key(name, its_runs)] < COLOURED:
                 shown = (metrics, costs)
             else:
                 shown = (metrics[:1], costs[:1])
-            variant = {"name": name, "look": looks[_look_key(name, own)], **_numbers(said, view, own, *shown)}
-            variant["method"] = _look_key(name, own)
-            variant["curves"] = {m: dict(_curves(own, m, shown[1], columns[m]["log"], points, pool)) for m in shown[0]}
-            variant["clients"] = _clients(own, pool) if k < COLOURED else None
+            variant = {"name": name, "look": looks[_look_key(name, its_runs)], **_numbers(said, view, its_runs, *shown)}
+            variant["method"] = _look_key(name, its_runs)
+            variant["curves"] = {
+                m: dict(_curves(its_runs, m, shown[1], columns[m]["log"], points, pool)) for m in shown[0]
+            }
+            variant["clients"] = _clients(its_runs, pool) if k < COLOURED else None
             if graphs and k < max(3, GRAPHS // len(said.views) // 2):
-                variant["graph"] = _graph(own, said.cost)
+                variant["graph"] = _graph(its_runs, said.cost)
             else:
                 variant["graph"] = None
-            graphs -= bool(variant["graph"])
+            if variant["graph"]:
+                graphs -= 1
             variants.append(variant)
         views.append({"title": view.title, "level": view.level, "variants": variants})
     data: dict[str, Any] = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
@@ -105,7 +108,11 @@ def _menus(said: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]]:
     """Return the metrics and the costs that the page offers, each beginning with that of the question."""
     recorded = dict.fromkeys(name for run in runs for name in run.columns)
     metrics = [*dict.fromkeys([said.metric, *_metrics(runs, [*recorded])])][:METRICS]
-    moving = [c for c in (*CLOCKS, *COSTS) if any(r.has(c) and r.column(c)[-1] > r.column(c)[0] for r in runs)]
+
+    def has_grown(run: Result, cost: str) -> bool:
+        return run.has(cost) and run.column(cost)[-1] > run.column(cost)[0]
+
+    moving = [cost for cost in (*CLOCKS, *COSTS) if any(has_grown(run, cost) for run in runs)]
     costs = [*dict.fromkeys([said.cost, *moving])]
     return metrics, costs
 
@@ -118,13 +125,13 @@ def _look_key(name: str, runs: Sequence[Result]) -> str:
 def _looks(said: Answer) -> dict[str, int]:
     """Return the number of each method's colour. Of many methods, the user's own and the best ones get colours."""
     lines = [(_look_key(name, runs), runs[0]) for view in said.views for name, runs in view.lines.items()]
-    own = own_variants(said.result)[: COLOURED // 2]
+    of_user = own_variants(said.result)[: COLOURED // 2]
     if len(dict(lines)) <= COLOURED:
         # Few methods keep the colours that they have in figures, which follow the order of the scenario.
         places = {id(run): k for k, run in enumerate(said.result.runs)}
         lines.sort(key=lambda line: places[id(line[1])])
     else:
-        lines.sort(key=lambda line: line[1].variant not in own)
+        lines.sort(key=lambda line: line[1].variant not in of_user)
     return {name: k for k, name in enumerate(dict(lines))}
 
 
@@ -136,6 +143,7 @@ def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
 
 
 def _column(runs: Sequence[Result], name: str) -> dict[str, Any]:
+    """Return the label of a column, its direction, and the scale and limits of its axis."""
     column = column_of(name)
     facts = {"label": column.label, "higher": is_maximised(runs, name)}
     if column.kind not in ("metric", "budget"):
@@ -149,7 +157,8 @@ def _numbers(said: Answer, view: View, runs: Sequence[Result], metrics: list[str
     """Return the cells of a variant's row for every choice in the menus."""
 
     def cell(spread: Spread) -> list[Any]:
-        return [None if isinstance(spread, str) or not math.isfinite(spread[1]) else spread[1], *texts(spread)]
+        has_number = not isinstance(spread, str) and math.isfinite(spread[1])
+        return [spread[1] if has_number else None, *texts(spread)]
 
     question = said.question
     cells = {"final": {name: cell(final_value(runs, name)) for name in (*metrics, *costs)}, "toLevel": {}}
@@ -182,7 +191,8 @@ def _curves(
 
 def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
     """Return the frames of a variant's first run that has some."""
-    run, frames = next(((run, frames) for run in runs if (frames := read_frames(run.folder))), (None, None))
+    with_frames = ((run, frames) for run in runs if (frames := read_frames(run.folder)))
+    run, frames = next(with_frames, (None, None))
     if run is None or frames is None or not run.observations:
         return None
     arrays = {"places": frames.layout(), "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
@@ -192,9 +202,10 @@ def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
     is_timed = cost == "cluster_seconds"
     if cost not in COSTS or "seconds" in cost:
         cost = "communications"
+    clock_name = "round" if run.has("round") else "time"
     return packed | {
         "clock": (run.column("cluster_seconds")[rows] if is_timed else frames.clock).tolist(),
-        "unit": "second" if is_timed else "round" if run.has("round") else "time",
+        "unit": "second" if is_timed else clock_name,
         "cost": column_of(cost).label,
         "spent": run.column(cost)[rows].tolist(),
         "names": frames.names.tolist(),
@@ -210,7 +221,8 @@ def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
     run = next((run for run in runs if (run.folder / CLIENTS).exists() and not run.facts.get("privacy")), None)
     if run is None:
         return None
-    frame = run.clients.iloc[:: -(-len(run.clients) // MOST_CLIENTS)]
+    stride = math.ceil(len(run.clients) / MOST_CLIENTS)
+    frame = run.clients.iloc[::stride]
     metrics = {}
     for column in map(column_of, frame.columns.drop(["records", "tests"])):
         values = pool.add(frame[column.name].to_numpy(float))

@@ -63,7 +63,9 @@ def html(result: Result | StudyResult) -> str:
 def page_of(data: dict[str, Any], live: str = "") -> str:
     """Return the page that shows the result of `live_data`. Updates come from `live`: a `server` or a `notebook`."""
     scripts = [_bokeh(), (Path(__file__).parent / "page.js").read_text(encoding="utf-8")]
-    hashes = [f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'" for text in scripts]
+    # The page's content security policy only allows scripts with these hashes.
+    digests = [hashlib.sha256(script.encode()).digest() for script in scripts]
+    hashes = [f"'sha256-{base64.b64encode(digest).decode()}'" for digest in digests]
     variables = {"data": data | {"html": {}}, "fragments": data["html"], "scripts": scripts, "hashes": hashes}
     return _templates().get_template("page.html").render(**variables, live=live) + "\n"
 
@@ -147,7 +149,7 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
     lines = []
     for view in said.views:
         verdict = view.verdict
-        name, own = next(iter(view.lines.items()))
+        name, its_runs = next(iter(view.lines.items()))
         if verdict:
             first, second = (_with_signs(text) for text in (verdict.answer, verdict.costs))
             if second and (verdict.is_tie or "seconds" in said.cost):
@@ -155,12 +157,14 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
             second = "; ".join(filter(None, (second, verdict.others.removeprefix("; "))))
             lines.append((view.title, f"{first}.", second and f"{second}."))
         elif has_ended and not said.question.is_final:
-            lines.append((view.title, f"{_with_signs(str(said.question))}: {texts(said.question.spread(own))[0]}.", ""))
-        elif has_ended and isinstance(final := final_value(own, said.metric), tuple):
-            spent = f"{texts(final_value(own, said.cost))[0]} {column_of(said.cost).label}"
+            lines.append(
+                (view.title, f"{_with_signs(str(said.question))}: {texts(said.question.spread(its_runs))[0]}.", "")
+            )
+        elif has_ended and isinstance(final := final_value(its_runs, said.metric), tuple):
+            spent = f"{texts(final_value(its_runs, said.cost))[0]} {column_of(said.cost).label}"
             lines.append((view.title, f"Final {column_of(said.metric).label}: {texts(final)[0]}, after {spent}.", ""))
         elif has_ended:
-            lines.append((view.title, f"{name}: {final_value(own, said.metric)}.", ""))
+            lines.append((view.title, f"{name}: {final_value(its_runs, said.metric)}.", ""))
     return lines or [("", standing if has_ended else "There is no answer until all runs have ended.", "")]
 
 
@@ -210,10 +214,15 @@ def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
 
 
 def _standing(result: Result | StudyResult) -> str:
+    """Return a sentence about the status of the runs, and one about those of the tuning."""
     tuning = result.tuning
     if tuning and not result.runs:
         return f"The tuning has had {len(tuning.runs)} runs so far: {outcomes(tuning.runs)}."
-    return runs.standing(result.runs)[0] + (f" Tuning: {runs.standing(tuning.runs)[0]}" if tuning else "")
+    sentence, _ = runs.standing(result.runs)
+    if not tuning:
+        return sentence
+    of_tuning, _ = runs.standing(tuning.runs)
+    return f"{sentence} Tuning: {of_tuning}"
 
 
 def _claim(result: Result | StudyResult) -> str:

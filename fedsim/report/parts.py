@@ -117,7 +117,8 @@ def number(value: float) -> str:
         return "–"
     if math.isinf(value):
         return "∞" if value > 0 else "-∞"
-    if value == 0 or (abs(value) >= 1000 and abs(value) < 1e15) or (value.is_integer() and abs(value) < 1000):
+    is_whole = 1000 <= abs(value) < 1e15 or (abs(value) < 1000 and float(value).is_integer())
+    if is_whole:
         return f"{value:,.0f}"
     return f"{value:.4g}"
 

@@ -61,7 +61,9 @@ def _partition(facts: dict[str, Any]) -> dict[str, Any]:
     classes = facts["header"][2:]
     low, middle, high = (number(float(v)) for v in np.quantile(table[:, 1], [0, 0.5, 1]))
     caption = f"{len(table)} nodes hold {table[:, 1].sum():,} records: from {low} to {high} each"
-    caption += f", with a median of {middle}" + f"; {len(classes)} classes" * bool(classes)
+    caption += f", with a median of {middle}"
+    if classes:
+        caption += f"; {len(classes)} classes"
     names = facts.get("names") or range(len(table))
     counts = table[:, 2:] if classes else table[:, 1:]
     if len(table) <= MANY:
@@ -89,7 +91,10 @@ def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
                 drawn = _topology(run, rates)
             except (FedsimError, OSError, ValueError, KeyError) as error:
                 drawn = f"The graph of {name} is not drawn: {error}"
-            (notes if isinstance(drawn, str) else figures).append(drawn)  # type: ignore[arg-type]
+            if isinstance(drawn, str):
+                notes.append(drawn)
+            else:
+                figures.append(drawn)
     return figures, [*dict.fromkeys(notes)]
 
 

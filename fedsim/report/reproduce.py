@@ -105,25 +105,27 @@ def _quoted(path: Path) -> str:
 
 
 def _notes(runs: list[Result]) -> list[str]:
-    versions = " ".join(f"{k} {v}" for k, v in (runs[0].facts.get("versions", {}) if runs else {}).items())
-    found = [
-        "Digests are equal if the instruction set and the versions of the libraries are the same"
-        + (f" ({versions})" if versions else "")
-        + ". They do not depend on the block size or the number of processes. `--json` prints them."
+    """Return the notes on what a repetition of these runs needs."""
+    libraries = runs[0].facts.get("versions", {}) if runs else {}
+    versions = " ".join(f"{name} {version}" for name, version in libraries.items())
+    in_brackets = f" ({versions})" if versions else ""
+    notes = [
+        f"Digests are equal if the instruction set and the versions of the libraries are the same{in_brackets}."
+        " They do not depend on the block size or the number of processes. `--json` prints them."
     ]
     if len(runs) > SHOWN:
-        found.append(
+        notes.append(
             f"The scenarios of the first {SHOWN} runs are printed below. The folders of the runs contain all of them."
         )
     named = sorted({name for run in runs for name in run.facts.get("files", {})})
     if named:
         bases = dict.fromkeys(run.facts["base"] for run in runs)
-        found.append(
+        notes.append(
             f"The scenarios refer to files in {', '.join(bases)}: {', '.join(named)}. To share the results, send these"
             " files, too. Put them into a folder above the copied results, or next to a scenario copied from this page."
         )
     if any((run.facts.get("privacy") or {}).get("noise", "").startswith("from the operating") for run in runs):
-        found.append(
+        notes.append(
             "The privacy noise came from the operating system's entropy. Private runs cannot be reproduced bit for bit."
         )
-    return found
+    return notes

@@ -40,7 +40,11 @@ def subject(runs: list[Result]) -> str:
     problems = dict.fromkeys(_problem_name(one["problem"]) for one in facts)
     graphs = dict.fromkeys(_graph_name(**one["topology"]) for one in facts)
     parts = {"Method": methods, "Problem": problems, "Graph": graphs}
-    return " ".join(f"{title}{'s' * (len(names) > 1)}: {few(names)}." for title, names in parts.items())
+    sentences = []
+    for title, names in parts.items():
+        plural = "s" if len(names) > 1 else ""
+        sentences.append(f"{title}{plural}: {few(names)}.")
+    return " ".join(sentences)
 
 
 def _graph_name(name: str, n: int, **_: Any) -> str:
@@ -90,7 +94,8 @@ def listed(runs: list[Result]) -> Table:
 def costs(result: Result | StudyResult) -> Table | None:
     """Return the total costs of each variant: medians and quartiles over its runs."""
     groups = {name: [*filter(None, map(_spent, runs))] for name, runs in variants(result).items()}
-    names = list(dict.fromkeys(c for runs in groups.values() for run in runs for c, v in run.items() if v))
+    totals = [of_run for runs in groups.values() for of_run in runs]
+    names = list(dict.fromkeys(cost for of_run in totals for cost, amount in of_run.items() if amount))
     if not names:
         return None
     rows = []
@@ -108,11 +113,16 @@ def costs(result: Result | StudyResult) -> Table | None:
 
 
 def _spent(run: Result) -> dict[str, float]:
-    totals = {name: float(v) for name, v in run.facts.get("totals", {}).items()}
-    # A run that has not ended has no totals, so its last observation is used.
-    names = ["wall_seconds", *(() if "totals" in run.facts else ("gradients", "communications", "bytes"))]
+    """Return the total costs of a run by name."""
+    totals = {name: float(amount) for name, amount in run.facts.get("totals", {}).items()}
+    names = ["wall_seconds"]
+    if "totals" not in run.facts:
+        # A run that has not ended has no totals, so its last observation is used.
+        names += ["gradients", "communications", "bytes"]
     totals |= {name: run.last(name) for name in names if run.observations and run.has(name)}
-    return totals | ({"wire_bytes": float(run.facts["wire_bytes"])} if run.facts.get("wire_bytes") else {})
+    if run.facts.get("wire_bytes"):
+        totals["wire_bytes"] = float(run.facts["wire_bytes"])
+    return totals
 
 
 def first_of_each(result: Result | StudyResult) -> dict[str, Result]:
@@ -131,35 +141,37 @@ def constants(result: Result | StudyResult) -> list[Table]:
         if run.constants:
             groups.setdefault(repr(run.constants), []).append(name)
     every = "value" if len(first) == 1 else "all variants"
-    columns = [(every if len(own) == len(first) else few(own, 4), first[own[0]].constants) for own in groups.values()]
+    columns = []
+    for names in groups.values():
+        title = every if len(names) == len(first) else few(names, 4)
+        columns.append((title, first[names[0]].constants))
     return [_constants(columns[k : k + COLUMNS]) for k in range(0, len(columns), COLUMNS)]
 
 
 def _constants(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
-    names = list(dict.fromkeys((c["name"], c["formula"]) for _, own in columns for c in own))
-    found = [{(c["name"], c["formula"]): text_of(c["value"]) for c in own} for _, own in columns]
-    rows = [[name, *(own.get((name, formula), "–") for own in found), formula] for name, formula in names]
-    return Table(
-        "Constants of the problems and algorithms",
-        ["constant", *(t for t, _ in columns), "formula"],
-        rows,
-        words=("formula",),
-    )
+    """Return a table with a row for each constant, given the title and the constants of each column."""
+    titles = [title for title, _ in columns]
+    by_column = [{(c["name"], c["formula"]): text_of(c["value"]) for c in constants} for _, constants in columns]
+    rows = []
+    for name, formula in dict.fromkeys(key for values in by_column for key in values):
+        rows.append([name, *(values.get((name, formula), "–") for values in by_column), formula])
+    caption = "Constants of the problems and algorithms"
+    return Table(caption, ["constant", *titles, "formula"], rows, words=("formula",))
 
 
 def settings(runs: dict[str, Result]) -> list[Table]:
     """Return a table of the settings that all variants share, and one of those in which they differ."""
     flat = {name: _flat(run.settings) for name, run in runs.items()}
-    keys = list(dict.fromkeys(key for own in flat.values() for key in own))
-    same = [key for key in keys if len({repr(own.get(key)) for own in flat.values()}) == 1]
+    keys = list(dict.fromkeys(key for of_variant in flat.values() for key in of_variant))
+    same = [key for key in keys if len({repr(of_variant.get(key)) for of_variant in flat.values()}) == 1]
     first = next(iter(flat.values()), {})
     shared = [[key, text_of(first[key])] for key in same if first.get(key) is not None]
-    found = [Table("Settings of all runs" if len(flat) > 1 else "Settings", ["key", "value"], shared, prose=True)]
+    tables = [Table("Settings of all runs" if len(flat) > 1 else "Settings", ["key", "value"], shared, prose=True)]
     other = [key for key in keys if key not in same]
     if other:
-        rows = [[name, *(text_of(own.get(key)) for key in other)] for name, own in flat.items()]
-        found.append(Table("Differences between the variants", ["variant", *other], rows))
-    return found
+        rows = [[name, *(text_of(of_variant.get(key)) for key in other)] for name, of_variant in flat.items()]
+        tables.append(Table("Differences between the variants", ["variant", *other], rows))
+    return tables
 
 
 def _flat(settings: dict[str, Any]) -> dict[str, Any]:
@@ -172,8 +184,9 @@ def machine(runs: list[Result]) -> Table | None:
     rows = []
     for section in ("versions", "machine"):
         facts = [run.facts[section] for run in runs if section in run.facts]
-        for key in dict.fromkeys(key for own in facts for key in own):
-            rows.append([key, " / ".join(dict.fromkeys(text_of(own.get(key)) for own in facts))])
+        for key in dict.fromkeys(key for of_run in facts for key in of_run):
+            values = dict.fromkeys(text_of(of_run.get(key)) for of_run in facts)
+            rows.append([key, " / ".join(values)])
     if not rows:
         return None
     return Table("Versions and machine", ["what", "value"], rows, prose=True)

@@ -53,7 +53,7 @@ def sources(result: Result | StudyResult) -> list[Source]:
     for name, run in first_of_each(result).items():
         if "algorithm" in run.facts:
             groups.setdefault(run.facts["algorithm"], {})[name] = run
-    return [_source(kind, own) for kind, own in groups.items()]
+    return [_source(kind, runs) for kind, runs in groups.items()]
 
 
 def _source(kind: str, runs: dict[str, Result]) -> Source:
@@ -65,7 +65,7 @@ def _source(kind: str, runs: dict[str, Result]) -> Source:
         paper=facts["paper"],
         provenance=MEANING.get(facts["provenance"]) or str(facts["provenance"]),
         variants=list(runs),
-        differences=[found[0] for p in paragraphs if (found := DIFFERENCES.search(p))],
+        differences=[match[0] for p in paragraphs if (match := DIFFERENCES.search(p))],
         text=text,
         notes=_by_text({name: run.facts.get("notes", []) for name, run in runs.items()}),
         guarantees=_by_text({name: _bound(run.facts.get("guarantee")) for name, run in runs.items()}),
@@ -81,8 +81,10 @@ def _documentation(kind: str) -> str:
         return ""
     # The source is only read. Importing it would import torch, which takes longer than the rest of the page.
     source = Path(__file__).parents[2].joinpath(*module.split(".")).with_suffix(".py").read_text(encoding="utf-8")
-    classes = [node for node in ast.parse(source).body if isinstance(node, ast.ClassDef) and node.name == name]
-    return ast.get_docstring(classes[0]) or "" if classes else ""
+    for node in ast.parse(source).body:
+        if isinstance(node, ast.ClassDef) and node.name == name:
+            return ast.get_docstring(node) or ""
+    return ""
 
 
 def _bound(g: dict[str, Any] | None) -> list[str]:
@@ -97,8 +99,8 @@ def _bound(g: dict[str, Any] | None) -> list[str]:
 def _by_text(lines: dict[str, list[str]]) -> list[str]:
     """Return each line once. If it does not concern all variants, it starts with the names of those concerned."""
     groups: dict[str, list[str]] = {}
-    for name, own in lines.items():
-        for line in own:
+    for name, of_variant in lines.items():
+        for line in of_variant:
             groups.setdefault(line, []).append(name)
     every = len(lines)
     return [line if len(names) == every else f"{few(names)}: {line}" for line, names in groups.items()]

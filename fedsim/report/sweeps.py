@@ -16,13 +16,13 @@ def axes(study: StudyResult) -> Table | None:
     swept = study.facts.get("sweep", {}).get("axes", {})
     if not swept:
         return None
-    keys = list(dict.fromkeys(key for own in swept.values() for key in own))
+    keys = list(dict.fromkeys(key for of_variant in swept.values() for key in of_variant))
     rows = []
-    for variant, own in swept.items():
+    for variant, of_variant in swept.items():
         # Runs of a variant without axes have no entry `of`, and that of a study without variants is None.
         runs = [run for run in study.runs if run.facts.get("of", run.variant) in (variant, None)]
         cells = len({repr(run.facts.get("cell")) for run in runs})
-        rows.append([variant, *(text_of(own.get(key)) for key in keys), str(cells), outcomes(runs) or "none"])
+        rows.append([variant, *(text_of(of_variant.get(key)) for key in keys), str(cells), outcomes(runs) or "none"])
     return Table("The grid", ["variant", *keys, "cells", "runs"], rows)
 
 
@@ -34,9 +34,9 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
     picked = select.get("choices", [])
     seeds = ", ".join(map(str, select["seeds"]))
     question = Question.stored(select)
-    way = f"the {'highest' if question.sign < 0 else 'lowest'} {label_of(question)}"
+    criterion = f"the {'highest' if question.sign < 0 else 'lowest'} {label_of(question)}"
     lines = [
-        f"For each variant, the cell with {way} (median over seeds) was selected. Only the tuning seeds {seeds} were"
+        f"For each variant, the cell with {criterion} (median over seeds) was selected. Only the tuning seeds {seeds} were"
         " used; the results above come from other seeds."
     ]
     counts = {choice["cells"] for choice in picked}

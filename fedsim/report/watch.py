@@ -74,15 +74,15 @@ class Watch:
         state = (result.facts, [self._runs[run.folder][0] for run in runs])
         statuses = [run.status for run in runs]
         if state != self._state:
-            said = answer(result)
+            outcome = answer(result)
             # The details take longer than the rest. They are written again when a run starts or ends.
             is_known = statuses == self._statuses
             has_ended = all(status in ENDED for status in statuses)
             if is_known and not has_ended:
                 details = self._data["html"]["rest"]
             else:
-                details = details_of(said, has_ended)
-            self._data = live_data(said, details)
+                details = details_of(outcome, has_ended)
+            self._data = live_data(outcome, details)
             self._state = state
             self._statuses = statuses
 
@@ -125,14 +125,11 @@ class Watch:
                 # Another host name means that a foreign site has pointed its name at this machine.
                 is_local = (self.headers["Host"] or "").partition(":")[0] in (HOST, "localhost")
                 secret, slash, name = self.path.removeprefix("/").partition("/")
-                if not (
-                    is_local
-                    and slash
-                    and name in ("", "data")
-                    and secrets.compare_digest(secret.encode(), token.encode())
-                ):
+                has_token = secrets.compare_digest(secret.encode(), token.encode())
+                if not (is_local and has_token and slash and name in ("", "data")):
                     return self.send_error(404)
-                body = (json.dumps(watch.data()) if name else page_of(watch.data(), "server")).encode()
+                text = json.dumps(watch.data()) if name else page_of(watch.data(), "server")
+                body = text.encode()
                 version = f'"{zlib.crc32(body)}"'
                 is_known = self.headers["If-None-Match"] == version
                 self.send_response(304 if is_known else 200)

@@ -97,8 +97,9 @@ class RunFolder:
         root.mkdir(exist_ok=True)
         before = self.checkpoints()
         # The number is new even if nothing was observed since the last checkpoint: the manifest still names that file.
-        there = [*(one["file"] for one in before), *(file.name for file in root.glob("state-*"))]
-        number = 1 + max((int(known[1]) for name in there if (known := STATE.match(name))), default=0)
+        used_names = [*(one["file"] for one in before), *(file.name for file in root.glob("state-*"))]
+        used_numbers = [int(match[1]) for name in used_names if (match := STATE.match(name))]
+        number = 1 + max(used_numbers, default=0)
         name = f"state-{number:08d}.npz"
         last = (self._resumed or before)[:1]
         long = {name: array for name, array in arrays.items() if name in growing_arrays.NAMES}
@@ -163,15 +164,15 @@ class RunFolder:
                 if sha256_of(place) != facts["sha256"]:
                     raise ValueError("it is not what was written")
                 with np.load(place, allow_pickle=False) as file:
-                    found = {name: file[name] for name in file.files}
-                found |= growing_arrays.load(place.parent, facts.get("grown", {}))
+                    arrays = {name: file[name] for name in file.files}
+                arrays |= growing_arrays.load(place.parent, facts.get("grown", {}))
             except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error) as error:
                 damaged.append(f"{place} is damaged ({(isinstance(error, OSError) and error.strerror) or error})")
                 continue
             if damaged:
                 print(f"fedsim: {damaged[0]}: resuming from the previous checkpoint", file=sys.stderr)
             self._resumed = [facts]
-            return found, facts
+            return arrays, facts
         if damaged:
             raise InputError(f"{'; '.join(damaged)}. Remove {self.path / CHECKPOINT} to start the run again")
         return None
@@ -187,10 +188,10 @@ class RunFolder:
             return []
         try:
             facts = json.loads(manifest.read_text(encoding="utf-8"))
-            found = [facts, *facts.pop("before", [])]
-            known = all({"sha256", "metrics"} <= one.keys() and one["wall_seconds"] >= 0 for one in found)
-            if known and all(STATE.fullmatch(one["file"]) and one["rows"] >= 0 for one in found):
-                return found
+            entries = [facts, *facts.pop("before", [])]
+            are_complete = all({"sha256", "metrics"} <= one.keys() and one["wall_seconds"] >= 0 for one in entries)
+            if are_complete and all(STATE.fullmatch(one["file"]) and one["rows"] >= 0 for one in entries):
+                return entries
         except (ValueError, KeyError, TypeError, AttributeError):
             pass
         raise InputError(f"{manifest} is damaged. Remove {manifest.parent} to start the run again")
@@ -257,6 +258,7 @@ def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
     inode = None if is_distrusting() else file.parent.stat().st_ino
     # The hash exists already if the facts were read from such a file.
     text = to_json({name: fact for name, fact in facts.items() if name != "sha256"} | {"inode": inode})
+    # The hash becomes the last entry, in place of the closing brace.
     write_whole(file, f'{text[:-2]},\n  "sha256": "{_hash(json.loads(text))}"\n}}\n')
 
 
@@ -269,9 +271,9 @@ def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
     try:
         text = file.read_text(encoding="utf-8")
         plain = json.loads(text)
-        given = plain.pop("sha256", None)  # It is missing in files that were written manually.
+        stored_hash = plain.pop("sha256", None)  # It is missing in files that were written manually.
         missing = [name for name in needed if name not in plain]
-        if not missing and given in (None, _hash(plain)):
+        if not missing and stored_hash in (None, _hash(plain)):
             # Few files contain such texts, and a search for them is faster than a check of each value.
             if not any(f'"{word}"' in text for word in WORDS):
                 return plain

@@ -77,6 +77,7 @@ class Frames:
         if not len(known):
             return 0.0, 1.0
         start = next(frame[np.isfinite(frame)].max() for frame in errors if np.isfinite(frame).any())
+        # The scale spans at most 24 decades below the largest error of the start, and 6 above it.
         return max(float(np.quantile(known, 0.005)), start - 24), min(known.max(), start + 6)
 
 

@@ -63,12 +63,15 @@ class Journal:
 
     def read_checkpoint(self) -> dict[str, NDArray] | None:
         """Return the arrays of the last intact checkpoint, with `journal.rows` and `journal.wall_seconds`, or None."""
-        found = self._files.load_checkpoint(self._inputs)
-        if found is None:
+        checkpoint = self._files.load_checkpoint(self._inputs)
+        if checkpoint is None:
             return None
-        arrays, facts = found
-        own = {"journal.rows": np.array(facts["rows"]), "journal.wall_seconds": np.array(facts["wall_seconds"])}
-        return {**arrays, **own}
+        arrays, facts = checkpoint
+        return {
+            **arrays,
+            "journal.rows": np.array(facts["rows"]),
+            "journal.wall_seconds": np.array(facts["wall_seconds"]),
+        }
 
     def largest(self, column: str) -> float:
         """Return the largest value of a column that the run has recorded; 0 if there is none."""

@@ -169,12 +169,12 @@ def _summary(documented: Any) -> str:
 
 def _choice(kind: str, cls: type, summary: str, definitions: dict[str, Any], **more: Any) -> dict[str, Any]:
     """Return the schema of one kind."""
-    own = _of(cls, definitions)
+    of_class = _of(cls, definitions)
     keys = {
-        "properties": {"kind": {"const": kind}, **own["properties"]},
-        "required": ["kind", *own.get("required", [])],
+        "properties": {"kind": {"const": kind}, **of_class["properties"]},
+        "required": ["kind", *of_class.get("required", [])],
     }
-    return {"title": kind, "description": summary, **more, **own, **keys}
+    return {"title": kind, "description": summary, **more, **of_class, **keys}
 
 
 def _component(section: str, definitions: dict[str, Any]) -> dict[str, Any]:
@@ -205,11 +205,13 @@ def _models() -> tuple[dict[str, Any], list[dict[str, Any]]]:
         model = registry.find("model", kind, Path())
         names.append({"const": kind, "title": kind, "description": _summary(model)})
         if kind in NO_ARGUMENTS:
-            own = {}
+            of_arguments = {}
         else:
-            own = _of(keys_of(model, 2, typed=True), {})
-        given = {"properties": {"model": {"const": kind}}, "required": ["model"]}
-        arguments.append({"if": given, "then": {"properties": {"arguments": own or {"maxProperties": 0}}}})
+            of_arguments = _of(keys_of(model, 2, typed=True), {})
+        is_this_model = {"properties": {"model": {"const": kind}}, "required": ["model"]}
+        arguments.append(
+            {"if": is_this_model, "then": {"properties": {"arguments": of_arguments or {"maxProperties": 0}}}}
+        )
     return {"anyOf": [*names, {"type": "string", "pattern": ":"}]}, arguments
 
 
@@ -222,11 +224,13 @@ class _KeysOnly(GenerateJsonSchema):
 
 def _of(cls: type, definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of a dataclass. Schemas of nested dataclasses are added to the definitions."""
-    made = _linked(adapter(cls).json_schema(ref_template="#/$defs/{model}", schema_generator=_KeysOnly))
-    inside = made["$defs"]
-    own = inside.pop(made["prefixItems"][0]["$ref"].rpartition("/")[2])
-    definitions.update(inside)
-    return {key: own[key] for key in ("type", "properties", "required", "additionalProperties") if key in own}
+    whole = _linked(adapter(cls).json_schema(ref_template="#/$defs/{model}", schema_generator=_KeysOnly))
+    nested = whole["$defs"]
+    # The adapter describes a tuple, whose only item refers to the class.
+    name = whole["prefixItems"][0]["$ref"].rpartition("/")[2]
+    of_class = nested.pop(name)
+    definitions.update(nested)
+    return {key: of_class[key] for key in ("type", "properties", "required", "additionalProperties") if key in of_class}
 
 
 def _linked(schema: Any) -> Any:

@@ -84,9 +84,11 @@ class Select:
         self._check_search()
 
     def _check_search(self) -> None:
+        """Raise an error if the keys of a search do not fit each other."""
         if self.trials is None:
-            for key in (key for key in OF_SEARCH if vars(self)[key] != vars(Select)[key]):
-                raise refusal([((key,), "is for a search. Add the number of its cells, such as trials: 36")])
+            for key in OF_SEARCH:
+                if vars(self)[key] != vars(Select)[key]:
+                    raise refusal([((key,), "is for a search. Add the number of its cells, such as trials: 36")])
             return
         if self.compares_seconds:
             text = "a search that compares real seconds cannot be repeated. Use a count, or cluster_seconds"

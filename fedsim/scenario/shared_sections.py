@@ -40,8 +40,8 @@ class SharedSections:
 
     def once(self, name: str, inputs: tuple[Any, ...], make: Callable[[], T]) -> T:
         """Return the result of `make`, or the cached result if the last `inputs` of this section were the same."""
-        before, made = self._last.get(name, ((), None))
+        before, result = self._last.get(name, ((), None))
         if len(before) != len(inputs) or any(old is not new for old, new in zip(before, inputs, strict=True)):
-            made = make()
-            self._last[name] = inputs, made
-        return made  # pyright: ignore[reportReturnType]
+            result = make()
+            self._last[name] = inputs, result
+        return result  # pyright: ignore[reportReturnType]

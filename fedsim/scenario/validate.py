@@ -50,7 +50,8 @@ class Origin:
         if where == ("override",):
             return "override", ".".join(parts)
         line = self.lines.nearest(source)
-        return f"{self.file}:{line}" if line else self.file, ".".join((*where, *parts))
+        position = f"{self.file}:{line}" if line else self.file
+        return position, ".".join((*where, *parts))
 
     def has_new_kind(self, section: Sequence[str]) -> bool:
         """Return whether an override changed the kind of a section."""
@@ -86,7 +87,8 @@ class Origin:
                     path = ("problem", *named)
                 else:
                     path = named
-                error.args = (f"{self.of(path if path[:1] == section[:1] else section)[0]}: {error}",)
+                position, _ = self.of(path if path[:1] == section[:1] else section)
+                error.args = (f"{position}: {error}",)
                 error.placed = True
             raise
         except (MemoryError, OverflowError, ValueError, RuntimeError) as error:
@@ -175,8 +177,10 @@ def complete(
 ) -> tuple[dict[str, Any], Any | None]:
     """Return a plain section with its defaults, and its object, or None instead of the object if there are errors."""
     with errors.collecting():
-        made = make(cls, values, at=(key,))
-        return {name: _without_none(v) for name, v in asdict(made).items() if v is not None or name == "metrics"}, made
+        section = make(cls, values, at=(key,))
+        # For `metrics`, None stands for the default metrics, and is kept.
+        keys = {name: value for name, value in asdict(section).items() if value is not None or name == "metrics"}
+        return {name: _without_none(value) for name, value in keys.items()}, section
     return dict(values), None
 
 
@@ -227,6 +231,7 @@ def _algorithm(values: Mapping[str, Any], base: Path) -> Any:
 
 
 def _suggestion(cls: type, path: Path_) -> str:
+    """Return a sentence with a value to try for a missing key of a method, or an empty text."""
     key = ".".join(path)
     tuned = "or let fedsim tune it with `baselines: []` and `select`"
     if f"{step_key(cls)}.".startswith(f"{key}."):

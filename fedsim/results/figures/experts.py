@@ -97,8 +97,8 @@ def _heat(axis: Axes, frame: pd.DataFrame) -> Any:
     layers = [c.split(".")[1] for c in family]
     values = family.to_numpy(float).T.copy()
     for layer in set(layers):
-        own = np.array([name == layer for name in layers])
-        values[own] /= np.maximum(values[own].mean(axis=0), 1e-12)
+        in_layer = np.array([name == layer for name in layers])
+        values[in_layer] /= np.maximum(values[in_layer].mean(axis=0), 1e-12)
     time = frame["round"].to_numpy(float)
     norm = TwoSlopeNorm(1.0, 0.0, 3.0)
     shown = axis.pcolormesh(time, np.arange(len(values)), values, cmap="RdBu_r", norm=norm, rasterized=True)

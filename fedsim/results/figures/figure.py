@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -130,8 +131,10 @@ def legend_shape(labels: Sequence[str], inches: float, paper: bool) -> tuple[int
     widths = _widths(labels, paper)
     fitting = [columns for columns in range(1, len(labels) + 1) if _legend_width(widths, columns, paper) <= inches]
     columns = max(fitting, default=1)
-    rows = -(-len(labels) // columns)
-    return -(-len(labels) // rows), (rows * (1 + rc["legend.labelspacing"]) + 1) * rc["legend.fontsize"] / 72
+    rows = math.ceil(len(labels) / columns)
+    lines = rows * (1 + rc["legend.labelspacing"]) + 1
+    # Fewer columns may give the same number of rows. An inch has 72 points.
+    return math.ceil(len(labels) / rows), lines * rc["legend.fontsize"] / 72
 
 
 def legend_fits(labels: Sequence[str], inches: tuple[float, float], paper: bool) -> bool:

@@ -35,9 +35,10 @@ def use_fonts(figure: Any) -> None:
     from matplotlib.text import Text
 
     texts = [text for text in figure.findobj(Text) if not text.get_text().isascii()]
-    if texts and len(found := families(text.get_text() for text in texts)) > 1:
+    needed = families(text.get_text() for text in texts) if texts else []
+    if len(needed) > 1:
         for text in texts:
-            text.set_fontfamily(found)
+            text.set_fontfamily(needed)
 
 
 @contextmanager
@@ -53,21 +54,21 @@ def _others(missing: str) -> tuple[str, ...]:
     """Return font families that together contain these characters. If some are missing, suggest a package."""
     from matplotlib import font_manager
 
-    found = []
+    names = []
     left = set(missing)
     files = sorted(font_manager.findSystemFonts(), key=lambda file: ("Regular" not in file, file))
     if left:
         for file in files:  # matplotlib's list of fonts may be outdated.
-            there = left & _characters(file)
-            if there:
+            covered = left & _characters(file)
+            if covered:
                 font_manager.fontManager.addfont(file)
-                found.append(font_manager.get_font(file).family_name)
-                left -= there
+                names.append(font_manager.get_font(file).family_name)
+                left -= covered
     if left:
         shown = "".join(sorted(left)[:10])
         eastern = any(unicodedata.name(c, "").startswith(EAST_ASIAN) for c in left)
         LOG.warning("No installed font has the characters %s. Install %s.", shown, PACKAGES[eastern])
-    return tuple(dict.fromkeys(found))
+    return tuple(dict.fromkeys(names))
 
 
 def _file(usual: tuple[str, ...]) -> str:

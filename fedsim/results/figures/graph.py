@@ -74,10 +74,11 @@ def plot_graph(
 def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, tuple[Frames, str]]:
     """Return the frames of the variants to draw, each with the name of its clock."""
     lines = {name.removesuffix(EDGE): runs for name, runs in grouped("plot", results)[""].items()}
-    for name in (name for name in variants or () if name not in lines):
-        raise InputError(
-            f"plot: there is no variant {name!r}{did_you_mean(name, lines)}. Use one of {', '.join(lines)}"
-        )
+    for name in variants or ():
+        if name not in lines:
+            raise InputError(
+                f"plot: there is no variant {name!r}{did_you_mean(name, lines)}. Use one of {', '.join(lines)}"
+            )
     graphs: dict[str, tuple[Frames, str]] = {}
     for name in variants or lines:
         if (variants or len(graphs) < MOST) and (frames := read_frames(lines[name][0].folder)):
@@ -120,7 +121,7 @@ def _draw(
             for column, clock in enumerate(clocks):
                 traffic = [frames.bytes[frames.at(clock)] for frames, _ in graphs.values()]
                 # If all edges carry about the same, none needs the largest width.
-                most = max(max(float(own.max()), 2.2 * float(own.mean())) for own in traffic)
+                most = max(max(float(by_edge.max()), 2.2 * float(by_edge.mean())) for by_edge in traffic)
                 for row in shows:
                     row[column](clock, most)
 

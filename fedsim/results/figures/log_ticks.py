@@ -49,7 +49,10 @@ class Numbers(Formatter):
 
 def set_log_ticks(figure: Any) -> None:
     """Choose the ticks and labels of all logarithmic axes of a figure."""
-    for axis in (axis for axes in figure.axes for axis in (axes.xaxis, axes.yaxis) if axis.get_scale() == "log"):
+    every_axis = [axis for axes in figure.axes for axis in (axes.xaxis, axes.yaxis)]
+    for axis in every_axis:
+        if axis.get_scale() != "log":
+            continue
         if not isinstance(axis.get_major_formatter(), EngFormatter):
             axis.set_major_formatter(Numbers())
         axis.set_major_locator(FewDecades())

@@ -97,14 +97,14 @@ class Panel:
     def references(self) -> list[Reference]:
         """Return the bounds of all variants that have one, and the floor if it was recorded next to the metric."""
         groups = {name: seen for name, runs in self.lines.items() if (seen := observed(runs))}
-        found = []
+        references = []
         if self.theory:
             bounds = (guarantee(runs, self.metric, self.cost, self.looks[name].colour) for name, runs in groups.items())
-            found = [bound for bound in bounds if bound is not None]
+            references = [bound for bound in bounds if bound is not None]
         first = next((runs[0] for runs in groups.values()), None)
         if first and first.has(floor := f"{self.metric}_floor"):
-            found.append(Reference("floor", ":", "grey", first.column(self.cost), first.column(floor)))
-        return found
+            references.append(Reference("floor", ":", "grey", first.column(self.cost), first.column(floor)))
+        return references
 
 
 def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | None]:
@@ -116,8 +116,9 @@ def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | N
     else:
         top = None
     level = max(rounding_level(run, metric) for run in runs)
-    lost = is_positive(runs, metric) and level > 0 and np.nanmin(values) < level
-    return float(10.0 ** np.floor(np.log10(level))) if lost else None, top
+    has_rounding_errors = is_positive(runs, metric) and level > 0 and np.nanmin(values) < level
+    bottom = float(10.0 ** np.floor(np.log10(level))) if has_rounding_errors else None
+    return bottom, top
 
 
 def is_spread_out(runs: Sequence[Result], cost: str) -> bool:
@@ -191,4 +192,6 @@ def guarantee(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Re
     rate = min(bound["rate"] for bound in bounds)
     costs = runs[0].column(cost)
     values = (prefactor if holds else 1.0) * first * np.exp(-rate * time)
-    return Reference(*(("guarantee", "--") if holds else ("theoretical rate", ":")), colour, costs, values)
+    if holds:
+        return Reference("guarantee", "--", colour, costs, values)
+    return Reference("theoretical rate", ":", colour, costs, values)

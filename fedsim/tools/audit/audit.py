@@ -169,25 +169,26 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
         groups = ("all",)
     else:
         groups = ("first", "last")
-    found = [_attacked(p, z, group, trials // len(groups), seed, rounds) for group in groups]
-    claimed = found[0].ledger.epsilon()
+    attacks = [_attacked(p, z, group, trials // len(groups), seed, rounds) for group in groups]
+    claimed = attacks[0].ledger.epsilon()
     error = ERROR / len(groups)
-    certified = max(certified_epsilon(f.statistic, f.upper, privacy.delta, error) for f in found)
-    mu, shift = (max((_distance(f, kind) for f in found), key=lambda d: d.measured) for kind in ("plain", "sampled"))
-    reach = {kind: max(f.reach[kind] for f in found) for kind in found[0].reach}
+    certified = max(certified_epsilon(attack.statistic, attack.upper, privacy.delta, error) for attack in attacks)
+    mu = max((_distance(attack, "plain") for attack in attacks), key=lambda distance: distance.measured)
+    shift = max((_distance(attack, "sampled") for attack in attacks), key=lambda distance: distance.measured)
+    reach = {kind: max(attack.reach[kind] for attack in attacks) for kind in attacks[0].reach}
     if privacy.unit == "user":
-        own = {}
+        of_records = {}
     else:
-        own = reach_of_own_records(p, z, rounds, seed)
+        of_records = reach_of_own_records(p, z, rounds, seed)
     noises = Noises()
-    for f in found:
-        noises += f.noises
+    for attack in attacks:
+        noises += attack.noises
     wrong = [
         *_too_long(reach, "record", 1e-6),
-        *_too_long(own, "record of the data", OWN_SLACK),
+        *_too_long(of_records, "record of the data", OWN_SLACK),
         *_too_quiet(noises),
         *_together(noises),
-        *_too_cheap(found[0].ledger, privacy, seed),
+        *_too_cheap(attacks[0].ledger, privacy, seed),
     ]
     if certified > claimed:
         wrong.append(f"epsilon is at least {certified:.4g}, more than the claimed {claimed:.4g}")
@@ -199,11 +200,11 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
         mu.measured,
         shift.claimed,
         shift.measured,
-        sum(len(f.upper) for f in found),
+        sum(len(attack.upper) for attack in attacks),
         privacy.delta,
         "; ".join(wrong) or None,
         reach,
-        own,
+        of_records,
         {kind: size for kind, (size, _) in noises.deviations().items()},
         {of: value for of, (value, _) in noises.correlations().items()},
     )
@@ -230,13 +231,13 @@ def _too_cheap(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
         releases.append((precision**-0.5, 1.0))
     another = Ledger(DELTA, ledger.relation, ledger.exposure.tolist())
     another.write(ledger.entries)
-    said = another.epsilon()
+    accounted = another.epsilon()
     draws = int(min(1e6, DRAWS / max(1, len(releases))))
     replaced = ledger.relation == "replace_one"
-    delta, error = simulated_delta(releases, said, draws, np.random.default_rng(seed), replaced)
+    delta, error = simulated_delta(releases, accounted, draws, np.random.default_rng(seed), replaced)
     if delta - 5 * error <= 1.02 * DELTA:
         return []
-    return [f"the accountant is wrong: for epsilon {said:.4g} it claims delta {DELTA:g}, but delta is {delta:.3g}"]
+    return [f"the accountant is wrong: for epsilon {accounted:.4g} it claims delta {DELTA:g}, but delta is {delta:.3g}"]
 
 
 def _too_quiet(noises: Noises) -> list[str]:
@@ -312,11 +313,14 @@ def _attacked(p: Prepared, z: dict[str, float], group: str, trials: int, seed: i
     plays: list[Play] = []
     noises = Noises()
     while sum(len(play.upper) for play in plays) < trials or not plays:
-        plays.append(Play(p, z, group, seed + 1000 * len(plays) + (group == "last"), rounds))
+        # Every play of every group has another seed.
+        offset = 1000 * len(plays) + (1 if group == "last" else 0)
+        plays.append(Play(p, z, group, seed + offset, rounds))
         noises += plays[-1].noises
     tallies = {kind: Tally.joined(play.tallies[kind] for play in plays) for kind in plays[0].tallies}
     square = sum((tally.square for tally in tallies.values()), np.zeros(1))
-    total = sum((tally.sum for tally in tallies.values()), np.zeros(1)) / np.sqrt(np.where(square > 0, square, 1.0))
+    weighted = sum((tally.sum for tally in tallies.values()), np.zeros(1))
+    total = weighted / np.sqrt(np.where(square > 0, square, 1.0))
     upper = np.concatenate([play.upper for play in plays])
     reach = Play(p, z, group, seed, rounds, silent=True).reach
     return _Found(total, tallies, upper, plays[0].ledger, reach, noises)

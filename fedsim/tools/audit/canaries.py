@@ -80,14 +80,15 @@ class CanaryRecords:
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> OneCoordinateEach:
         """Return the gradients of these records. Records that are not canaries have the gradient 0."""
-        own = self._coordinates[node]
-        number = records - (int(self._problem.records[node]) - len(own) if self._problem.at_end else 0)
-        inside = (number >= 0) & (number < len(own))
+        coordinates = self._coordinates[node]
+        first_canary = int(self._problem.records[node]) - len(coordinates) if self._problem.at_end else 0
+        number = records - first_canary
+        inside = (number >= 0) & (number < len(coordinates))
         places = np.full(len(records), -1)
-        places[inside] = own[number[inside]]
-        there = torch.from_numpy(places >= 0)
+        places[inside] = coordinates[number[inside]]
+        is_canary = torch.from_numpy(places >= 0)
         chosen = torch.from_numpy(np.maximum(places, 0))
-        values = torch.where(there, (self._problem.side * self._problem.raw(x))[chosen], 0.0)
+        values = torch.where(is_canary, (self._problem.side * self._problem.raw(x))[chosen], 0.0)
         self._problem.sign = torch.ones_like(x)
         return OneCoordinateEach(values, chosen, self._problem, x)
 

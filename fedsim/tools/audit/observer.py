@@ -73,8 +73,8 @@ class Noises:
             self.workers = _plus(self.workers, (float(products.sum()), products.size))
 
     def __iadd__(self, other: Noises) -> Noises:
-        for kind, own in other.power.items():
-            self.power[kind] = _plus(self.power.get(kind, (0.0, 0)), own)
+        for kind, power in other.power.items():
+            self.power[kind] = _plus(self.power.get(kind, (0.0, 0)), power)
         for name in ("rounds", "coordinates", "workers"):
             setattr(self, name, _plus(field_values(self)[name], field_values(other)[name]))
         return self
@@ -89,15 +89,17 @@ class Noises:
         For rounds and coordinates, this is the variance of a sum divided by the sum of the variances, minus 1. For
         workers, it is the correlation.
         """
-        whole, numbers = (sum(part[place] for part in self.power.values()) for place in (0, 1))
+        whole = sum(square for square, _ in self.power.values())
+        numbers = sum(count for _, count in self.power.values())
         if not whole:
             return {}
-        found = {
-            name: (square / whole - 1, math.sqrt(2 * terms) / numbers)
-            for name, (square, terms) in (("rounds", self.rounds), ("coordinates", self.coordinates))
-        }
+        correlations = {}
+        for name, (square, terms) in (("rounds", self.rounds), ("coordinates", self.coordinates)):
+            correlations[name] = square / whole - 1, math.sqrt(2 * terms) / numbers
         product, pairs = self.workers
-        return found | ({"workers": (product / pairs / (whole / numbers), pairs**-0.5)} if pairs else {})
+        if pairs:
+            correlations["workers"] = product / pairs / (whole / numbers), pairs**-0.5
+        return correlations
 
 
 def _plus(one: tuple[float, int], other: tuple[float, int]) -> tuple[float, int]:

@@ -65,12 +65,12 @@ class Repeating(Guard):
     answers: list[list[Any]]
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        found = super().answer(requests, pass_on)
+        answers = super().answer(requests, pass_on)
         if not isinstance(requests[0], Release | Perturb):
-            return found
-        self.answers.append(found)
+            return answers
+        self.answers.append(answers)
         if not self.given:
-            return found
+            return answers
         return self.given[len(self.answers) - 1]
 
 
