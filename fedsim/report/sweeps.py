@@ -36,8 +36,8 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
     question = Question.stored(select)
     criterion = f"the {'highest' if question.sign < 0 else 'lowest'} {label_of(question)}"
     lines = [
-        f"For each variant, the cell with {criterion} (median over seeds) was selected. Only the tuning seeds {seeds} were"
-        " used; the results above come from other seeds."
+        f"For each variant, the cell with {criterion} (median over seeds) was selected. Only the tuning seeds {seeds}"
+        " were used; the results above come from other seeds."
     ]
     counts = {choice["cells"] for choice in picked}
     if study.facts.get("sweep", {}).get("open"):
