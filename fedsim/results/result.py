@@ -218,7 +218,7 @@ class Result(_Folder):
     def base(self) -> Path:
         """Folder for relative file names of the scenario: the original one, or else a folder above the results."""
         places = [Path(self.facts["base"]), *self.folder.resolve().parents]
-        named = self.facts.get("files", {})
+        named = [os.path.expanduser(name) for name in self.facts.get("files", {})]
         return next((place for place in places if all((place / name).is_file() for name in named)), places[0])
 
     @property

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import json
+import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
@@ -34,6 +35,7 @@ NOT_IN_DIGEST = ("name", "claim", "record", "keep", "checkpoint", "engine")
 NOT_IN_KEY = ("transport", "block", "player", "timeout", "frames")  # keys of `engine`
 CODE = re.compile(r"(?P<module>.+\.py|\w+(\.\w+)*):[\w.]+")  # the name of a class or function
 OF_GRAPH_FILES = ("file", "network", "mbit", "latency_ms", "rtt_ms")  # keys whose files have a search path
+OF_FOLDERS = {"huggingface": "**/*", "text": "*.txt"}  # the files that each kind of data reads from a folder
 
 
 @dataclass(frozen=True, eq=False)
@@ -202,7 +204,7 @@ class Scenario:
 
     def files(self) -> dict[str, Path]:
         """Return the paths of the files that the sections refer to: data and custom code."""
-        return {name: self.base / name for name in self.named_files}
+        return {name: _place(name, self.base) for name in self.named_files}
 
     def _hashes(self) -> dict[str, str]:
         try:
@@ -274,11 +276,8 @@ def _graph_files(values: Any, base: Path) -> Iterator[str]:
 
 def named_files(value: Any, base: Path) -> Iterator[str]:
     """Yield the files that the values of a section refer to."""
-    if isinstance(value, Mapping) and value.get("kind") == "huggingface" and (base / str(value.get("file"))).is_dir():
-        folder = base / value["file"]
-        # The library writes caches of `map` and `shuffle` next to the data.
-        files = (file for file in sorted(folder.rglob("*")) if file.is_file() and not file.name.startswith("cache-"))
-        yield from ((Path(value["file"]) / file.relative_to(folder)).as_posix() for file in files)
+    if isinstance(value, Mapping) and str(value.get("kind")) in OF_FOLDERS:
+        yield from _files_in_folder(str(value.get("file")), OF_FOLDERS[value["kind"]], base)
     if isinstance(value, Mapping | list):
         if isinstance(value, Mapping):
             inner = value.values()
@@ -293,5 +292,20 @@ def named_files(value: Any, base: Path) -> Iterator[str]:
         name = str(value).rpartition(":")[0]
     else:
         name = value
-    if isinstance(name, str) and 0 < len(name) < 1000 and user_code.exists(base / name):
+    if isinstance(name, str) and 0 < len(name) < 1000 and user_code.exists(_place(name, base)):
         yield name
+
+
+def _files_in_folder(name: str, pattern: str, base: Path) -> Iterator[str]:
+    """Yield the files of a folder of data, or nothing if this is no folder."""
+    folder = _place(name, base)
+    for file in sorted(folder.glob(pattern)):
+        # Hugging Face's library writes caches of `map` and `shuffle` next to the data.
+        if file.is_file() and not file.name.startswith("cache-"):
+            yield (Path(name) / file.relative_to(folder)).as_posix()
+
+
+def _place(name: str, base: Path) -> Path:
+    """Return the path of a file in a scenario. `~` is the home folder, as for the readers of data."""
+    # Unlike `Path.expanduser`, this accepts any text that starts with a tilde.
+    return base / os.path.expanduser(name)

@@ -136,7 +136,6 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
         InputError: something that the run depends on has changed since.
     """
     from fedsim.scenario.load import load_study
-    from fedsim.scenario.scenario import named_files
 
     facts = RunFolder(folder).read_run()
     scenario = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base).runs[0]
@@ -158,8 +157,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     else:
         as_written = scenario
     marks = from_json(to_json(as_written.marks()))
-    # Released versions have only recorded the files whose paths are in the scenario itself.
-    recorded = {*facts.get("files", ()), *named_files(scenario.sections, scenario.base)}
+    recorded = _recorded_files(scenario, facts)
     marks["files"] = {name: known for name, known in marks["files"].items() if name in recorded}
     for name, now in marks.items():
         if facts.get(name, now) != now:
@@ -171,6 +169,19 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
             what = ", ".join(parts) or f"{SCENARIO} (its {'record section' if name == 'record' else 'content'})"
             raise _changed(folder, what)
     return scenario
+
+
+def _recorded_files(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
+    """Return the files that a run has recorded, and those that have been added to its folders of data since then.
+
+    Released versions have not recorded all files, such as those in the home folder or in a folder of texts.
+    """
+    from fedsim.scenario.scenario import named_files
+
+    recorded = set(facts.get("files", ()))
+    patterns = {Path(name).with_stem("*") for name in recorded}
+    named = named_files(scenario.sections, scenario.base)
+    return recorded | {name for name in named if Path(name).with_stem("*") in patterns}
 
 
 def _changed(folder: Path, what: str) -> Unavailable:

@@ -9,6 +9,9 @@ import pytest
 
 import fedsim
 from fedsim.errors import InputError, RunError
+from fedsim.results.folder import RunFolder
+from fedsim.scenario.load import load_study
+from fedsim.study.pending import read_pending_run, write_pending_run
 
 METHOD = """
 import importlib
@@ -211,3 +214,34 @@ def test_workers_run_the_code_of_the_start_of_a_sweep(tmp_path):
     study = fedsim.sweep(scenario, folder="study", progress=Editor())
     assert [run.last("distance") for run in study.runs[:2]] == [distance(eta, str(eta)) for eta in (0.02, 0.04)]
     assert not list(study.folder.glob(".shipment*"))
+
+
+def test_a_sweep_repeats_the_runs_whose_data_in_the_home_folder_have_changed(tmp_path, monkeypatch):
+    """The second sweep has the result of a run on the new file."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE", str(tmp_path))
+    problem = {"kind": "ridge", "l2": 0.1, "data": {"kind": "csv", "file": "~/data.csv", "label": "y"}}
+    scenario = BASE | {"problem": problem, "algorithm": {"kind": "decentralized_sgd", "eta": 0.01}}
+    for factor in (2, 5):
+        (tmp_path / "data.csv").write_text("x,y\n" + "".join(f"{k / 8},{factor * k + 0.5}\n" for k in range(8)))
+        study = fedsim.sweep(scenario | {"sweep": {"algorithm.eta": [0.01]}}, folder="study", executor=Inline())
+    assert study.runs[0].digest == fedsim.run(scenario, folder="alone").digest
+
+
+@pytest.mark.parametrize("name", ["first.txt", "added.txt"])
+def test_a_folder_of_texts_belongs_to_its_runs(name, tmp_path):
+    """A changed or added text gives another key, and prevents a resume, unless an older version has recorded none."""
+    (tmp_path / "texts").mkdir()
+    (tmp_path / "texts/first.txt").write_text("abba")
+    problem = {"kind": "module", "model": "transformer", "data": {"kind": "text", "file": "texts"}}
+    scenario = BASE | {"problem": problem, "algorithm": {"kind": "decentralized_sgd", "eta": 0.01}}
+    (run,) = load_study(scenario).runs
+    key = run.key()
+    write_pending_run(run, tmp_path / "run")
+    (tmp_path / "texts" / name).write_text("baab")
+    assert load_study(scenario).runs[0].key() != key
+    with pytest.raises(InputError, match=f"texts/{name} changed"):
+        read_pending_run(tmp_path / "run")
+    folder = RunFolder(tmp_path / "run")
+    folder.write_run(folder.read_run() | {"files": {}})
+    assert read_pending_run(tmp_path / "run").digest() == run.digest()
