@@ -50,7 +50,12 @@ def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int =
     solutions = []
 
     def solves(speed: Fraction) -> bool:
-        theta = solver.solve(_blocks(rounded, float(speed)))
+        try:
+            with np.errstate(over="raise"):
+                blocks = _blocks(rounded, float(speed))
+        except FloatingPointError:  # for example, if a step size is 1e300
+            return False
+        theta = solver.solve(blocks)
         if theta is not None:
             solutions.append((speed, theta))
         return theta is not None
