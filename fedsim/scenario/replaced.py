@@ -56,6 +56,17 @@ def _renamed_step(before: Mapping[str, Any], now: Mapping[str, Any], base: Path)
     return {step_key(old), "lr", "optimiser" if has_only_step else None}
 
 
+def replaced_by_axes(merged: Mapping[str, Any], origin: Origin, axes: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning for each changed key that lies in a swept section, and for each swept key that `short` sets."""
+    for path, (where, _) in origin.changed.items():
+        key = ".".join(path)
+        for axis, values in axes.items():
+            if key.startswith(f"{axis}."):
+                yield f"{'.'.join(where)}: {key} has no effect, since the sweep replaces {axis}. Set it on that axis"
+            elif key == axis and where == ("short",) and values != (section_at(merged, path[:-1]).get(path[-1]),):
+                yield f"short: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in short"
+
+
 def lost_in_sweep(
     variant: str, changes: Mapping[str, Any], common: Any, merged: Mapping[str, Any], base: Path
 ) -> Iterator[str]:

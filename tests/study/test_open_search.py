@@ -261,3 +261,43 @@ def test_a_kill_does_not_change_the_search(tuned, tmp_path):
         process.kill()
     assert fedsim.load(tmp_path / "out").status != "finished"
     assert outcome(fedsim.resume(tmp_path / "out")) == outcome(tuned)
+
+
+def test_a_method_with_the_name_of_a_baseline_warns_that_it_replaces_it():
+    """The row `extra` would otherwise pass for the tuned baseline."""
+    assert "replaces the baseline" in str(load_study(GRAPH | {"algorithm": {"kind": "extra", "eta": 1e-3}}).warnings)
+    assert "replaces the baseline" not in str(load_study(GRAPH | {"algorithm": {"kind": "extra"}}).warnings)
+
+
+def test_python_objects_have_the_common_keys_of_the_baselines():
+    """An object does not tune local steps that are fixed for the baselines, and gets those that it leaves out."""
+    led = registry.find("algorithm", "led", Path())
+    variants = {"unset": {"algorithm": led(eta=0.1)}, "set": {"algorithm": led(eta=0.1, local_steps=2)}}
+    for changes, steps in (
+        ({"algorithm": led(eta=0.1, local_steps=5)}, {"led": 5}),
+        ({"algorithm": {"local_steps": 5}, "variants": variants}, {"unset": 5, "set": 2}),
+    ):
+        study = load_study(GRAPH | {"baselines": ["k_gt"]} | changes)
+        objects = {run.variant: run.provided.algorithm for run in study.runs if run.variant != "k_gt"}
+        assert {name: method.local_steps for name, method in objects.items()} == steps
+        assert not any(isinstance(axes.get("algorithm.local_steps"), Around) for axes in study.axes.values())
+
+
+def test_an_override_of_one_common_key_keeps_the_others_in_every_variant():
+    """A variant of another kind has the same batches as the baselines."""
+    algorithm = {"kind": "fedprox", "batch": {"kind": "epoch", "size": 8}}
+    changes = {"algorithm": algorithm, "variants": {"A": {"algorithm.kind": "scaffold"}}, "baselines": ["fedavg"]}
+    study = load_study(SERVER | changes, overrides=["algorithm.batch.size=4"])
+    assert {run.variant: run.algorithm["batch"] for run in study.runs} == {
+        name: {"kind": "epoch", "size": 4} for name in ("A", "fedavg")
+    }
+
+
+def test_a_value_that_an_axis_replaces_gets_a_warning():
+    """Overrides inside a swept section, and the short value of a swept key, have no effect."""
+    plain = GRAPH | {"baselines": None, "select": None, "algorithm": {"kind": "extra"}}
+    graphs = plain | {"sweep": {"topology": [{"kind": "ring", "n": 4}, {"kind": "complete", "n": 4}]}}
+    assert not load_study(graphs).warnings
+    assert "topology.n has no effect" in str(load_study(graphs, overrides=["topology.n=8"]).warnings)
+    sizes = plain | {"sweep": {"schedule.horizon": [40, 80]}, "short": {"schedule.horizon": 4}}
+    assert "replaces its value of schedule.horizon" in str(load_study(sizes, short=True).warnings)
