@@ -253,10 +253,14 @@ def _names_of_code(value: Any) -> Iterator[tuple[str, str]]:
 
 
 def files_of_section(key: str, values: Any, component: Any, base: Path) -> tuple[str, ...]:
-    """Return the `named_files` of a section, those that a cluster's file names, and those on the path of graphs."""
+    """Return the `named_files` of a section, and those of its graphs, its command or its cluster's file."""
     names = [*named_files(values, base)]
     if key in ("topology", "rates"):
         names += _graph_files(values, base)
+    if key == "problem" and isinstance(values, Mapping) and values.get("kind") == "command":
+        from fedsim.problems.black_boxes.user_functions import code_of_command
+
+        names += named_files(code_of_command(str(values.get("command"))), base)
     if key == "cluster" and component is not None:
         merged = asdict(component)
         names += [*named_files(merged, base), *_graph_files(merged["network"], base)]

@@ -245,3 +245,17 @@ def test_a_folder_of_texts_belongs_to_its_runs(name, tmp_path):
     folder = RunFolder(tmp_path / "run")
     folder.write_run(folder.read_run() | {"files": {}})
     assert read_pending_run(tmp_path / "run").digest() == run.digest()
+
+
+@pytest.mark.parametrize("command", ["python -u simulator.py {node} log.txt", "./simulator log.txt"])
+def test_the_script_of_a_command_belongs_to_its_runs(command, tmp_path):
+    """An edit gives the runs of a sweep another key. A file to which the command writes does not."""
+    problem = {"kind": "command", "command": command, "dim": 2}
+    scenario = BASE | {"problem": problem, "algorithm": {"kind": "fedzo"}}
+    keys = []
+    for code, log in [("first", "first"), ("first", "second"), ("second", "second")]:
+        (tmp_path / "simulator.py").write_text(code)
+        (tmp_path / "simulator").write_text(code)
+        (tmp_path / "log.txt").write_text(log)
+        keys.append(load_study(scenario).runs[0].key())
+    assert keys[0] == keys[1] != keys[2]

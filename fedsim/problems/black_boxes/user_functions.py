@@ -109,12 +109,7 @@ class CommandParameters(OwnParameters):
         """Return the problem. This does not run the command."""
         refuse_code(self.command, base)
         try:
-            # Backslashes separate folders on Windows, so they must not escape the next character.
-            if sys.platform == "win32":
-                own = self.command.replace("\\", "\\\\")
-            else:
-                own = self.command
-            words = shlex.split(own)
+            words = _words(self.command)
         except ValueError as error:
             raise InputError(f"problem.command: {self.command!r}: {error}") from None
         if not words:
@@ -124,6 +119,29 @@ class CommandParameters(OwnParameters):
         _refuse_what_cannot_start(words, base)
         evaluate = Command(words, base, self.failures.timeout)
         return OwnBlackBox(self, n, base, evaluate, {"command": self.command})
+
+
+def _words(command: str) -> list[str]:
+    # Backslashes separate folders on Windows, so they must not escape the next character.
+    if sys.platform == "win32":
+        command = command.replace("\\", "\\\\")
+    return shlex.split(command)
+
+
+def code_of_command(command: str) -> list[str]:
+    """Return the scripts that a command names, and its program if this has a relative path.
+
+    Other arguments are left out, because the command may write to these files.
+    """
+    try:
+        program, *arguments = _words(command)
+    except ValueError:  # `CommandParameters` reports an empty or malformed command.
+        return []
+    scripts = [word for word in arguments if word.endswith(SCRIPTS)]
+    is_relative = Path(program).name != program and not Path(program).is_absolute()
+    if is_relative or program.endswith(SCRIPTS):
+        return [program, *scripts]
+    return scripts
 
 
 def _refuse_what_cannot_start(words: list[str], base: Path) -> None:
