@@ -115,8 +115,14 @@ class RowBlocks:
     def without(self, is_left_out: NDArray[np.bool_]) -> RowBlocks:
         """Return these rows with zeros for those in the mask `[rows]`."""
         zeros = torch.zeros_like(self.between(0, 1))
-        ends = np.union1d(self.ends, np.flatnonzero(np.diff(is_left_out)) + 1).tolist()
-        parts = [repeated(zeros, b - a) if is_left_out[a] else self._parts(a, b)[0] for a, b in pairwise(ends)]
+        mask_changes = np.flatnonzero(np.diff(is_left_out)) + 1
+        ends = np.union1d(self.ends, mask_changes).tolist()
+        parts = []
+        for begin, end in pairwise(ends):
+            if is_left_out[begin]:
+                parts.append(repeated(zeros, end - begin))
+            else:
+                parts.append(self._parts(begin, end)[0])
         return RowBlocks(parts)
 
     def total(self, layout: Layout) -> NDArray:

@@ -84,5 +84,6 @@ def read_clients(folder: Path, facts: Mapping[str, Any]) -> pd.DataFrame:
     with np.load(file, allow_pickle=False) as saved:
         frame = pd.DataFrame({name: saved[name] for name in saved.files if not name.startswith(HELD_OUT)})
     names = facts.get("problem", {}).get("partition", {}).get("names")
-    frame.index = pd.Index(names if names and len(names) == len(frame) else range(len(frame)), name="client")
+    has_names = bool(names) and len(names) == len(frame)
+    frame.index = pd.Index(names if has_names else range(len(frame)), name="client")
     return frame

@@ -51,17 +51,18 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     first = next(iter(by_seed[alone].values()))
     _refuse_other_clients(first, by_seed)
     chosen = _client_metric(metric, first, results)
-    values = {
-        name: {seed: table[chosen].to_numpy(float) for seed, table in own.items()} for name, own in by_seed.items()
-    }
+    values = {}
+    for name, tables_by_seed in by_seed.items():
+        values[name] = {seed: table[chosen].to_numpy(float) for seed, table in tables_by_seed.items()}
     columns: dict[str, Any] = {"records": first["records"], "tests": first["tests"]}
     benefits = {}
-    for name, own in values.items():
-        columns[name] = np.mean(list(own.values()), axis=0)
-        common = [seed for seed in own if seed in values[alone]]
+    for name, of_seeds in values.items():
+        columns[name] = np.mean(list(of_seeds.values()), axis=0)
+        common = [seed for seed in of_seeds if seed in values[alone]]
         if name == alone or not common:
             continue
-        difference, error = _mean_with_error(np.stack([own[seed] - values[alone][seed] for seed in common]))
+        differences = np.stack([of_seeds[seed] - values[alone][seed] for seed in common])
+        difference, error = _mean_with_error(differences)
         columns[f"{name}_vs"] = difference
         columns[f"{name}_vs_error"] = error
         if kinds[name] not in (ALONE, CENTRAL):
@@ -129,9 +130,9 @@ def _count(metric: str, difference: Values, error: Values, tests: NDArray[np.int
 
 def _refuse_other_clients(first: pd.DataFrame, by_seed: Mapping[str, Mapping[int, pd.DataFrame]]) -> None:
     """Raise an error if the same client has other records in some of the runs."""
-    for name, own in by_seed.items():
-        for seed, table in own.items():
-            if len(table) != len(first) or not (table["records"].to_numpy() == first["records"].to_numpy()).all():
+    for name, tables_by_seed in by_seed.items():
+        for seed, table in tables_by_seed.items():
+            if not np.array_equal(table["records"], first["records"]):
                 raise InputError(
                     f"compare --clients: in {name} with seed {seed}, the clients have other records than in the first"
                     " run. Set problem.partition.seed, so that a client has the same records in all runs"
@@ -156,7 +157,9 @@ def written(frame: pd.DataFrame, format: str = "markdown") -> str:
     variants = [name for name in frame.columns if f"{name}_vs" in frame.columns or name == frame.attrs["alone"]]
     head = ["client", "records", "tests"]
     for name in variants:
-        head += [name, *([f"{name} - {frame.attrs['alone']}"] if f"{name}_vs" in frame.columns else [])]
+        head.append(name)
+        if f"{name}_vs" in frame.columns:
+            head.append(f"{name} - {frame.attrs['alone']}")
     rows = [_cells(client, row, variants) for client, row in frame.head(SHOWN).iterrows()]
     notes: Sequence[str] = frame.attrs["notes"]
     if len(frame) > SHOWN:
@@ -168,10 +171,12 @@ def written(frame: pd.DataFrame, format: str = "markdown") -> str:
 
 
 def _cells(client: Any, row: pd.Series, variants: Sequence[str]) -> list[str]:
+    """Return the row of a client as text. A difference from training alone has its standard error, if it is known."""
     cells = [str(client), f"{row['records']:.0f}", f"{row['tests']:.0f}"]
     for name in variants:
         cells.append(f"{row[name]:.3f}")
         if f"{name}_vs" in row.index:
             error = float(row[f"{name}_vs_error"])  # type: ignore[arg-type]
-            cells.append(f"{row[f'{name}_vs']:+.3f}" + ("" if math.isnan(error) else f" ± {error:.3f}"))
+            difference = f"{row[f'{name}_vs']:+.3f}"
+            cells.append(difference if math.isnan(error) else f"{difference} ± {error:.3f}")
     return cells

@@ -57,7 +57,8 @@ def check(
     if not 0 < precision < 1:
         raise InputError(f"check: got the precision {precision:g}. Use a number between 0 and 1")
     prepare_machine()
-    study = surveyed(scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short))
+    study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
+    study = surveyed(study)
     if study.is_open:
         announce(study, has_plan=True)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
@@ -118,8 +119,8 @@ def _table(p: Prepared) -> dict[str, Any]:
     """Describe the table of the records, if there is one."""
     from fedsim.data.table import summary
 
-    found = summary(getattr(p.problem, "data", None))
-    return {"data": found} if found else {}
+    description = summary(getattr(p.problem, "data", None))
+    return {"data": description} if description else {}
 
 
 def _expected(p: Prepared, rate: float, prefactor: float, precision: float) -> dict[str, float]:
@@ -139,37 +140,39 @@ def _costs(p: Prepared, time: float) -> dict[str, float]:
     exchanges = time * float(p.setting.rates.sum())
     if table is not None and table.dual:
         return {"dual_gradients": 2 * exchanges, "communications": exchanges}
-    ticks = table is None or table.node_clocks
-    own = node_rates_of(p)
-    gradients = time * (p.topology.n if own is None else float(own.sum()))
-    return {"gradients": gradients if ticks else 0.0, "communications": exchanges}
+    if table is not None and not table.node_clocks:
+        return {"gradients": 0.0, "communications": exchanges}
+    node_rates = node_rates_of(p)
+    total_rate = p.topology.n if node_rates is None else float(node_rates.sum())
+    return {"gradients": time * total_rate, "communications": exchanges}
 
 
 def _warnings(p: Prepared) -> list[str]:
-    found = notes(p)
+    """Return the notes of a run, and those that only `check` shows."""
+    warnings = notes(p)
     horizon = p.scenario.schedule["horizon"]
     if horizon > ENDLESS and not p.scenario.stop:
-        found.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
+        warnings.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
     if p.setting.mu == 0:
-        found.append("mu = 0: the theory guarantees no linear convergence for this problem")
+        warnings.append("mu = 0: the theory guarantees no linear convergence for this problem")
     if p.problem.intercept:
-        found.append(p.problem.intercept)
+        warnings.append(p.problem.intercept)
     if p.problem.weak_convexity:
         rho = p.problem.weak_convexity
-        found.append(
+        warnings.append(
             f"problem.composite is weakly convex, rho = {rho:g}: its prox needs steps below 1/rho = {1 / rho:g}"
         )
     if p.problem.module is not None and p.problem.rows_alone:
-        found.append(f"nodes' models are computed {p.problem.facts()['rows']}")
+        warnings.append(f"nodes' models are computed {p.problem.facts()['rows']}")
     if not p.kind.has_models:
-        found.append("the costs and the simulated time of an app are only known after its run")
+        warnings.append("the costs and the simulated time of an app are only known after its run")
     elif p.setting.L is None:
-        found.append("L is unknown, so fedsim cannot check the step sizes")
+        warnings.append("L is unknown, so fedsim cannot check the step sizes")
     if p.scenario.start.get("kind", "zeros") == "zeros" and p.problem.kind == "module":
-        found.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
+        warnings.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
     if p.rates is not None and not p.setting.chi.exact:
-        found.append("chi1, chi2 are certified upper bounds at this size, not exact values")
-    return found
+        warnings.append("chi1, chi2 are certified upper bounds at this size, not exact values")
+    return warnings
 
 
 def _agreement(gap: float, rounds: int | None) -> str:
@@ -181,7 +184,8 @@ def _agreement(gap: float, rounds: int | None) -> str:
 
 def as_text(facts: dict[str, Any]) -> str:
     """Return the facts of one variant as lines for a terminal."""
-    t, q = facts["topology"], facts["problem"]
+    topology = facts["topology"]
+    problem = facts["problem"]
     if facts["variant"]:
         head = f"variant {facts['variant']}"
     else:
@@ -190,21 +194,21 @@ def as_text(facts: dict[str, Any]) -> str:
     sources = [text for text in dict.fromkeys((facts["paper"], facts["provenance"])) if text != "paper"]
     lines = [
         f"{head}: {facts['algorithm']} ({'; '.join(sources)})",
-        f"  topology   {t['name']}: {t['summary']}",
-        f"  problem    {q['kind']}, {_model(q)}",
+        f"  topology   {topology['name']}: {topology['summary']}",
+        f"  problem    {problem['kind']}, {_model(problem)}",
     ]
     if "data" in facts:
         lines.append(f"  data       {_table_line(facts['data'])}")
     if "rates" in facts:
-        r = facts["rates"]
-        if r["gap"] is None:
+        rates = facts["rates"]
+        if rates["gap"] is None:
             gap = ""
         else:
-            gap = f", certified gap {r['gap']:.1e}"
-        exact = "" if r["exact"] else " (upper bounds)"
+            gap = f", certified gap {rates['gap']:.1e}"
+        exact = "" if rates["exact"] else " (upper bounds)"
         lines.append(
-            f"  rates      {r['kind']}: {r['communications']:.6g} communications per unit of time,"
-            f" chi1 = {r['chi1']:.6g}, chi2 = {r['chi2']:.6g}{exact}{gap}"
+            f"  rates      {rates['kind']}: {rates['communications']:.6g} communications per unit of time,"
+            f" chi1 = {rates['chi1']:.6g}, chi2 = {rates['chi2']:.6g}{exact}{gap}"
         )
         spent = {k: v for k, v in facts["schedule"].items() if k != "horizon"}
         lines.append(f"  schedule   {facts['schedule']['horizon']:g} units of time: {_spent(spent)} expected")
@@ -215,8 +219,11 @@ def as_text(facts: dict[str, Any]) -> str:
         else:
             text = f"spectral gap {gap:.6g}"
         lines.append(f"  mixing     {text}")
-    width = max((len(c["name"]) for c in facts["constants"]), default=0)
-    lines += [f"  {c['name']:<{width}} = {c['value']:<14.8g} {c['formula']}" for c in facts["constants"]]
+    width = max((len(constant["name"]) for constant in facts["constants"]), default=0)
+    lines += [
+        f"  {constant['name']:<{width}} = {constant['value']:<14.8g} {constant['formula']}"
+        for constant in facts["constants"]
+    ]
     if "certified" in facts:
         lines += _certified_lines(facts["certified"])
     if "guarantee" in facts:
@@ -247,15 +254,22 @@ def _certified_lines(found: dict[str, Any]) -> list[str]:
     return [f"  certified  {found['proved']},", f"             {found['about']}"]
 
 
-def _guarantee_lines(g: dict[str, Any], e: dict[str, float] | None) -> list[str]:
+def _guarantee_lines(bound: dict[str, Any], expected: dict[str, float] | None) -> list[str]:
+    """Return the lines about a proved bound, and about the costs that follow from it."""
+    metric = bound["metric"]
+    rate = f"{bound['rate']:.6g}"
+    prefactor = f"{bound['prefactor']:.4g}"
     lines = [
-        f"  guarantee  {g['metric']}(t) <= {g['prefactor']:.4g} {g['metric']}(0) exp(-{g['rate']:.6g} t)",
-        f"             {g['source']}",
-        f"             rate {g['rate']:.6g} per unit of time, prefactor {g['prefactor']:.4g}",
+        f"  guarantee  {metric}(t) <= {prefactor} {metric}(0) exp(-{rate} t)",
+        f"             {bound['source']}",
+        f"             rate {rate} per unit of time, prefactor {prefactor}",
     ]
-    if g["broken"]:
-        lines.append(f"             only the rate is known, without expected costs, since {'; '.join(g['broken'])}")
-    return [*lines, *([f"  expected   to {e['precision']:.0e} of the start, by this bound: {_spent(e)}"] if e else [])]
+    if bound["broken"]:
+        reasons = "; ".join(bound["broken"])
+        lines.append(f"             only the rate is known, without expected costs, since {reasons}")
+    if expected:
+        lines.append(f"  expected   to {expected['precision']:.0e} of the start, by this bound: {_spent(expected)}")
+    return lines
 
 
 def _spent(costs: dict[str, float]) -> str:

@@ -138,7 +138,8 @@ class Workers:
         executor: Any = self.executor
         has_arrays = submitit is not None and isinstance(executor, submitit.Executor)
         names = tuple(str(folder.resolve()) for folder in folders)
-        jobs = min(self.jobs or (JOBS if has_arrays else len(names)), len(names))
+        default_jobs = JOBS if has_arrays else len(names)
+        jobs = min(self.jobs or default_jobs, len(names))
         if jobs == len(names) or not can_lock(folders[0]):
             shares = [names[k::jobs] for k in range(jobs)]
         else:
@@ -223,10 +224,13 @@ def _saved_work(folders: Sequence[Path]) -> dict[Path, float]:
 
 
 def _given_up(folders: Sequence[Path], errors: Sequence[str]) -> RunError:
-    own_errors = {folder: RunFolder(folder).read_run().get("error") for folder in folders}
-    reason = own_errors[folders[0]] or (errors[0] if errors else "its time ended before the first checkpoint")
-    for folder in (folder for folder, error in own_errors.items() if not error):
-        _change_status(folder, ("running", "interrupted"), status="killed", error=f"its task was lost ({reason})")
+    """Mark lost runs as killed, and return the error for runs that made no progress. `errors` are those of tasks."""
+    run_errors = {folder: RunFolder(folder).read_run().get("error") for folder in folders}
+    task_error = errors[0] if errors else "its time ended before the first checkpoint"
+    reason = run_errors[folders[0]] or task_error
+    for folder, error in run_errors.items():
+        if not error:
+            _change_status(folder, ("running", "interrupted"), status="killed", error=f"its task was lost ({reason})")
     return RunError(
         f"{len(folders)} runs made no progress in two attempts, such as {folders[0].name}: {reason}\nThe others have"
         " ended. Repeat the sweep to try these again"
@@ -253,9 +257,9 @@ def advance(task: Task) -> str:
                 # Only the submitter tries a run again, since every task may have it.
                 if facts["status"] in ("failed", "interrupted") and facts.get("error"):
                     continue
-                own = objects.get(name, {})
+                run_objects = objects.get(name, {})
                 # The cache knows objects by their address, which a later task may use again.
-                simulate_folder(Path(name), shared={} if own else shared, until=task.until, objects=own)
+                simulate_folder(Path(name), shared={} if run_objects else shared, until=task.until, objects=run_objects)
     return ""
 
 
@@ -282,11 +286,13 @@ def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
         executor = submitit.SlurmExecutor(logs)
     except RuntimeError:
         raise InputError("--on slurm: srun was not found. Start the command on a login node of the cluster") from None
-    pairs = [setting.partition("=") for setting in settings]
-    options: dict[str, Any] = {key.replace("_", "-"): value if equals else True for key, equals, value in pairs}
+    options: dict[str, Any] = {}
+    for setting in settings:
+        key, equals, value = setting.partition("=")
+        options[key.replace("_", "-")] = value if equals else True
     # submitit sets these options itself, and passes on all others.
-    own = {"job-name": "fedsim", "time": 60, "signal-delay-s": 90}
-    own = {key.replace("-", "_"): options.pop(key, default) for key, default in own.items()}
+    defaults = {"job-name": "fedsim", "time": 60, "signal-delay-s": 90}
+    of_submitit = {key.replace("-", "_"): options.pop(key, default) for key, default in defaults.items()}
     # fedsim limits the number of jobs itself. By default, submitit would run at most 256 of them at once.
-    executor.update_parameters(**own, array_parallelism=MOST_AT_ONCE, additional_parameters=options)
+    executor.update_parameters(**of_submitit, array_parallelism=MOST_AT_ONCE, additional_parameters=options)
     return executor

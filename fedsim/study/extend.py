@@ -86,18 +86,19 @@ def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> No
     new = now.algorithm
     # In an asynchronous run, some nodes have computed more gradients than the horizon says.
     # They keep the last planned step size.
-    steps = range(math.ceil((short if before.kind.in_rounds else long).schedule["horizon"]))
+    counted = short if before.kind.in_rounds else long
+    steps = range(math.ceil(counted.schedule["horizon"]))
     for name, value in old._changing.items():
         if any(value(min(k, old._rounds_planned - 1)) != new._changing[name](k) for k in steps):
             raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {ANEW}")
     for name, value in vars(old).items():
+        if name in ("_changing", "_rounds_planned"):
+            continue
         other = vars(new).get(name)
-        is_equal = (
-            name in ("_changing", "_rounds_planned") or value is other or fingerprint(value) == fingerprint(other)
-        )
-        if not is_equal:
+        if value is not other and fingerprint(value) != fingerprint(other):
             raise InputError(f"algorithm.{name.lstrip('_')}: {old.called} derives it from the horizon. {ANEW}")
-    for name, recorded, value in _differences(run.facts.get("parameters", {}), from_json(to_json(parameters_of(old)))):
+    parameters = from_json(to_json(parameters_of(old)))
+    for name, recorded, value in _differences(run.facts.get("parameters", {}), parameters):
         raise InputError(f"algorithm.{name}: it is now {value}, but the run had {recorded}. {ANEW}")
 
 

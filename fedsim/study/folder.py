@@ -57,10 +57,11 @@ def refuse_results(root: Path, scenario: str | None = None) -> None:
     Raises:
         InputError: the message names the files.
     """
-    there = [name for name in WRITTEN if (root / name).exists()]
-    if there and not (there == [SCENARIO] and (root / SCENARIO).read_text(encoding="utf-8") == scenario):
+    existing = [name for name in WRITTEN if (root / name).exists()]
+    has_only_this_scenario = existing == [SCENARIO] and (root / SCENARIO).read_text(encoding="utf-8") == scenario
+    if existing and not has_only_this_scenario:
         raise InputError(
-            f"{root}: this folder already contains results, or files with the same names ({', '.join(there)})."
+            f"{root}: this folder already contains results, or files with the same names ({', '.join(existing)})."
             f" Choose another folder{_way_on(root)}"
         )
 
@@ -68,13 +69,13 @@ def refuse_results(root: Path, scenario: str | None = None) -> None:
 def _way_on(root: Path) -> str:
     """Return a hint how to resume an interrupted run in this folder, or how to load finished results."""
     with suppress(InputError):
-        found = load(root)
-        if any(run.status not in ENDED for run in found.runs):
-            is_command = processes.is_command_line and not any(objects_of(found).values())
+        results = load(root)
+        if any(run.status not in ENDED for run in results.runs):
+            is_command = processes.is_command_line and not any(objects_of(results).values())
             if is_command:
                 call = f"`fedsim resume {shell_word(root)}`"
             else:
-                call = resuming(repr(str(root)), objects_of(found))
+                call = resuming(repr(str(root)), objects_of(results))
             return f", or resume this run with {call}"
         if processes.is_command_line:
             return ", or leave out --folder for a numbered one"
@@ -170,9 +171,11 @@ def write_study_digest(study: StudyResult, tuning: Sequence[Path] = ()) -> Study
     """Write the study's digest, and the total privacy cost of its private runs, including the tuning."""
     privacy = composed([*tuning, *(run.folder for run in study.runs)])
     digests = [run.digest for run in study.runs if (run.folder / RUN).exists()]
-    found: dict[str, Any] = {} if privacy is None else {"privacy": privacy}
+    totals: dict[str, Any] = {}
+    if privacy is not None:
+        totals["privacy"] = privacy
     if len(digests) == len(study.runs) and all(digests):
-        found["digest"] = combined(d for d in digests if d)
-    if found:
-        write_facts(study.folder / STUDY, {**study.facts, **found})
+        totals["digest"] = combined(filter(None, digests))
+    if totals:
+        write_facts(study.folder / STUDY, {**study.facts, **totals})
     return StudyResult(study.folder)

@@ -29,9 +29,10 @@ def study_of(
         if sections or overrides or short:
             raise InputError("run: a loaded study cannot be changed. Pass sections, overrides and short to load_study")
         return scenario
+    if isinstance(scenario, Mapping | None):
+        return load_study({**(scenario or {}), **sections}, overrides=overrides, short=short)
     if not isinstance(scenario, str | PathLike):
-        content = {**(scenario or {}), **sections} if isinstance(scenario, Mapping | None) else scenario
-        return load_study(content, overrides=overrides, short=short)
+        return load_study(scenario, overrides=overrides, short=short)
     changes = {**sections, **parsed(overrides)} if sections else overrides
     return load_study(scenario, overrides=changes, short=short, base=_base_of(located(scenario)))
 

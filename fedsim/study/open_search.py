@@ -68,13 +68,16 @@ def open_search(
     choices: dict[str | None, Choice] = {}
     while True:
         cells = {}
-        for variant, tuning in ((v, tuning) for v, tuning in tunings.items() if v not in choices):
+        for variant, tuning in tunings.items():
+            if variant in choices:
+                continue
             cell = next_cell(tuning.axes, tuning.history)
             if cell is not None and len(tuning.history) < select.trials:
                 cells[variant] = cell
                 continue
             name = variant or study.name
-            choice = Choice(**on_root(partial(_choice, select, name, tuning, folder, has_converged=cell is None)))
+            fields = on_root(partial(_choice, select, name, tuning, folder, has_converged=cell is None))
+            choice = Choice(**fields)
             choices[variant] = _with_smaller_step(choice, reduced.get(variant))
             saved(select.cells_of(tuning.axes) - len(tuning.history))
             values = ", ".join(f"{key.removeprefix('algorithm.')}={written(v)}" for key, v in choice.cell.items())
@@ -132,12 +135,16 @@ def _still_gains(scores: Sequence[list[float]]) -> bool:
     """Return whether the last quarter of the trials has clearly improved the best score."""
     if len(scores) < 4:
         return True
-    before = min(scores[: len(scores) - len(scores) // 4])
+    last_quarter = len(scores) // 4
+    before = min(scores[:-last_quarter])
     now = min(scores)
-    if len(now) > 1 and now[0] < before[0]:
+    has_target = len(now) > 1
+    if has_target and now[0] < before[0]:
         return True  # More seeds reach the target.
-    place = 1 if len(now) > 1 and math.isfinite(now[1]) else -1
-    return now[place] < before[place] and before[place] - now[place] >= GAIN * abs(before[place])
+    # The cost decides if the target is reached, and otherwise the value of the metric; see `score_of`.
+    place = 1 if has_target and math.isfinite(now[1]) else -1
+    gain = before[place] - now[place]
+    return gain > 0 and gain >= GAIN * abs(before[place])
 
 
 def _with_smaller_step(choice: Choice, key: str | None) -> Choice:

@@ -21,7 +21,9 @@ OF_DEVICE = ("CUDA error", "CUDA driver", "CUBLAS_STATUS", "CUDNN_STATUS", "NCCL
 
 def is_of_machine(error: BaseException) -> bool:
     """Return whether an error may not occur on another machine, or at another time."""
-    for cause in () if isinstance(error, Diverged) else _causes(error):
+    if isinstance(error, Diverged):
+        return False
+    for cause in _causes(error):
         if isinstance(cause, OF_MACHINE) or type(cause).__name__ == "OutOfMemoryError":
             return True
         is_of_library = isinstance(cause, RuntimeError | ValueError) and not isinstance(cause, FedsimError)

@@ -77,11 +77,11 @@ class Waiting(Generic[T]):
             time.sleep(PAUSE)
             self._held_in_a_row = 0
         # After a locked run, the order must be kept, so that all others are tried before the pause.
-        if self._held_in_a_row:
-            wanted = ()
-        else:
-            wanted = chain(preferred, (run for run in self._runs if run not in avoided))
-        run = next(run for run in chain(wanted, self._runs) if run in self._runs)
+        candidates: Iterable[T] = self._runs
+        if not self._held_in_a_row:
+            not_avoided = (run for run in self._runs if run not in avoided)
+            candidates = chain(preferred, not_avoided, self._runs)
+        run = next(run for run in candidates if run in self._runs)
         del self._runs[run]
         return run
 

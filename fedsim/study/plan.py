@@ -55,7 +55,7 @@ def surveyed(study: Study) -> Study:
         if variant in study.baselines["kinds"] and (reason := _obstacle(study, run, shared)):
             left_out[variant] = reason
     refuse_left_out(asked, left_out, bool(study.axes.keys() - left_out.keys()))
-    scales = {variant: own for variant, own in scales.items() if variant not in left_out}
+    scales = {variant: variant_scales for variant, variant_scales in scales.items() if variant not in left_out}
     return load_study(**{**study.source, "survey": {"scales": scales, "left_out": left_out}})
 
 
@@ -77,9 +77,14 @@ def _scales(run: Scenario, shared: dict[str, Any]) -> Scales:
     # Servers and directed graphs have no such eigenvalues.
     with suppress(InputError):
         laplacian = setting.laplacian_eigenvalues if topology.m else laplacian
+
     # With few digits, the cells do not depend on the rounding errors of a machine.
-    L, mu, low, high = (float(f"{value:.6g}") for value in (L, setting.mu or L / 10_000, *laplacian))
-    return Scales(L, mu, (low, high) if low > 0 else Scales.laplacian)
+    def rounded(value: float) -> float:
+        return float(f"{value:.6g}")
+
+    mu = setting.mu or L / 10_000
+    low, high = map(rounded, laplacian)
+    return Scales(rounded(L), rounded(mu), (low, high) if low > 0 else Scales.laplacian)
 
 
 def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
@@ -195,8 +200,10 @@ def announce(study: Study, has_plan: bool, notes: Sequence[str] = ()) -> None:
         for label, line in plan_lines(study):
             say(label, line)
     warnings = study_notes(study)
-    for note in dict.fromkeys(note for note in notes if has_plan and note not in warnings):
-        say("note", note)
+    if has_plan:
+        for note in dict.fromkeys(notes):
+            if note not in warnings:
+                say("note", note)
     for warning in warnings:
         say("warning", warning)
 

@@ -36,27 +36,28 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     """
     if transport.size == 1:
         return
-    own = {
+    settings = {
         "versions": {"fedsim": __version__, **{name: version(name) for name in PACKAGES}},
         "runs": {run.folder: {**run.content(), "name": "", "objects": list(run.objects)} for run in runs},
     }
     files = {name: place for run in runs for name, place in run.files().items()}
     hashes = {name: sha256_of(place) for name, place in files.items()}
     hashes |= {str(run.problem["app"]): run.app_code() for run in runs if run.problem and "app" in run.problem}
-    mine = json.dumps({"host": platform.node(), "files": hashes, "same": own}, default=str)
-    parts = [json.loads(p.tobytes()) for p in transport.all_gather(np.frombuffer(mine.encode(), np.uint8))]
+    message = json.dumps({"host": platform.node(), "files": hashes, "same": settings}, default=str)
+    messages = transport.all_gather(np.frombuffer(message.encode(), np.uint8))
+    parts = [json.loads(encoded.tobytes()) for encoded in messages]
     first = parts[0]
     for rank, other in enumerate(parts):
         place = f"rank {rank}" + (f" ({other['host']})" if other["host"] != first["host"] else "")
-        for name, here, there in _differences(first["files"], other["files"]):
-            if here and there:
+        for name, on_first, on_other in _differences(first["files"], other["files"]):
+            if on_first and on_other:
                 how = "has another content"
             else:
                 how = "is missing"
-            where = "rank 0" if there and not here else place
+            where = "rank 0" if on_other and not on_first else place
             raise RunError(f"ranks disagree: {name} {how} on {where}. Every host needs the same file")
-        for where, here, there in _differences(first["same"], other["same"]):
-            raise RunError(f"ranks disagree: {where} is {here!r} on rank 0 and {there!r} on {place}")
+        for where, on_first, on_other in _differences(first["same"], other["same"]):
+            raise RunError(f"ranks disagree: {where} is {on_first!r} on rank 0 and {on_other!r} on {place}")
 
 
 def _differences(a: Any, b: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:

@@ -133,13 +133,14 @@ def _run(
 
 def _idle_cores() -> int:
     """Return the number of threads for runs outside of a sweep. It is 1 if the cores may be in use."""
-    is_worker = (
-        multiprocessing.parent_process() is not None or threading.current_thread() is not threading.main_thread()
-    )
+    is_child_process = multiprocessing.parent_process() is not None
+    is_side_thread = threading.current_thread() is not threading.main_thread()
+    is_worker = is_child_process or is_side_thread
     if is_worker or connected().size > 1 or "FEDSIM_THREADS" in os.environ:
         return 1
     limit = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
-    return max(1, min(free_cores(), MOST_THREADS, int(limit) if limit.isdigit() else MOST_THREADS))
+    allowed = int(limit) if limit.isdigit() else MOST_THREADS
+    return max(1, min(free_cores(), MOST_THREADS, allowed))
 
 
 def _refuse_missing_ranks(study: Study, size: int) -> None:
@@ -166,28 +167,29 @@ def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Stud
             "setting such as cluster.file=phones; to continue, use `fedsim resume`"
         )
     refuse_traps(folder, plays=True)
-    found = load(folder)
+    results = load(folder)
     runs = []
     earlier = {}
-    if not found.runs:
+    if not results.runs:
         command = f"fedsim resume {shell_word(folder)}"
         raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `{command}`")
-    for result in found.runs:
+    for result in results.runs:
         facts = result.facts
         refuse_objects(result.folder, facts)
-        again = load_study(result.folder / SCENARIO, overrides=overrides, short=short, base=result.base)
-        if len(again.runs) != 1 or again.is_sweep:
+        changed = load_study(result.folder / SCENARIO, overrides=overrides, short=short, base=result.base)
+        if len(changed.runs) != 1 or changed.is_sweep:
             raise InputError(
                 f"{folder}: finished runs cannot get new seeds or sweeps. Run the original scenario with them"
             )
         kept = {"variant": facts["variant"], "reported_as": facts.get("reported_as", {})}
         kept["tuned_on"] = facts.get("tuned_on", "")
-        runs.append(replace(again.runs[0], **kept, folder=result.folder.name))
+        runs.append(replace(changed.runs[0], **kept, folder=result.folder.name))
         earlier[result.folder.name] = result
-    select = found.facts.get("select") or found.facts.get("question") or {}
+    select = results.facts.get("select") or results.facts.get("question") or {}
     question = {key: select[key] for key in ("metric", "best", "at", "to", "cost") if key in select}
-    question |= {"metric": asked.metric} if (asked := stated([found])) else {}
-    reported = found.facts.get("reported") or ""
+    if asked := stated([results]):
+        question["metric"] = asked.metric
+    reported = results.facts.get("reported") or ""
     return Study(runs[0].name, tuple(runs), runs[0].claim, reported=reported, question=question), earlier
 
 
@@ -226,10 +228,10 @@ def resume(
     on_root(lambda: _refuse_unusable(folder, trust))
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
     given = plain({name: value for name, value in given.items() if value is not None})
-    own = plain(variants or {})
+    of_variants = plain(variants or {})
     changes = parsed(overrides)
     with _guarded(folder, changes):
-        return _resume(Path(folder), changes, given, own, progress)
+        return _resume(Path(folder), changes, given, of_variants, progress)
 
 
 def _resume(
@@ -239,37 +241,37 @@ def _resume(
     transport = connected()
     waiting: list[tuple[Scenario, Path]] = []
     with attach_folder_to_errors(root, own=False), readable_everywhere(root, transport) as place:
-        found = load(place)
-        _refuse_sweep(found, changes)
-        is_unfinished = any(run.status != "finished" for run in found.runs)
-        objects = needed_again(found, given, own) if any((given, own, changes, is_unfinished)) else {}
+        results = load(place)
+        _refuse_sweep(results, changes)
+        is_unfinished = any(run.status != "finished" for run in results.runs)
+        objects = needed_again(results, given, own) if any((given, own, changes, is_unfinished)) else {}
 
         def located(scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
             """Return a run with its name and its real folder. Runs of a study are named after their folders."""
-            if not isinstance(found, Result):
+            if not isinstance(results, Result):
                 scenario = replace(scenario, folder=run.folder.name)
             return scenario, root / run.folder.relative_to(place)
 
         if changes:
-            longer = [(longer_scenario(run, objects[run.facts.get("variant")], changes), run) for run in found.runs]
+            longer = [(longer_scenario(run, objects[run.facts.get("variant")], changes), run) for run in results.runs]
             for scenario, run in longer:
                 if scenario:
                     extend(*located(scenario, run), progress)
-            return Result(root) if isinstance(found, Result) else end_study(root, ())
-        if isinstance(found, Result) and found.status == "finished":
+            return Result(root) if isinstance(results, Result) else end_study(root, ())
+        if isinstance(results, Result) and results.status == "finished":
             return Result(root)
         swept = None
-        if isinstance(found, StudyResult) and "source" in found.facts:
-            swept = found.facts["source"] | {"base": str(found.cells[0].base)}
+        if isinstance(results, StudyResult) and "source" in results.facts:
+            swept = results.facts["source"] | {"base": str(results.cells[0].base)}
         else:
-            pending = [run for run in found.runs if isinstance(found, Result) or not has_ended(run.folder)]
+            pending = [run for run in results.runs if isinstance(results, Result) or not has_ended(run.folder)]
             for run in pending:
                 waiting.append(located(read_pending_run(run.folder, objects[run.facts.get("variant")]), run))
     if swept:
         return continue_sweep(swept, root, progress)
     refuse_disagreement([scenario for scenario, _ in waiting], transport)
     with attach_folder_to_errors(root, own=False), using_threads(_idle_cores()):
-        if isinstance(found, Result):
+        if isinstance(results, Result):
             return run_one(*waiting[0], progress=progress, again=True)
         return end_study(root, simulate(waiting, report_to(progress), progress))
 

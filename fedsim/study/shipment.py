@@ -50,7 +50,8 @@ def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
         InputError: the objects cannot be written.
     """
     with user_code.pinning() as sources:
-        parts = dict(sources), _pickled(objects) if any(objects.values()) else b""
+        pickled_objects = _pickled(objects) if any(objects.values()) else b""
+        parts = dict(sources), pickled_objects
     if not any(parts):
         yield Shipment()
         return
@@ -59,7 +60,7 @@ def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
     with whole(file) as written:
         written.write(content)
     shipment = Shipment(str(file), hashlib.sha256(content).hexdigest())
-    del parts, content
+    del parts, pickled_objects, content  # The objects may be large.
     try:
         yield shipment
     finally:
@@ -73,5 +74,7 @@ def _pickled(objects: Objects) -> bytes:
 
         return cloudpickle.dumps(objects)
     except (ImportError, pickle.PicklingError, TypeError) as error:
-        way = "Install cloudpickle" if isinstance(error, ImportError) else "Remove this part"
-        raise InputError(f"executor: the Python objects cannot be sent ({error}). {way}, or use no executor") from error
+        advice = "Install cloudpickle" if isinstance(error, ImportError) else "Remove this part"
+        raise InputError(
+            f"executor: the Python objects cannot be sent ({error}). {advice}, or use no executor"
+        ) from error

@@ -75,7 +75,8 @@ def steps(
     for name in ("folder", "progress"):
         if sections.pop(name, None) is not None:
             raise InputError(f"steps: got {name}, but it writes nothing, and your loop sees every step. Remove {name}")
-    study = study_of(scenario, {name: value for name, value in sections.items() if value is not None}, overrides, short)
+    sections = {name: value for name, value in sections.items() if value is not None}
+    study = study_of(scenario, sections, overrides, short)
     if len(study.runs) != 1 or study.tuning:
         raise InputError(
             f"steps: the scenario has several runs ({few(run.folder for run in study.runs)}). Remove variants and"
@@ -114,10 +115,10 @@ def _state(p: Prepared, runner: Runner) -> Any:
     values: dict[str, Any] = {name: torch.from_numpy(np.array(array)) for name, array in arrays.items()}
     if not isinstance(runner, Rounds | PooledRounds):
         return SimpleNamespace(**values)
-    own = runner.first_state
-    state = object.__new__(type(own))
-    for field in fields(own):
-        value = getattr(own, field.name)
+    template = runner.first_state
+    state = object.__new__(type(template))
+    for field in fields(template):
+        value = getattr(template, field.name)
         is_number = value is None or isinstance(value, int | float | str)
         object.__setattr__(state, field.name, value if is_number else values[field.name])
     return state

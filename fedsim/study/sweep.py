@@ -91,8 +91,10 @@ def run_sweep(
     workers: Workers | None = None,
 ) -> StudyResult:
     """Simulate the cells of a study that have not ended; see `sweep`."""
-    if cell is not None and not 0 <= cell <= (last := max(end for _, end in numbered(study).values())):
-        raise InputError(f"--cell {cell}: there are cells 0 to {last}")
+    if cell is not None:
+        last = max(end for _, end in numbered(study).values())
+        if not 0 <= cell <= last:
+            raise InputError(f"--cell {cell}: there are cells 0 to {last}")
     if cell is not None and workers:
         raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
     root = Path(folder or Path("runs") / study.name)

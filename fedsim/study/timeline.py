@@ -78,7 +78,9 @@ def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list
     for rounds, clocks in enumerate(replayed_rounds(run, scenario, watch)):
         latest = clocks.latest
         # Rounds in which all nodes are offline take no time.
-        if (end is None and rounds >= ROUNDS and latest > 0) or (end is not None and clocks.now.min() > end):
+        has_enough_rounds = end is None and rounds >= ROUNDS and latest > 0
+        has_passed_end = end is not None and clocks.now.min() > end
+        if has_enough_rounds or has_passed_end:
             break
     return spans, latest if end is None else end
 
@@ -136,6 +138,7 @@ def _spans(gossip, until: float, unit: float) -> Iterator[Span]:
 
 
 def _draw(spans: list[Span], begin: float, end: float, out: Path, width: Width | None) -> list[Path]:
+    """Save a figure with a row of bars for each node, and return its files."""
     from matplotlib.ticker import MaxNLocator
 
     nodes = max((node for _, node, _, _ in spans), default=0) + 1
@@ -143,8 +146,10 @@ def _draw(spans: list[Span], begin: float, end: float, out: Path, width: Width |
     with panels(1, 1, (inches, min(12.0, 1.2 + 0.14 * nodes)), width is not None) as (figure, axes):
         axis = axes[0, 0]
         for kind, (colour, height) in KINDS.items():
-            own = [(node, a, b - a) for what, node, a, b in spans if SHOWN_AS.get(what, what) == kind]
-            places, starts, lengths = zip(*own, strict=True) if own else ((), (), ())
+            bars = [
+                (node, start, stop - start) for what, node, start, stop in spans if SHOWN_AS.get(what, what) == kind
+            ]
+            places, starts, lengths = zip(*bars, strict=True) if bars else ((), (), ())
             look = {"height": height, "color": colour, "edgecolor": "white", "linewidth": 0.3}
             axis.barh(places, lengths, left=starts, label=kind, **look)
         axis.barh(0, 0, color="white", edgecolor="grey", linewidth=0.5, label="waiting")

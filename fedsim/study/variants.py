@@ -39,15 +39,18 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
         InputError: some variants are invalid. The message lists the errors of all variants.
     """
     errors = ValidationErrors()
-    found = []
-    for scenario in reversed({run.variant: run for run in reversed(study.runs)}.values()):
+    results = []
+    first_runs = {}
+    for run in study.runs:
+        first_runs.setdefault(run.variant, run)
+    for scenario in first_runs.values():
         with errors.collecting():
             prepared = prepare(scenario, shared)
             observer_of(prepared)
             prepared.runner()
-            found.append(make(prepared))
+            results.append(make(prepared))
     errors.raise_if_any()
-    return found
+    return results
 
 
 def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = False) -> list[str]:
@@ -150,20 +153,30 @@ def _exactly_scaled(p: Prepared) -> list[str]:
     if p.setting.privacy is None or not isinstance(data, Mapping):
         return []
     exact = {"normalise": ("columns", "both", "channels"), "target": ("max",)}
-    given = [f"{key}: {data[key]}" for key, values in exact.items() if data.get(key) in values]
+    settings = [f"{key}: {data[key]}" for key, values in exact.items() if data.get(key) in values]
     return [
-        f"epsilon does not cover data.{way}, which scales by exact statistics of all records. Use constants that do not"
-        " depend on the data, or normalise: rows for features"
-        for way in given
+        f"epsilon does not cover data.{setting}, which scales by exact statistics of all records. Use constants that do"
+        " not depend on the data, or normalise: rows for features"
+        for setting in settings
     ]
 
 
 def _numbers_of_named_nodes(p: Prepared) -> list[str]:
     """Return the numbers of named nodes, if the scenario has settings for nodes by number."""
-    s = p.scenario
+    scenario = p.scenario
     names = p.topology.labels
-    sections = (s.problem, s.start, s.mixing, s.schedule, s.cluster, s.adversary)
-    if names is None or not ((s.mixing or {}).get("file") or any(_is_by_node(part, len(names)) for part in sections)):
+    if names is None:
+        return []
+    sections = (
+        scenario.problem,
+        scenario.start,
+        scenario.mixing,
+        scenario.schedule,
+        scenario.cluster,
+        scenario.adversary,
+    )
+    has_matrix = bool((scenario.mixing or {}).get("file"))
+    if not has_matrix and not any(_is_by_node(section, len(names)) for section in sections):
         return []
     first = ", ".join(f"{number} is {name}" for number, name in enumerate(names[:4]))
     return [f"values per node are assigned by number: {first}{', ...' if len(names) > 4 else ''} (run.json names all)"]

@@ -306,6 +306,7 @@ class ClientBuffers(_Averaged):
         models = zeros((len(x), x.shape[1] + self._sent + self._stay - self._layers), server.dtype)
         models[:, :common] = x[:, :common].numpy()
         models[:, x.shape[1] : x.shape[1] + self._sent] = server
+        # First all clients get the initial values, and then those that have taken part get their own ones.
         for rows, values in ((slice(None), clients.others), (clients.at, clients.rows)):
             models[rows, common : x.shape[1]] = values[:, : self._layers]
             models[rows, x.shape[1] + self._sent :] = values[:, self._layers :]

@@ -101,22 +101,23 @@ class Outputs:
         zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
         stored = in_blocks(self._features.complete(zeros))
         for rows, s, before in self._pieces(blocks):
-            own = stored.between(rows.start, rows.stop)
+            held = stored.between(rows.start, rows.stop)
             # A new oracle samples the same batches in every observation, and other ones than the training.
             f = self._oracle_of(before.nodes)
             f.draws = OBSERVATION
-            f.buffers = own[:, problem.dim :].to(device)
+            f.buffers = held[:, problem.dim :].to(device)
             if problem.local_dim and self._run.algorithm.plays_in_cohorts:
-                f.layers = own[:, problem.dim - problem.local_dim : problem.dim].to(device)
+                f.layers = held[:, problem.dim - problem.local_dim : problem.dim].to(device)
             x = model(s, f).detach()
-            if x.dim() != 2 or len(x) not in (1, len(own)) or x.shape[1] not in (problem.dim, own.shape[1]):
+            if x.dim() != 2 or len(x) not in (1, len(held)) or x.shape[1] not in (problem.dim, held.shape[1]):
                 raise RunError(
                     f"algorithm: a model has the shape {list(x.shape)}. Return {problem.dim} parameters for each node, "
                     "or one row for all"
                 )
-            if states.is_shared(x, blocks[0]) and (len(x) == 1 or x.stride(0) == 0):
+            is_one_row = len(x) == 1 or x.stride(0) == 0
+            if states.is_shared(x, blocks[0]) and is_one_row:
                 return self._of_server(x)
-            parts.append(f.whole(x) if x.shape[1] == problem.dim else x.expand(len(own), -1))
+            parts.append(f.whole(x) if x.shape[1] == problem.dim else x.expand(len(held), -1))
         return self._gathered(parts)
 
     def _pieces(self, blocks: Sequence[Any]) -> Iterator[tuple[slice, Any, BlockOracle]]:
@@ -186,12 +187,9 @@ class Outputs:
             values = [value.reshape(-1).expand(len(f.nodes)) for part, f in pairs if (value := part[name]) is not None]
             if values:
                 rows = torch.cat(values).cpu().double()[:, None]
-            else:
-                rows = None
-            if rows is None:
-                means[name] = None
-            else:
                 means[name] = float(total(rows, layout)[0]) / layout.n
+            else:
+                means[name] = None
         return means
 
     def _views(self, blocks: Sequence[Any]) -> Sequence[Any]:

@@ -39,7 +39,10 @@ def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> It
     yield slice(0, 1), states.View(state, np.arange(1))
     of_clients = {name: value for name, value, _ in states.parts_of(state) if isinstance(value, ClientRows)}
     fields = {name: RowBlocks(value.blocks()) for name, value in of_clients.items()}
-    ends = {rows, *range(1, rows, rows_of_piece(row_bytes))}.union(*(field.ends[1:] for field in fields.values()))
+    # A range ends at the size of a piece, and wherever a block of one of the fields ends.
+    ends = {rows, *range(1, rows, rows_of_piece(row_bytes))}
+    for field in fields.values():
+        ends.update(field.ends[1:])
     for begin, end in pairwise(sorted(ends)):
         values = {name: moved(field.between(begin, end), of_clients[name].device) for name, field in fields.items()}
         if copies:

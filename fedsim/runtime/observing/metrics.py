@@ -137,8 +137,9 @@ class Observer:
             self._mean_scale = float(problem.scale[~self._left_out].mean())
         else:
             self._mean_scale = 1.0
+        if attack is not None:
+            self._left_out |= attack.bad(layout.n)
         if attack is not None or problem.unseen_clients:
-            self._left_out |= attack is not None and attack.bad(layout.n)
             self._leave_out(self._left_out)
         self._has_own_metrics = own is not None
         extra = problem.metrics() if own is None else own
@@ -189,7 +190,8 @@ class Observer:
         names = ["consensus"] if self.optimum is None else ["distance", "consensus"]
         if not self._problem.only_ranks:
             names += ["stationarity" if self._goal == "equilibrium" else "loss"]
-        names += [f"{name}{of}" for name in self.client_metrics for of in ("", *(f".{of}" for of in OVER_NODES))]
+        for name in self.client_metrics:
+            names += [name, *(f"{name}.{statistic}" for statistic in OVER_NODES)]
         return [*names, *families, *self._default_scores()]
 
     def _default_scores(self) -> list[str]:
@@ -202,8 +204,10 @@ class Observer:
             usual = ["loss"]
         names = []
         for records, scores in (("test", custom), ("validation", (*usual, *custom))):
-            scopes = [scope for scope in ("own_", "") if problem.has_records(records, own=bool(scope))]
-            names += [f"{scope}{records}_{score}" for scope in scopes for score in scores]
+            if problem.has_records(records, own=True):
+                names += [f"own_{records}_{score}" for score in scores]
+            if problem.has_records(records, own=False):
+                names += [f"{records}_{score}" for score in scores]
         names += [f"test_{name}_{usual[0]}" for name in problem.test_sets]
         names += [f"{name}.unseen" for name in self.client_metrics if problem.unseen_clients]
         return names
@@ -267,12 +271,17 @@ class Observer:
         function = self._prediction
         if function is None:
             return {}
-        given = [self._rows_of(name) for name in self._predicts_with]
-        means = [self.mean_of(rows)[0] for rows in given]
+        other_models = [self._rows_of(name) for name in self._predicts_with]
+        means = [self.mean_of(rows)[0] for rows in other_models]
 
         def of_row(row: int | None) -> Callable[..., torch.Tensor]:
-            own = means if row is None else [rows[row] for rows in given]
-            return lambda model, inputs: function(model, inputs, *(v.to(model.device, copy=True) for v in own))
+            vectors = means if row is None else [rows[row] for rows in other_models]
+
+            def predict(model: Any, inputs: Any) -> torch.Tensor:
+                copies = [vector.to(model.device, copy=True) for vector in vectors]
+                return function(model, inputs, *copies)
+
+            return predict
 
         return {PREDICTION: of_row}
 
@@ -294,6 +303,7 @@ class Observer:
         else:
             stack = torch.stack([*xs], 1)
         means = self.mean_of(stack.flatten(1)).reshape(len(xs), -1)
+        # These metrics are computed for all observations in one call: the function, and its arguments.
         together = {
             "distance": (self._mean_squares, stack, self.optimum),
             "consensus": (self._mean_squares, stack, means),
@@ -331,6 +341,7 @@ class Observer:
         return models[model]
 
     def _of_model(self, name: str, models: dict[str, _Models]) -> float | None:
+        """Return a metric whose name may begin with that of a model, such as `server.test_loss`."""
         model, metric = self._split(name)
         x, common, predictions = self._chosen(model, models)
         if metric == "test_perplexity":
@@ -339,7 +350,9 @@ class Observer:
             return _perplexity(self._extra["test_loss"](common))
         if not self._is_provided(metric):
             return self._scores(metric, x, common, self._left_out, predictions)
-        return self._metric(metric, x, self.mean_of(x) if metric == "consensus" and self._models else common)
+        if metric == "consensus" and self._models:
+            return self._metric(metric, x, self.mean_of(x))
+        return self._metric(metric, x, common)
 
     def _is_provided(self, name: str) -> bool:
         """Return whether the observer, the problem or the algorithm computes this metric. Others may be scores."""
@@ -349,22 +362,23 @@ class Observer:
 
     def of_clients(self, x: Models) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name."""
-        own = self._new_cache()
+        cache = self._new_cache()
         values = {}
         with self._repeatable():
             for name, metric in self.client_metrics.items():
-                is_score = name in self._scored
-                values[name] = (
-                    self._scores.of_nodes(name, x, own) if is_score else metric(as_tensor(x), self._layout.nodes)
-                )
+                if name in self._scored:
+                    values[name] = self._scores.of_nodes(name, x, cache)
+                else:
+                    values[name] = metric(as_tensor(x), self._layout.nodes)
         models: dict[str, _Models] = {}
         for name in self.names:
             model, metric = self._split(name)
             family = metric.partition(".")[0]
             column = f"{model}.{family}".lstrip(".")
-            is_score = (score := score_in(family)) and score["scope"] == "own_" and self._problem.answer_kinds()
-            if is_score and column not in values:
-                models = models or {"": _Models(x, self.common(x), own)}
+            score = score_in(family)
+            is_own_score = score is not None and score["scope"] == "own_"
+            if is_own_score and self._problem.answer_kinds() and column not in values:
+                models = models or {"": _Models(x, self.common(x), cache)}
                 rows, _, predictions = self._chosen(model, models)
                 values[column] = self._scores.of_nodes(family, rows, predictions)
         return values
@@ -416,10 +430,11 @@ class Observer:
         nodes = self._layout.nodes
         count = len(points)
         if count == 1:
-            at = points
+            losses = problem.loss(points, nodes)
         else:
-            at = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
-        losses = problem.loss(at, nodes if count == 1 else nodes.repeat(count))
+            # Every node has one row for each point.
+            tiled_points = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
+            losses = problem.loss(tiled_points, nodes.repeat(count))
         smooth = self._mean_row(losses.numpy(force=True).reshape(-1, count))
         if problem.unseen_clients:
             smooth = smooth / self._mean_scale
@@ -466,7 +481,9 @@ class Observer:
         assert self._step is not None
         mean = mean[:, : self._problem.dim]
         mapping = (mean - self._problem.prox(mean - self._step * g, self._step)) / self._step
-        return float(self.mean_of(squares(mapping)[:, None]) if self._private else (mapping**2).sum())
+        if self._private:
+            return float(self.mean_of(squares(mapping)[:, None]))
+        return float((mapping**2).sum())
 
     def mean_of(self, values: Models) -> torch.Tensor:
         """Return the mean over honest nodes `[1, d]`."""
@@ -522,14 +539,18 @@ class Observer:
         return family in self._local and (node in OVER_NODES or (node.isdigit() and int(node) < self._layout.n))
 
     def _refuse_unknown(self) -> None:
+        """Raise an error for a metric that is unknown, or has no meaning for this problem."""
         if {"test_loss", "test_accuracy"} <= self._extra.keys():
             missing = ()
         else:
             missing = ("test_perplexity",)
-        meaningless = MEANINGLESS[self._goal] + (("relative_error",) if self._private else ())
+        meaningless = MEANINGLESS[self._goal]
+        if self._private:
+            meaningless += ("relative_error",)
         if self._problem.only_ranks:
             meaningless += ("loss", "suboptimality", "stationarity")
-        meaningless += () if self._problem.has_gradient else ("stationarity",)
+        if not self._problem.has_gradient:
+            meaningless += ("stationarity",)
         allowed = [name for name in (*BUILT_IN, *self._extra, *self._local) if name not in (*missing, *meaningless)]
         metrics = [self._split(name)[1] for name in self.names]
         for name in metrics:
@@ -605,11 +626,11 @@ def _of_nodes(metric: Callable[..., torch.Tensor], nodes: NDArray[np.int64], x: 
 
 def _expanded(names: Sequence[str], extra: Sequence[str]) -> list[str]:
     """Replace `NAME.*` by all metrics with this prefix, such as `NAME.3`."""
-    found: list[str] = []
+    expanded: list[str] = []
     for name in names:
-        family = [m for m in extra if name.endswith(".*") and m.startswith(name[:-1])]
-        found += family or [name]
-    return found
+        family = [member for member in extra if name.endswith(".*") and member.startswith(name[:-1])]
+        expanded += family or [name]
+    return expanded
 
 
 def _default_step(problem: Problem) -> float | None:

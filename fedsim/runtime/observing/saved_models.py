@@ -105,6 +105,7 @@ class Keeper:
             first = named("server")[0].cpu()
         distinct = (block[:1] if alike(block) else block for block in in_blocks(models).blocks)
         is_equal = all(torch.equal(rows, first.to(rows.device).expand_as(rows)) for rows in distinct)
+        # The ranks compare hashes of their models, which are much shorter than the models.
         if is_equal:
             mark = hashlib.sha256(first.contiguous().numpy().data).digest()
         else:
@@ -133,5 +134,8 @@ class Keeper:
         by_client = dict(zip(values, rows[p.topology.position].T, strict=True))
         data = getattr(p.problem, "data", None)
         own_tests = getattr(data, "own_tests", None)
-        tests = np.array([len(part) for part in own_tests or ()] or [0] * p.layout.n)
+        if own_tests:
+            tests = np.array([len(part) for part in own_tests])
+        else:
+            tests = np.zeros(p.layout.n, dtype=int)
         write_clients(self._folder, {"records": p.problem.records, "tests": tests, **by_client}, data)
