@@ -12,12 +12,12 @@ from fedsim.results.recorder import Recorder
 COSTS = ("gradients", "communications", "messages", "bytes", "queries", "dual_gradients", "samples", "exchanges")
 
 
-def run(folder, variant, seed, losses, bytes_each=10, status="finished", metric="loss", **facts):
-    """Leave a run of `len(losses)` observations, `bytes_each` bytes between two."""
+def run(folder, variant, seed, losses, bytes_each=10, status="finished", metric="loss", others=(), **facts):
+    """Leave a run of `len(losses)` observations, `bytes_each` bytes between two. `others` are constant metrics."""
     files, recorder = RunFolder(folder), Recorder(folder)
     for k, loss in enumerate(losses):
         costs = dict.fromkeys(COSTS, 0) | {"bytes": k * bytes_each, "gradients": k}
-        recorder.append({"round": k, metric: float(loss), **costs, "wall_seconds": 0.5 * k})
+        recorder.append({"round": k, metric: float(loss), **dict(others), **costs, "wall_seconds": 0.5 * k})
     recorder.close()
     files.write_scenario("name: made\n")
     files.write_run({"name": "made", "variant": variant, "seed": seed, "status": status, "base": ".", **facts})
@@ -31,6 +31,7 @@ def conclusion(result, metric, cost, goal=None):
 def study(folder, runs, **facts):
     """Leave a study of (variant, seed, losses, options) and return it."""
     names = []
+    folder.mkdir(exist_ok=True)
     for variant, seed, losses, *options in runs:
         names.append(f"{variant}-{seed}".replace(" ", ""))
         run(folder / names[-1], variant, seed, losses, **(options[0] if options else {}))
