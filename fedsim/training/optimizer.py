@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from fedsim.algorithms.optimisers import SGD, Adam, Muon
 from fedsim.api.algorithm import Algorithm, SyncAlgorithm
 from fedsim.errors import InputError, quoted
 from fedsim.system.generators import repeater
@@ -226,8 +227,11 @@ class Optimizer(torch.optim.Optimizer):
     def _identity(self) -> dict[str, Any]:
         """Return the values that must not differ between a checkpoint and the optimiser that loads it."""
         layout = self._model.layout
+        algorithm = self._method.algorithm
+        optimisers = [getattr(algorithm, key, None) for key in ("optimiser", "server")]
         return {
-            "method": self._method.algorithm.called,
+            "method": algorithm.called,
+            "optimisers": [optimiser.kind for optimiser in optimisers if isinstance(optimiser, SGD | Adam | Muon)],
             "rank": self.rank,
             "processes": self.world_size,
             "tensor sizes": list(layout.sizes),
@@ -268,6 +272,7 @@ class Optimizer(torch.optim.Optimizer):
         if state["format"] > FORMAT:
             return "the state comes from a later version of fedsim"
         for name, value in self._identity().items():
-            if state[name] != value:
+            # Stored states may lack a name that was added later.
+            if state.get(name, value) != value:
                 return f"the state has {name} {quoted(state[name])} instead of {quoted(value)}"
         return None

@@ -318,8 +318,9 @@ def test_wrong_methods_are_rejected_in_the_constructor(algorithm, message):
 def test_the_state_of_another_method_is_rejected_and_changes_nothing():
     """The loop continues as if nothing had happened."""
     other = fedsim.Optimizer(network(), {"kind": "gradient_tracking", "lr": 0.3}).state_dict()
+    with_adam = fedsim.Optimizer(network(), {"kind": "decentralized_sgd", "lr": 0.3, "optimiser": {"kind": "adam"}})
     pairs = both("sgd", network())
-    for wrong in (other, pairs[1][1].state_dict()):
+    for wrong in (other, with_adam.state_dict(), pairs[1][1].state_dict()):
         with pytest.raises(fedsim.InputError, match="load_state_dict"):
             pairs[0][1].load_state_dict(wrong)
     for model, optimizer in pairs:
