@@ -77,12 +77,12 @@ def traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ())
         plays: whether the caller will run the code that the scenarios refer to.
         allowed: code that the user has named.
     """
-    found = load(folder)
-    if is_own(found):
+    results = load(folder)
+    if is_own(results):
         return ""
-    links = list(_links(found.folder))
+    links = list(_links(results.folder))
     if plays:
-        named = sorted(set(_code(found)) - {name for name, _ in allowed})
+        named = sorted(set(_code(results)) - {name for name, _ in allowed})
     else:
         named = []
     if links:
@@ -135,8 +135,10 @@ def needed_again(
     back = {name: {**given, **variants.get(str(name), {})} for name in needed}
     missing = any(set(names) - set(objects_in(back[name], found.folder).names) for name, names in needed.items())
     known = dict.fromkeys(name for names in needed.values() for name in names)
-    unneeded = {*given, *(key for sections in variants.values() for key in sections)} - known.keys()
-    if missing or unneeded or variants.keys() - set(map(str, needed)):
+    of_variants = [key for sections in variants.values() for key in sections]
+    unneeded = {*given, *of_variants} - known.keys()
+    unknown_variants = variants.keys() - set(map(str, needed))
+    if missing or unneeded or unknown_variants:
         if known:
             what = f"{_objects([*known])}, which the folder does not contain"
         else:
@@ -149,11 +151,17 @@ def needed_again(
 
 def resuming(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
     """Return the Python call that resumes runs with these objects, which are listed by variant."""
-    own = {name: "{" + ", ".join(f"{key!r}: ..." for key in keys) + "}" for name, keys in objects.items() if keys}
-    given = [f"{key}=..." for key in objects.get(None, ())]
-    if own and not given:
-        given = ["variants={" + ", ".join(f"{name!r}: {sections}" for name, sections in own.items()) + "}"]
-    return f"fedsim.resume({', '.join([folder, *given])})"
+    if objects.get(None):
+        arguments = [f"{key}=..." for key in objects[None]]
+        return f"fedsim.resume({', '.join([folder, *arguments])})"
+    variants = []
+    for name, keys in objects.items():
+        if keys:
+            sections = ", ".join(f"{key!r}: ..." for key in keys)
+            variants.append(f"{name!r}: {{{sections}}}")
+    if not variants:
+        return f"fedsim.resume({folder})"
+    return f"fedsim.resume({folder}, variants={{{', '.join(variants)}}})"
 
 
 def _objects(names: Sequence[str]) -> str:

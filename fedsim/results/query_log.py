@@ -35,7 +35,10 @@ def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> 
 
     merged = {name: np.concatenate([p[name] for p in parts]) for name in columns}
     order = np.lexsort((merged["number"], merged["node"]))
-    table = {name: pa.array(list(a[order]) if a.ndim > 1 else a[order]) for name, a in merged.items()}
+    table = {}
+    for name, values in merged.items():
+        in_order = values[order]
+        table[name] = pa.array(list(in_order) if in_order.ndim > 1 else in_order)
     with whole(folder / FILE) as file:
         pq.write_table(pa.table(table, metadata={UNITS: "of the user"}), file)
 

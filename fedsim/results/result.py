@@ -228,8 +228,9 @@ class Result(_Folder):
 
     def summary(self) -> dict[str, Any]:
         """Return the output of `fedsim run --json`."""
-        rows = self._table.slice(max(self._table.num_rows - 1, 0)).to_pylist()
-        last = {name: float("nan") if value is None else value for row in rows for name, value in row.items()}
+        last_rows = self._table.slice(max(self._table.num_rows - 1, 0)).to_pylist()
+        last = last_rows[0] if last_rows else {}
+        last = {name: float("nan") if value is None else value for name, value in last.items()}
         totals = {name: last[name] for name in COSTS if name in last}
         return {
             "folder": str(self.folder),
@@ -411,13 +412,13 @@ def load_run(folder: Folder) -> Result:
     Raises:
         InputError: the folder does not contain exactly one run.
     """
-    found = load(folder)
-    if len(found.runs) != 1:
-        if found.runs:
-            such = f", such as {found.runs[0].folder}"
+    results = load(folder)
+    if len(results.runs) != 1:
+        if results.runs:
+            example = f", such as {results.runs[0].folder}"
         else:
-            such = ""
+            example = ""
         raise InputError(
-            f"{found.folder}: this is a study of {len(found.runs)} runs. Give the folder of one of them{such}"
+            f"{results.folder}: this is a study of {len(results.runs)} runs. Give the folder of one of them{example}"
         )
-    return found.runs[0]
+    return results.runs[0]

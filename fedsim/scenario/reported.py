@@ -120,8 +120,8 @@ def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> No
     whole = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
     for other, (where, source) in part.origin.changed.items():
         if other[: len(whole)] == whole:
-            way = f"Use report.{key}=..." if where == ("override",) else "Remove it here, or from report"
-            errors.add(source, f"{key} is in report, which gives its values. {way}")
+            advice = f"Use report.{key}=..." if where == ("override",) else "Remove it here, or from report"
+            errors.add(source, f"{key} is in report, which gives its values. {advice}")
     swept = part.merged.get("sweep")
     if isinstance(swept, Mapping):
         for axis in map(path_of, map(str, swept)):

@@ -127,11 +127,11 @@ class Scenario:
         """Return the SHA-256 of everything that affects the results, including the hashes of custom code."""
         if self.started_as:
             return self.started_as
-        excluded = (*NOT_IN_DIGEST, *(() if self.depends_on_cluster else ("cluster",)))
+        excluded = NOT_IN_DIGEST if self.depends_on_cluster else (*NOT_IN_DIGEST, "cluster")
         kept = {key: value for key, value in self._content().items() if key not in excluded}
-        objects = (
-            (*self.objects, self.variant) if self.objects and self.variant else self.objects
-        )  # Variants may have different objects.
+        objects = self.objects
+        if objects and self.variant:  # Variants may have different objects.
+            objects = (*objects, self.variant)
         text = json.dumps({**kept, "sources": dict(self.sources), "live": objects}, sort_keys=True, default=str)
         return hashlib.sha256(text.encode()).hexdigest()
 
@@ -144,24 +144,25 @@ class Scenario:
 
     def identity(self) -> dict[str, Any]:
         """Return the entries of `run.json` that distinguish this run from the others of its study."""
-        cell: dict[str, Any]
+        entries: dict[str, Any] = {
+            "name": self.name,
+            "variant": self.variant,
+            "seed": self.seed,
+            "base": str(self.base),
+        }
+        if self.tuned_on:
+            entries["tuned_on"] = self.tuned_on
         if self.cell:
-            cell = {"of": self.of, "cell": dict(self.cell)}
-        else:
-            cell = {}
-        own = {"name": self.name, "variant": self.variant, "seed": self.seed, "base": str(self.base)}
+            entries |= {"of": self.of, "cell": dict(self.cell)}
+        if self.is_tuning:
+            entries["is_tuning"] = True
         if self.objects:
-            objects = {"objects": list(self.objects), "weights": self.weights}
-        else:
-            objects = {}
-        warnings = {"warnings": list(self.warnings)} if self.warnings else {}
+            entries |= {"objects": list(self.objects), "weights": self.weights}
+        if self.warnings:
+            entries["warnings"] = list(self.warnings)
         if self.reported_as:
-            reported = {"reported_as": dict(self.reported_as)}
-        else:
-            reported = {}
-        cell |= {"is_tuning": True} if self.is_tuning else {}
-        own |= {"tuned_on": self.tuned_on} if self.tuned_on else {}
-        return {**own, **cell, **objects, **warnings, **reported}
+            entries["reported_as"] = dict(self.reported_as)
+        return entries
 
     def marks(self) -> dict[str, Any]:
         """Return the marks that a resumed run must keep: hashes of files, the digest, and recorded metrics."""
@@ -171,9 +172,10 @@ class Scenario:
 
     def loaded_code(self) -> dict[str, Any]:
         """Return the entry of `run.json` for the files that custom code has loaded without an import statement."""
-        has_code = self.sources or self.modules or self.needs_script
-        own = {*self.sources.values(), *self.modules.values()}
-        loaded = user_code.unforeseen(self.base, own) if has_code else {}
+        if not (self.sources or self.modules or self.needs_script):
+            return {}
+        known_hashes = {*self.sources.values(), *self.modules.values()}
+        loaded = user_code.unforeseen(self.base, known_hashes)
         return {"loaded": loaded} if loaded else {}
 
     def key(self) -> str:
@@ -183,19 +185,11 @@ class Scenario:
         objects, and fedsim's version.
         """
         engine = {name: value for name, value in (self.engine or {}).items() if name not in NOT_IN_KEY}
-        parts = (
-            self.digest(),
-            dict(self.record or {}),
-            engine,
-            self._hashes(),
-            __version__,
-            *([self.cluster] if self.cluster else []),
-            *([self.tuned_on] if score_in(self.tuned_on) else []),
-            *([self.keep] if self.keep else []),
-            *([dict(self.modules)] if self.modules else []),
-            *([code] if (code := self.app_code()) else []),
-            *([content_of(self.given), self.weights] if self.given else []),
-        )
+        parts = [self.digest(), dict(self.record or {}), engine, self._hashes(), __version__]
+        tuned_score = self.tuned_on if score_in(self.tuned_on) else None
+        parts += filter(None, [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code()])
+        if self.given:
+            parts += [content_of(self.given), self.weights]
         return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()
 
     def app_code(self) -> str:

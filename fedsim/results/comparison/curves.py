@@ -70,24 +70,29 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     runs = [run for run in runs if len(known(run, metric))]
     if not runs:
         return None
-    curves = [(run.column(cost)[~np.isnan(run.column(metric))], known(run, metric)) for run in runs]
-    grid = curves[0][0]
-    values = [np.clip(own, 1 / HUGE if logarithmic else -HUGE, HUGE) for _, own in curves]
-    if len(curves) == 1:
-        return grid, values[0], values[0], values[0]
+    costs_by_run = [run.column(cost)[~np.isnan(run.column(metric))] for run in runs]
+    lowest = 1 / HUGE if logarithmic else -HUGE
+    curves = [np.clip(known(run, metric), lowest, HUGE) for run in runs]
+    grid = costs_by_run[0]
+    if len(runs) == 1:
+        return grid, curves[0], curves[0], curves[0]
     if logarithmic:
-        values = [np.log(own) for own in values]
-    if not all(np.array_equal(grid, costs) for costs, _ in curves):
-        grid = np.unique(np.concatenate([costs for costs, _ in curves]))
-        end = _common_end(runs, metric, [costs[-1] for costs, _ in curves])
-        grid = grid[(grid >= max(costs[0] for costs, _ in curves)) & (grid <= end)]
-        is_step = column_of(metric).kind != "metric"
-        values = [
-            own[np.searchsorted(costs, grid, side="right") - 1] if is_step else np.interp(grid, costs, own)
-            for (costs, _), own in zip(curves, values, strict=True)
-        ]
-    ends = np.quantile(values, [0.25, 0.5, 0.75] if len(curves) > 2 else [0.0, 0.5, 1.0], axis=0)
-    return grid, *(np.exp(ends) if logarithmic else ends)
+        curves = [np.log(curve) for curve in curves]
+    if not all(np.array_equal(grid, costs) for costs in costs_by_run):
+        begin = max(costs[0] for costs in costs_by_run)
+        end = _common_end(runs, metric, [costs[-1] for costs in costs_by_run])
+        grid = np.unique(np.concatenate(costs_by_run))
+        grid = grid[(grid >= begin) & (grid <= end)]
+        pairs = zip(costs_by_run, curves, strict=True)
+        if column_of(metric).kind == "metric":
+            curves = [np.interp(grid, costs, curve) for costs, curve in pairs]
+        else:
+            curves = [curve[np.searchsorted(costs, grid, side="right") - 1] for costs, curve in pairs]
+    levels = [0.25, 0.5, 0.75] if len(runs) > 2 else [0.0, 0.5, 1.0]
+    quantiles = np.quantile(curves, levels, axis=0)
+    if logarithmic:
+        quantiles = np.exp(quantiles)
+    return grid, *quantiles
 
 
 def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]) -> float:
@@ -112,7 +117,8 @@ def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | 
     """
     values = run.column(metric)
     is_bad = values < goal if highest else values > goal
-    good = np.flatnonzero(~np.logical_or.accumulate(is_bad[::-1])[::-1] & ~np.isnan(values))
+    is_bad_now_or_later = np.logical_or.accumulate(is_bad[::-1])[::-1]
+    good = np.flatnonzero(~is_bad_now_or_later & ~np.isnan(values))
     return int(good[0]) if len(good) else None
 
 
@@ -196,17 +202,16 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
     for name, edges in at_edges(result).items():
         names = reported.get(name) or {"method": name, "value": ""}
         places.setdefault((names["method"], ", ".join(edges)), []).append(names["value"])
-    shown = {place: f" ({'; '.join(values)})" if any(values) else "" for place, values in places.items()}
-    if result.facts.get("select", {}).get("trials"):
-        space = "range"
-    else:
-        space = "grid"
-    unsettled = [f"{name}{values}" for (name, edges), values in shown.items() if UNSETTLED in edges]
-    notes = [
-        f"{EDGE} {name}{values}: {edges.removesuffix(f', {UNSETTLED}')} of its {space}; the best may lie beyond"
-        for (name, edges), values in shown.items()
-        if edges != UNSETTLED
-    ]
+    space = "range" if result.facts.get("select", {}).get("trials") else "grid"
+    notes = []
+    unsettled = []
+    for (method, edges), values in places.items():
+        label = f"{method} ({'; '.join(values)})" if any(values) else method
+        if UNSETTLED in edges:
+            unsettled.append(label)
+        if edges != UNSETTLED:
+            axes = edges.removesuffix(f", {UNSETTLED}")
+            notes.append(f"{EDGE} {label}: {axes} of its {space}; the best may lie beyond")
     if unsettled:
         notes.append(f"{EDGE} {', '.join(unsettled)}: {UNSETTLED}; more select.trials may find a better cell")
     return notes
@@ -226,7 +231,8 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
     For a score, it is in whole percent. For an error, it is a power of ten, unless a run starts below this power.
     """
     sign = -1 if is_maximised(runs, metric) else 1
-    curves = [values for run in runs if len(values := known(run, metric)) and sign * values[-1] < sign * values[0]]
+    curves = [known(run, metric) for run in runs]
+    curves = [values for values in curves if len(values) and sign * values[-1] < sign * values[0]]
     if not curves:
         return None
     firsts = [values[0] for values in curves]
@@ -234,13 +240,16 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
     if sign < 0:
         goal = float(np.floor(100 * min(lasts)) / 100)
         return goal if goal > max(firsts) else None
-    if not 0 < (worst := max(lasts)) < np.inf:
+    worst = max(lasts)
+    if not 0 < worst < np.inf:
         return None
-    power = 10.0 ** np.ceil(np.log10(max(worst, *(rounding_level(run, metric) for run in observed(runs)))))
-    digit = 10.0 ** (np.floor(np.log10(worst)) - 1)
+    floors = [rounding_level(run, metric) for run in observed(runs)]
+    power = 10.0 ** np.ceil(np.log10(max(worst, *floors)))
     if power < min(firsts):
         return float(power)
-    return float(f"{np.ceil(worst / digit) * digit:.1e}")
+    # The worst value is rounded up to two digits.
+    second_digit = 10.0 ** (np.floor(np.log10(worst)) - 1)
+    return float(f"{np.ceil(worst / second_digit) * second_digit:.1e}")
 
 
 def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:

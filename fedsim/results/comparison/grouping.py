@@ -46,12 +46,15 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
     Raises:
         InputError: no run has the key.
     """
-    lines = [_Line(r, name, runs, name in at_edges(r)) for r in results for name, runs in variants(r).items()]
+    lines = []
+    for result in results:
+        lines += [_Line(result, name, runs, name in at_edges(result)) for name, runs in variants(result).items()]
     if by is None:
         return {"": _named(lines)}
     if by == FOLDER:
         titles = path_titles([result.folder for result in results])
-        return _marked({titles[r.folder]: [line for line in lines if line.source is r] for r in results})
+        groups = {titles[result.folder]: [line for line in lines if line.source is result] for result in results}
+        return _marked(groups)
     if by == reported_axis(results) and all("reported_as" in line.runs[0].facts for line in lines):
         return _reported(lines)
     return _by_key(command, lines, by)
@@ -96,11 +99,12 @@ def _marked(groups: Mapping[str, Sequence[_Line]]) -> dict[str, Lines]:
 
     It therefore has one row in a table, and one colour in a figure. The note below says where it is at an edge.
     """
-    edges = {line.name for own in groups.values() for line in own if line.at_edge}
-    return {
-        title: _named([replace(line, at_edge=line.name in edges) for line in own], [*groups.values()])
-        for title, own in groups.items()
-    }
+    at_any_edge = {line.name for lines in groups.values() for line in lines if line.at_edge}
+    named = {}
+    for title, lines in groups.items():
+        marked = [replace(line, at_edge=line.name in at_any_edge) for line in lines]
+        named[title] = _named(marked, [*groups.values()])
+    return named
 
 
 def reported_axis(results: Sequence[Result | StudyResult]) -> str | None:
@@ -145,16 +149,17 @@ def _named(lines: Sequence[_Line], groups: Sequence[Sequence[_Line]] = ()) -> Li
     If a name is repeated in one of the `groups`, the names in all of them have folders.
     """
     groups = groups or [lines]
-    repeated = any(len({line.name for line in own}) < len(own) for own in groups)
+    repeated = any(len({line.name for line in group}) < len(group) for group in groups)
     if repeated:
-        titles = path_titles([line.source.folder for own in groups for line in own])
+        titles = path_titles([line.source.folder for group in groups for line in group])
     else:
         titles = {}
-    found: Lines = {}
+    by_name: Lines = {}
     for line in lines:
         before = f"{titles[line.source.folder]}: " if titles else ""
-        found.setdefault(before + line.name + (EDGE if line.at_edge else ""), []).extend(line.runs)
-    return found
+        mark = EDGE if line.at_edge else ""
+        by_name.setdefault(before + line.name + mark, []).extend(line.runs)
+    return by_name
 
 
 def nested(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Any]]:
@@ -171,8 +176,14 @@ def _titles(by: str, values: Mapping[Path, Leaves]) -> dict[Path, str]:
     differing = [name for name in names if len({repr(leaves.get(name)) for leaves in values.values()}) > 1] or names
 
     def title(leaves: Leaves) -> str:
-        there = [(name.rpartition(".")[2], leaves[name]) for name in differing if leaves.get(name) is not None]
-        return ", ".join(v if isinstance(v, str) else f"{name} = {_text(v)}" for name, v in there) or f"no {by}"
+        parts = []
+        for name in differing:
+            value = leaves.get(name)
+            if isinstance(value, str):
+                parts.append(value)
+            elif value is not None:
+                parts.append(f"{name.rpartition('.')[2]} = {_text(value)}")
+        return ", ".join(parts) or f"no {by}"
 
     return {folder: title(leaves) for folder, leaves in values.items()}
 
@@ -194,20 +205,21 @@ def _without_titles(
     parts = {title: [set(SEPARATOR.split(line.name)[::2]) for line in lines] for title, lines in groups.items()}
     shorter = {}
     for title, lines in groups.items():
-        others = {part for other, sets in parts.items() if other != title for names in sets for part in names}
+        in_other_groups = set()
+        for other in groups.keys() - {title}:
+            in_other_groups.update(*parts[other])
+        only_here = set.intersection(*parts[title]) - in_other_groups
         values = "|".join(re.escape(text) for text in texts[title] if text)
-        said = {
-            part
-            for part in set.intersection(*parts[title]) - others
-            if values and re.search(rf"(?<![\w.])({values})(?![\w.])", part)
-        }
-        shorter[title] = [replace(line, name=_without(line.name, said)) for line in lines]
+        whole_value = rf"(?<![\w.])({values})(?![\w.])"
+        redundant = {part for part in only_here if values and re.search(whole_value, part)}
+        shorter[title] = [replace(line, name=_without(line.name, redundant)) for line in lines]
     return shorter
 
 
-def _without(name: str, said: set[str]) -> str:
+def _without(name: str, redundant: set[str]) -> str:
+    """Return a name without some of its parts and their separators, unless nothing would remain."""
     pieces = SEPARATOR.split(name)  # texts, with a separator between two
-    kept = [place for place in range(0, len(pieces), 2) if pieces[place] not in said]
+    kept = [place for place in range(0, len(pieces), 2) if pieces[place] not in redundant]
     if not kept:
         return name
     return pieces[kept[0]] + "".join(pieces[k - 1] + pieces[k] for k in kept[1:])

@@ -100,10 +100,12 @@ def escaped(text: str) -> str:
     text = "".join(c if c.isascii() and c not in SPECIAL else _character(c) for c in text)
     if not re.search(r"--|,,|[?!]`", text):
         return text
+    # Empty braces prevent ligatures, such as a dash for two hyphens.
     return re.sub(r"(?<=[-,?!'])(?=[-,`'])", "{}", text)
 
 
 def _character(c: str) -> str:
+    """Return LaTeX code for a special or non-ASCII character."""
     if c in SPECIAL or c in SYMBOLS:
         return SPECIAL.get(c) or SYMBOLS[c]
     base, *marks = unicodedata.normalize("NFD", c)
@@ -143,10 +145,10 @@ def tabular(section: Section) -> list[str]:
         for _, width in spans:
             rules.append(rf"\cmidrule(lr){{{first}-{first + width - 1}}}")
             first += width
-        lines += [_row(["", *(rf"\multicolumn{{{width}}}{{c}}{{{escaped(text)}}}" for text, width in spans)])]
-        lines += ["".join(rules)]
-    lines += [_row(head), r"\midrule", *(_row([row_name(name), *_cells(cells)]) for name, *cells in section.rows)]
-    return [*lines, r"\bottomrule", r"\end{tabular}"]
+        headings = [rf"\multicolumn{{{width}}}{{c}}{{{escaped(text)}}}" for text, width in spans]
+        lines += [_row(["", *headings]), "".join(rules)]
+    body = [_row([row_name(name), *_cells(cells)]) for name, *cells in section.rows]
+    return [*lines, _row(head), r"\midrule", *body, r"\bottomrule", r"\end{tabular}"]
 
 
 def framed(comment: str, lines: Sequence[str]) -> str:
@@ -160,7 +162,8 @@ def framed(comment: str, lines: Sequence[str]) -> str:
 
 def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
     """Return the heading of a column that is `width` points wide, with further lines of LaTeX `below` it."""
-    letters = max(int(width / 4.2), *map(len, text.split() or [""]), 8)
+    longest_word = max(map(len, text.split()), default=0)
+    letters = max(int(width / 4.2), longest_word, 8)  # A letter takes about 4.2 points.
     # A line ends after a comma if possible, and never inside `n = 8`.
     parts = [text] if len(text) <= letters else re.split(r"(?<=,) ", text.replace(" = ", "\0"))
     wrapped = [line for part in parts for line in textwrap.wrap(part, letters, break_long_words=False)]

@@ -35,7 +35,8 @@ def split_columns(widths: Sequence[int], room: int) -> list[list[int]]:
     """Return the columns of each part of a table that is too wide. Every part begins with column 0."""
     parts = [[0]]
     for column in range(1, len(widths)):
-        if len(parts[-1]) > 1 and sum(widths[k] for k in (*parts[-1], column)) > room:
+        width = sum(widths[earlier] for earlier in parts[-1]) + widths[column]
+        if len(parts[-1]) > 1 and width > room:
             parts.append([0])
         parts[-1].append(column)
     return parts

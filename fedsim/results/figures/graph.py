@@ -118,6 +118,7 @@ def _draw(
         ]
 
         def show(clocks: Sequence[float]) -> None:
+            """Draw the graphs at these times, with a common scale for the edges of each column."""
             for column, clock in enumerate(clocks):
                 traffic = [frames.bytes[frames.at(clock)] for frames, _ in graphs.values()]
                 # If all edges carry about the same, none needs the largest width.
