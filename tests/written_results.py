@@ -31,7 +31,7 @@ def conclusion(result, metric, cost, goal=None):
 def study(folder, runs, **facts):
     """Leave a study of (variant, seed, losses, options) and return it."""
     names = []
-    folder.mkdir(exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     for variant, seed, losses, *options in runs:
         names.append(f"{variant}-{seed}".replace(" ", ""))
         run(folder / names[-1], variant, seed, losses, **(options[0] if options else {}))

@@ -146,7 +146,8 @@ def _print_cells(result: Any) -> None:
         else:
             edge = f"; at the edge of its grid: {', '.join(choice['edges'])}"
         judged = choice.get("judged", result.facts["select"]["metric"])
-        print(f"picked for {choice['variant']}: {cell or 'no keys'} ({judged}: {choice['value']:.6g}{edge})")
+        smaller = ", before the step size was reduced" if "tuned" in choice else ""
+        print(f"picked for {choice['variant']}: {cell or 'no keys'} ({judged}: {choice['value']:.6g}{smaller}{edge})")
         if tie_note(choice):
             print(tie_note(choice))
     print()

@@ -133,7 +133,7 @@ def _cell_lines(pause: float = 30.0) -> Progress:
 
 def _cells(now: float, total: float, row: dict[str, Any]) -> str:
     failed = f", {row['failed']} failed" if row["failed"] else ""
-    return f"{now:.0f} of {total:.0f} cells ended{failed}"
+    return f"{now:.0f} of {total:.0f} runs ended{failed}"
 
 
 def _facts(now: float, row: dict[str, Any]) -> str:

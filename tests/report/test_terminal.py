@@ -78,7 +78,7 @@ def test_a_sweep_shows_its_best_cell_so_far(tmp_path, capsys):
     fedsim.sweep(STUDY | axes, topology=nx.cycle_graph(5), folder=tmp_path, progress=display)
     Console(width=200).print(display.live.renderable)
     text = capsys.readouterr().out
-    assert "4 of 4 cells ended" in text
+    assert "4 of 4 runs ended" in text
     assert "eta=0.05" in text
     assert f"fedsim watch {tmp_path}" in text
 

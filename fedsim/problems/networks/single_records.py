@@ -135,6 +135,7 @@ def first_that_agrees(
         pairs = []
         for of_plain, of_shortcut in zip(expected, actual, strict=True):
             pairs += zip(of_plain, of_shortcut, strict=True)
-        if all(close(*pair, plain.loop.effects.epsilon**0.5) for pair in pairs):
+        tolerance = plain.loop.effects.epsilon**0.5
+        if all(close(one, other, tolerance) for one, other in pairs):
             return shortcut
     return plain
