@@ -126,7 +126,8 @@ def powers_packet(v: torch.Tensor, drawn: torch.Tensor) -> Body:
 
 def sign_packet(v: torch.Tensor, sizes: tuple[int, ...]) -> Body:
     """Return the signs of v, and the mean magnitude of each block."""
-    scales = torch.cat([part.abs().mean(dim=2, dtype=torch.float64) for part in _alike_blocks(v, sizes)], dim=1).float()
+    means = [part.abs().mean(dim=2, dtype=torch.float64) for part in _alike_blocks(v, sizes)]
+    scales = torch.cat(means, dim=1).float()
     magnitude = _spread(scales.to(v.dtype), sizes)
     negative = v < 0
     dense = torch.where(negative, -magnitude, magnitude)
@@ -137,7 +138,8 @@ def _packet(kind: Callable[..., Body], dense: torch.Tensor, **fields: torch.Tens
     """Return a packet whose arrays `[rows, ...]` stay on the device. Its lengths must only depend on their shapes."""
 
     def of_row(row: int) -> Body:
-        return kind(blank_row(dense), **{name: rows[row : row + 1].numpy(force=True) for name, rows in fields.items()})
+        arrays = {name: rows[row : row + 1].numpy(force=True) for name, rows in fields.items()}
+        return kind(blank_row(dense), **arrays)
 
     return DevicePacket(dense, kind(dense, **fields).lengths(), of_row)
 

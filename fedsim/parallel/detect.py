@@ -44,7 +44,9 @@ def choose(wanted: str = "auto", environment: Mapping[str, str] | None = None) -
     """
     launchers = found(environment)
     if wanted == "auto":
-        return next((kind for kind, size in launchers.items() if (kind, size) != ("mpi", 1)), "local")
+        # A single process needs no MPI, even under its launcher.
+        usable = [kind for kind, size in launchers.items() if (kind, size) != ("mpi", 1)]
+        return usable[0] if usable else "local"
     if wanted == "torch" and _has_process_group():
         return wanted
     if wanted != "local" and wanted not in launchers:
@@ -78,12 +80,11 @@ def _refuse_left_over(environment: Mapping[str, str] | None = None) -> None:
         InputError: the message names the variables, and how to remove them.
     """
     env = os.environ if environment is None else environment
-    if int(env["WORLD_SIZE"]) > 1 and not any(
-        name.startswith(("TORCHELASTIC_", "SLURM_", "OMPI_", "PMI_")) for name in env
-    ):
-        said = ", ".join(f"{name}={env[name]}" for name in TORCH)
+    has_launcher = any(name.startswith(("TORCHELASTIC_", "SLURM_", "OMPI_", "PMI_")) for name in env)
+    if int(env["WORLD_SIZE"]) > 1 and not has_launcher:
+        variables = ", ".join(f"{name}={env[name]}" for name in TORCH)
         raise InputError(
-            f"{said}: these variables are set, but torchrun did not start this process. Run `unset "
+            f"{variables}: these variables are set, but torchrun did not start this process. Run `unset "
             f"{' '.join(TORCH)}` (to start processes manually, export TORCHELASTIC_RUN_ID with any "
             "name)"
         )
@@ -103,23 +104,23 @@ def connect(wanted: str = "auto", timeout: float = 120.0) -> Transport:
 
         if wanted == "auto":
             _refuse_left_over()
-        made: Transport = TorchTransport(timeout)
+        transport: Transport = TorchTransport(timeout)
     elif kind == "mpi":
         from fedsim.parallel.mpi import MpiTransport
 
-        made = MpiTransport()
-        _refuse_strangers(made.size, found()["mpi"])
+        transport = MpiTransport()
+        _refuse_strangers(transport.size, found()["mpi"])
     else:
-        made = LocalTransport()
-    if len(found()) > 1 and made.rank == 0:
+        transport = LocalTransport()
+    if len(found()) > 1 and transport.rank == 0:
         if kind == "torch":
-            won = "torchrun"
+            launcher = "torchrun"
         elif kind == "mpi":
-            won = "MPI"
+            launcher = "MPI"
         else:
-            won = "neither"
+            launcher = "neither"
         print(
-            f"fedsim: both torchrun and MPI are present. fedsim uses {won}. Set engine.transport to choose",
+            f"fedsim: both torchrun and MPI are present. fedsim uses {launcher}. Set engine.transport to choose",
             file=sys.stderr,
         )
-    return made
+    return transport

@@ -120,11 +120,11 @@ class Watch:
         rank = self._transport.rank
         size = self._transport.size
         wanted = range(1, size) if rank == 0 else [0]
-        found = meet(self._transport, wanted)
-        missing = ", ".join(str(peer) for peer in wanted if peer not in found)
+        reached = meet(self._transport, wanted)
+        missing = ", ".join(str(peer) for peer in wanted if peer not in reached)
         if missing and rank == 0:
             print(f"fedsim: rank {missing} cannot reach rank 0 by TCP, so fedsim cannot watch it", file=sys.stderr)
-        return {peer: _Peer(peer, *end) for peer, end in found.items()}
+        return {peer: _Peer(peer, *end) for peer, end in reached.items()}
 
     def _watch(self) -> None:
         selector = selectors.DefaultSelector()
@@ -195,10 +195,10 @@ class Watch:
     def _compare(self, peer: _Peer, text: str) -> None:
         """End the job if a waiting rank makes another request than rank 0 under the same number."""
         number, asked = self._transport.request
-        theirs, _, what = text.partition(" ")
-        if asked and theirs == str(number) and what != asked:
+        peer_number, _, peer_request = text.partition(" ")
+        if asked and peer_number == str(number) and peer_request != asked:
             self._end_job(
-                f"ranks disagree on the next request: rank 0 asks for {asked}, {peer.name} for {what} (request"
+                f"ranks disagree on the next request: rank 0 asks for {asked}, {peer.name} for {peer_request} (request"
                 f" {number})",
                 None,
             )
@@ -224,9 +224,9 @@ class Watch:
             self._calls = calls
             self._stirred = now
         if now - self._stirred > self._timeout:
-            asked = [f"{p.name} in request {p.request}" for p in self._peers.values()]
-            own = _words(self._transport.request).decode()
-            self._end_job(f"all ranks wait for each other: rank 0 in request {own}, {', '.join(asked)}", None)
+            others = [f"{p.name} in request {p.request}" for p in self._peers.values()]
+            first = _words(self._transport.request).decode()
+            self._end_job(f"all ranks wait for each other: rank 0 in request {first}, {', '.join(others)}", None)
 
     def _end_job(self, message: str, culprit: _Peer | None) -> None:
         if self._done:

@@ -46,13 +46,15 @@ def candidates() -> list[str]:
 
 @cache
 def _mpi() -> tuple[str, ...]:
+    """Return the command of the first MPI launcher whose processes see each other."""
     tried = []
     for path in candidates():
         start = (path, *flags(path))
-        found = probe(start)
-        if found == 2:
+        size = probe(start)
+        if size == 2:
             return start
-        tried.append(f"{path} started {'nothing' if found is None else f'2 processes that see {found}'}")
+        outcome = "nothing" if size is None else f"2 processes that see {size}"
+        tried.append(f"{path} started {outcome}")
     why = "; ".join(tried) or "none was found"
     raise InputError(f"no MPI launcher here matches the MPI that mpi4py loads ({why}). {mpi_advice()}")
 
@@ -79,8 +81,8 @@ def probe(start: tuple[str, ...]) -> int | None:
     except (OSError, subprocess.TimeoutExpired):
         return None
     # Launchers may mix the output of two processes within a line.
-    said = re.search(r"processes (\d+)", done.stdout)
-    return int(said[1]) if done.returncode == 0 and said else None
+    match = re.search(r"processes (\d+)", done.stdout)
+    return int(match[1]) if done.returncode == 0 and match else None
 
 
 def finished(line: Sequence[str], timeout: float | None = None) -> subprocess.CompletedProcess[str]:

@@ -62,9 +62,12 @@ def links_between(device: torch.device, transport: Transport) -> Links | None:
     """Return the links between the devices that the processes have chosen, or None for the CPU. All call this."""
     if device.type == "cpu":
         return None
-    name = getattr(torch.cuda.get_device_properties(device), "uuid", device) if device.type == "cuda" else device
-    taken = transport.gather_objects((socket.gethostname(), str(name)))
-    return transport.links(str(device), len(set(taken)) == len(taken)) or ThroughHost(transport)
+    identity = device
+    if device.type == "cuda":
+        identity = getattr(torch.cuda.get_device_properties(device), "uuid", device)
+    devices = transport.gather_objects((socket.gethostname(), str(identity)))
+    are_distinct = len(set(devices)) == len(devices)
+    return transport.links(str(device), are_distinct) or ThroughHost(transport)
 
 
 def _host(tensor: torch.Tensor) -> np.ndarray:

@@ -60,10 +60,11 @@ def within_memory() -> Iterator[None]:
     import resource
 
     try:
-        said = Path("/proc/meminfo").read_text(encoding="utf-8") + Path("/proc/self/status").read_text(encoding="utf-8")
-        kilobytes = dict(re.findall(r"(MemAvailable|VmData):\s*(\d+) kB", said))
+        text = Path("/proc/meminfo").read_text(encoding="utf-8") + Path("/proc/self/status").read_text(encoding="utf-8")
+        kilobytes = dict(re.findall(r"(MemAvailable|VmData):\s*(\d+) kB", text))
         # A container or a job may have less memory than its host.
-        limit = min([1024 * int(kilobytes["MemAvailable"]), *group_limits()]) + 1024 * int(kilobytes["VmData"])
+        available = min([1024 * int(kilobytes["MemAvailable"]), *group_limits()])
+        limit = 1024 * int(kilobytes["VmData"]) + available
         soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
         resource.setrlimit(resource.RLIMIT_DATA, (limit if soft < 0 else min(soft, limit), hard))
     # This system has no /proc.
@@ -229,10 +230,10 @@ def count_from_environment(name: str, usual: int) -> int:
     Raises:
         InputError: the value is not a count.
     """
-    given = os.environ.get(name, str(usual))
-    if not given.isdigit() or int(given) < 1:
-        raise InputError(f"{name}: got {given!r}. Use a whole number of at least 1, or remove it ({usual})")
-    return int(given)
+    text = os.environ.get(name, str(usual))
+    if not text.isdigit() or int(text) < 1:
+        raise InputError(f"{name}: got {text!r}. Use a whole number of at least 1, or remove it ({usual})")
+    return int(text)
 
 
 def _limit_blas(threads: int) -> None:

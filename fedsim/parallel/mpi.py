@@ -61,7 +61,9 @@ class MpiTransport(Transport):
 
     def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes], tag: int = 0) -> Callable[[], None]:
         """Post all receives, then all sends. Only messages with the same tag match."""
-        requests = [self._comm.Irecv(piece, peer, tag) for peer, b in receives.items() for piece in _pieces(b)]
+        requests = [
+            self._comm.Irecv(piece, peer, tag) for peer, received in receives.items() for piece in _pieces(received)
+        ]
         for peer, buffer in sends.items():
             requests += [self._comm.Isend(piece, peer, tag) for piece in _pieces(buffer)]
             self.moved += buffer.nbytes
@@ -73,16 +75,16 @@ class MpiTransport(Transport):
         self._wait([self._comm.Iallgather(np.array([mine.nbytes], np.int64), lengths)])
         offsets = np.concatenate([[0], np.cumsum(lengths)])
         everything = np.empty(int(offsets[-1]), np.uint8)
-        found = [everything[a:b] for a, b in pairwise(offsets.tolist())]
+        buffers = [everything[a:b] for a, b in pairwise(offsets.tolist())]
         if len(everything) > PIECE:
             others = [rank for rank in range(self.size) if rank != self.rank]
-            self.exchange(dict.fromkeys(others, mine), {rank: found[rank] for rank in others})
-            found[self.rank][:] = mine
-            return found
-        parts = [everything, lengths.tolist(), offsets[:-1].tolist(), self._mpi.BYTE]
-        self._wait([self._comm.Iallgatherv([mine, self._mpi.BYTE], parts)])
+            self.exchange(dict.fromkeys(others, mine), {rank: buffers[rank] for rank in others})
+            buffers[self.rank][:] = mine
+            return buffers
+        layout = [everything, lengths.tolist(), offsets[:-1].tolist(), self._mpi.BYTE]
+        self._wait([self._comm.Iallgatherv([mine, self._mpi.BYTE], layout)])
         self.moved += mine.nbytes * (self.size - 1)
-        return found
+        return buffers
 
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
         """Send every part as a message, because the collective operation of MPI cannot count large ones."""

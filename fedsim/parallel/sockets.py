@@ -72,35 +72,35 @@ def _call(hello: bytes, host: str, port: int, addresses: list[str]) -> socket.so
 
 def _callers(server: socket.socket, missing: set[int], token: bytes) -> dict[int, socket.socket]:
     """Return connections to the ranks that connect in time."""
-    found = {}
+    connections = {}
     end = time.monotonic() + REACH
     while missing and time.monotonic() < end:
         server.settimeout(max(0.01, end - time.monotonic()))
         with contextlib.suppress(OSError):
             connection, _ = server.accept()
             connection.settimeout(2.0)
-            given, rank = HELLO.unpack(exactly(connection, HELLO.size))
-            if secrets.compare_digest(given, token) and rank in missing:
-                found[rank] = connection
+            received_token, rank = HELLO.unpack(exactly(connection, HELLO.size))
+            if secrets.compare_digest(received_token, token) and rank in missing:
+                connections[rank] = connection
                 missing.discard(rank)
             else:
                 # The connection has no valid token, or does not belong to a rank of this job.
                 connection.close()
-    return found
+    return connections
 
 
 def _addresses(host: str) -> list[str]:
     """Return this host's IPv4 addresses without loopback, from its name, its routes and its network cards."""
-    found: dict[str, None] = {}
+    addresses: dict[str, None] = {}
     with contextlib.suppress(OSError):
-        found |= dict.fromkeys(str(info[4][0]) for info in socket.getaddrinfo(host, None, socket.AF_INET))
+        addresses |= dict.fromkeys(str(info[4][0]) for info in socket.getaddrinfo(host, None, socket.AF_INET))
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         # This is an address for documentation. Nothing is sent to it, only the route is looked up.
         probe.connect(("203.0.113.1", 9))
-        found[probe.getsockname()[0]] = None
+        addresses[probe.getsockname()[0]] = None
     # A cluster's internal network may have neither names nor a route to other networks.
-    found |= dict.fromkeys(_of_cards())
-    return [place for place in found if not place.startswith("127.")]
+    addresses |= dict.fromkeys(_of_cards())
+    return [address for address in addresses if not address.startswith("127.")]
 
 
 def _of_cards() -> Iterator[str]:
@@ -113,8 +113,8 @@ def _of_cards() -> Iterator[str]:
         for _, card in socket.if_nameindex():
             # The card may have no address.
             with contextlib.suppress(OSError):
-                told = fcntl.ioctl(asking, SIOCGIFADDR, struct.pack("256s", card.encode()))
-                yield socket.inet_ntoa(told[20:24])
+                answer = fcntl.ioctl(asking, SIOCGIFADDR, struct.pack("256s", card.encode()))
+                yield socket.inet_ntoa(answer[20:24])
 
 
 def near(connection: socket.socket) -> bool:

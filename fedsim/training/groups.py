@@ -92,12 +92,12 @@ class Groups:
                 "weight_decay: groups with their own value exclude decay_biases: false, and schedules in the algorithm."
                 " Remove that key, or use a scheduler of torch"
             )
-        return [
-            (*self._places[id(parameter)], float(group["weight_decay"]))
-            for group in groups
-            for parameter in group["params"]
-            if id(parameter) in self._places and group["weight_decay"]
-        ]
+        decays = []
+        for group in groups:
+            if group["weight_decay"]:
+                places = [self._places[id(parameter)] for parameter in group["params"] if id(parameter) in self._places]
+                decays += [(begin, end, float(group["weight_decay"])) for begin, end in places]
+        return decays
 
     def begin_round(self) -> None:
         """Let the method read a new step size."""
@@ -182,7 +182,9 @@ def _with_members(component: T, members: dict[str, Any]) -> T:
     """Return a copy of a frozen component whose class has further members."""
     cls: Any = type(component)
     identity = {name: value for name, value in vars(cls).items() if name in ("kind", "__module__", "__qualname__")}
-    twin: Any = object.__new__(type(cls)(cls.__name__, (cls,), identity | members))
+    metaclass = type(cls)
+    subclass = metaclass(cls.__name__, (cls,), identity | members)
+    twin: Any = object.__new__(subclass)
     values = {field.name: getattr(component, field.name) for field in fields(cls) if hasattr(component, field.name)}
     for name, value in (getattr(component, "__dict__", {}) | values).items():
         if name not in members:

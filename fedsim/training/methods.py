@@ -102,8 +102,8 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
     algorithm = scenario.provided.algorithm or scenario.make_algorithm()
     # Functions in the fields of a custom class have different addresses.
     described = re.sub(r" at 0x\w+", "", repr((algorithm, replace(options, algorithm=None, topology=None))))
-    own = described, topology.directions.tobytes()
-    if any(other != own for other in job.meet("a new optimiser", own)):
+    arguments = described, topology.directions.tobytes()
+    if any(other != arguments for other in job.meet("a new optimiser", arguments)):
         raise InputError("algorithm: the ranks have got different arguments. Only records may differ between them")
     _refuse_method(algorithm, options, records is not None)
     refuse_local_layers(problem, algorithm, virtual=False)
@@ -127,7 +127,8 @@ def _scenario(options: Options, topology: Topology, problem: LoopProblem) -> Sce
     if kind in REJECTED:
         raise cannot_give(REJECTED[kind], kind)
     sections = {"topology": topology, "problem": problem, "algorithm": options.algorithm, "seed": options.seed}
-    sections |= {name: vars(options)[name] for name in ("mixing", "rates") if vars(options)[name] is not None}
+    optional = {"mixing": options.mixing, "rates": options.rates}
+    sections |= {name: section for name, section in optional.items() if section is not None}
     (scenario,) = load_study(sections | {"schedule": {"horizon": options.rounds or ENDLESS}}).runs
     return scenario
 
@@ -156,6 +157,7 @@ def _identity() -> WeightSequence:
 
 
 def _counted(records: list[int | None]) -> np.ndarray:
+    """Return the number of records of each rank. If no rank has given it, all count as equal."""
     if all(count is None for count in records):
         return np.ones(len(records), np.int64)
     if not all(isinstance(count, int | np.integer) and count > 0 for count in records):
@@ -187,6 +189,7 @@ def _topology(spec: Any, size: int, seed: int) -> Topology:
 
 
 def _refuse_method(algorithm: Algorithm, options: Options, has_records: bool) -> None:
+    """Raise an error for a method that needs something which a training loop cannot give."""
     name = algorithm.called
     built_in = [vars(cls).get("kind") for cls in type(algorithm).__mro__ if cls.__module__.startswith("fedsim.")]
     needs = REJECTED.get(next(filter(None, built_in), ""))

@@ -80,8 +80,9 @@ class LoopModel:
             InputError: the ranks have different models.
         """
         tensors = [*self._module.parameters(), *self._statistics]
-        own = [(tuple(tensor.shape), tensor.dtype, tensor.requires_grad) for tensor in tensors], self.layout.sizes
-        if any(other != own for other in job.meet("a new optimiser", own)):
+        forms = [(tuple(tensor.shape), tensor.dtype, tensor.requires_grad) for tensor in tensors]
+        description = (forms, self.layout.sizes)
+        if any(other != description for other in job.meet("a new optimiser", description)):
             raise InputError("model: the ranks have different parameters. Create the same model on every rank")
         transport = job.transport
         if transport.size > 1:
@@ -205,6 +206,7 @@ def _count_differences(parameter, loaded):  # pragma: no cover - compiled
 
 
 def _refuse_other_tensors(module: torch.nn.Module) -> None:
+    """Raise an error if the trained parameters are lazy, sharded or complex, or are on several devices."""
     trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     for name, parameter in trained.items():
         if torch.nn.parameter.is_lazy(parameter):

@@ -247,7 +247,8 @@ class Optimizer(torch.optim.Optimizer):
             InputError: a rank has got the state of another rank, round, method or model. Nothing has changed.
         """
         state = state_dict.get("fedsim")
-        ranks = self._job.meet("optimizer.load_state_dict()", (self._mistake_in(state), state and state.get("time")))
+        saved_round = state and state.get("time")
+        ranks = self._job.meet("optimizer.load_state_dict()", (self._mistake_in(state), saved_round))
         for rank, (mistake, _) in enumerate(ranks):
             if mistake:
                 raise InputError(

@@ -54,9 +54,9 @@ class LocallySolved(RecordsProblem):
     def _minimisers(self, linear: torch.Tensor, ridges: NDArray[np.float64], nodes: Nodes) -> torch.Tensor:
         """Return the minimisers of `f_i(x) + ridge_i |x|^2 / 2 - linear_i'x`."""
         rows = []
-        for node, own, ridge in zip(nodes, linear.double().cpu().numpy(), ridges, strict=True):
+        for node, linear_term, ridge in zip(nodes, linear.double().cpu().numpy(), ridges, strict=True):
             records = self.of(node)
             diagonal = self.scale[node] * self.l2 * self.penalties() + ridge
             weight = float(self.scale[node]) / (records.stop - records.start)
-            rows.append(self.local_minimiser(records, weight, diagonal, own))
+            rows.append(self.local_minimiser(records, weight, diagonal, linear_term))
         return torch.from_numpy(np.stack(rows)).to(linear)

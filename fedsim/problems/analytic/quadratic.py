@@ -131,21 +131,21 @@ class Quadratic(CompiledProblem):
 
     def dual_gradient(self, s: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return `b_i + A_i^{-1} s_i`."""
-        own = self._curvature[nodes]
+        curvatures = self._curvature[nodes]
         centre = torch.from_numpy(self._centre[nodes])
         if self.diagonal:
-            return centre + s / torch.from_numpy(own)
-        inverse = torch.from_numpy(np.stack([np.linalg.inv(a) for a in own]))
+            return centre + s / torch.from_numpy(curvatures)
+        inverse = torch.from_numpy(np.stack([np.linalg.inv(a) for a in curvatures]))
         return centre + (inverse * s[:, None, :]).sum(dim=2)
 
     def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return `b_i + (I + step A_i)^{-1} (v_i - b_i)`."""
-        own = self._curvature[nodes]
+        curvatures = self._curvature[nodes]
         centre = torch.from_numpy(self._centre[nodes])
         if self.diagonal:
-            return centre + (v - centre) / (1 + step * torch.from_numpy(own))
+            return centre + (v - centre) / (1 + step * torch.from_numpy(curvatures))
         sizes = step.numpy()[:, 0]
-        inverse = np.stack([np.linalg.inv(np.eye(self.dim) + s * a) for s, a in zip(sizes, own, strict=True)])
+        inverse = np.stack([np.linalg.inv(np.eye(self.dim) + s * a) for s, a in zip(sizes, curvatures, strict=True)])
         return centre + (torch.from_numpy(inverse) * (v - centre)[:, None, :]).sum(dim=2)
 
     def start(self, nodes: Nodes) -> torch.Tensor | None:
