@@ -54,8 +54,8 @@ def test_the_advised_share_balances_the_errors_of_refreshes_and_differences():
 
 def test_the_first_guess_for_sampled_releases_is_the_central_limit():
     """`count rate^2 (exp(z^-2) - 1)` is their share of mu^2."""
-    z = noise_multipliers._first_guess(Planned("local", 400, rate=0.05), 0.3, 0.8)
-    assert 400 * 0.05**2 * math.expm1(z**-2) == pytest.approx(0.3 * 0.8**2)
+    z = noise_multipliers._first_guess(Planned("local", 300, rate=0.05), 0.3, 0.8)
+    assert 300 * 0.05**2 * math.expm1(z**-2) == pytest.approx(0.3 * 0.8**2)
 
 
 def test_shares_are_relative_and_releases_that_never_happen_get_none():
