@@ -123,3 +123,14 @@ def test_a_ledger_below_the_recorded_epsilon_is_incomplete(run, tmp_path, rough_
     with pytest.raises(RunError, match=f"{FILE}: the ledger contains"):
         resumed.open(tmp_path, True, {}, lambda column: spent * 1.001)
     resumed.close()
+
+
+def test_a_rough_epsilon_may_grow_up_to_the_horizon(run, monkeypatch):
+    """After round 4 of 50, the counts may grow by a factor of 10. Before any release, one round counts."""
+    guard, ask, _ = guarded(run)
+    guard.rough_until = 50
+    monkeypatch.setattr(guard.ledger, "rough_epsilon", lambda growth: growth)
+    assert guard.columns()["epsilon"] == 50
+    for number in (2, 4):
+        release(ask, Release(number, ZEROS, Charge("r"), RADIUS))
+    assert guard.columns()["epsilon"] == 10
