@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from math import isqrt
+from math import isqrt, prod
 
 from fedsim.errors import InputError
+
+MODELS = ("lenet5", "residual_cnn", "resnet", "simple_cnn")
 
 
 def shape(features: int, model: str, least: int) -> tuple[int, int]:
@@ -26,3 +28,17 @@ def shape(features: int, model: str, least: int) -> tuple[int, int]:
         f"problem.model: {model} needs square images, and {features} features are neither side^2 nor 3 side^2"
         " (leave data.bias out)"
     )
+
+
+def refuse_other_layout(record: tuple[int, ...], model: str) -> None:
+    """Raise an InputError if reading records of this shape as square images would mix up their pixels."""
+    axes = [length for length in record if length != 1]
+    if len(axes) < 2:
+        return
+    colours, side = shape(prod(axes), model, 1)
+    image = [side, side] if colours == 1 else [colours, side, side]
+    if axes not in (image, [colours, side * side], [colours * side, side]):
+        raise InputError(
+            f"problem.model: {model} needs square images [colours, side, side] with 1 or 3 colours, and these have "
+            f"the shape {list(record)}. If the colours come last, use images.transpose(0, 3, 1, 2) of NumPy"
+        )

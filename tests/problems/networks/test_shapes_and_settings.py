@@ -12,9 +12,11 @@ from torch import nn
 from torch.nn import functional as F
 
 import fedsim
+from fedsim.data.files import Npz
 from fedsim.data.in_memory import as_data
 from fedsim.data.source import LoadContext, Source
 from fedsim.errors import InputError
+from fedsim.problems.build import build
 
 TARGET = X[:, 0] - 2 * X[:, 1]
 FRAME = pd.DataFrame(X.numpy(), columns=list("abcd"))
@@ -71,9 +73,10 @@ def test_the_last_batch_may_have_one_record_or_no_label(task):
     [
         ({"train": (FRAME, Y), "test": (FRAME[list("bacd")], Y)}, "'b' is column 1 of one split"),
         ({"clients": [(FRAME, Y), (FRAME[list("bacd")], Y)]}, "'b' is column 1 of one split"),
-        ({"train": {"train": (X, Y), "dev": (X, Y), "validation": (X, Y)}}, "got the splits"),
         ({"train": (X, Y), "step": step, "missing": "drop"}, "Network.missing"),
-        ({"train": (X, Y), "model": "mlp", "arguments": {"hidden": [7]}}, "mlp takes none"),
+        ({"train": (torch.ones(48, 8, 8, 3), Y), "model": "resnet"}, "colours come last"),
+        ({"train": (torch.ones(48, 4, 8, 8), Y), "model": "lenet5"}, "1 or 3 colours"),
+        ({"train": (torch.ones(48, 4, 16), Y), "model": "residual_cnn"}, "square images"),
         ({"train": (X, Y > 0), "model": mlp(1), "loss": nn.BCEWithLogitsLoss(), "predict": torch.sigmoid}, "fractions"),
         ({"train": (X, torch.ones(48, 3, 2)), "model": nn.Sequential(mlp(6), nn.Unflatten(1, (2, 3)))}, "orders"),
         ({"train": (X, X[:, :3]), "partition": "sorted"}, "one label for each record"),
@@ -83,6 +86,54 @@ def test_arguments_that_would_be_misread_or_ignored_are_rejected(options, messag
     """The error names the mismatch."""
     with pytest.raises(InputError, match=message):
         fedsim.Network(**{"model": mlp(), **options}).problem(2, 0, Path())
+
+
+def test_arguments_of_an_mlp_and_a_second_validation_split_are_reported():
+    """Both inputs run, and the last validation split counts."""
+    notes = fedsim.Network("mlp", (X, Y), arguments={"hidden": [7]}).problem(2, 0, Path()).notes
+    assert any("mlp takes none" in note for note in notes)
+    with pytest.warns(UserWarning, match="the split validation is used for validation, so dev has no effect"):
+        network = fedsim.Network(mlp(), {"train": (X, Y), "dev": (X, Y), "validation": (X[:5], Y[:5])})
+    problem = network.problem(2, 0, Path())
+    assert len(problem.predictions(problem.initial, "validation", None).labels) == 5
+
+
+@pytest.mark.parametrize(("shape", "count"), [((6, 6, 3), 2), ((3, 6, 6), 0)])
+def test_images_with_their_colours_last_get_notes(tmp_path, shape, count):
+    """Both the scaling by channel and the augmentation need the colours first."""
+    np.savez(tmp_path / "a.npz", X=X.repeat(1, 27).reshape(48, *shape), y=Y)
+    data = Npz(file="a.npz", normalise="channels").load(LoadContext(tmp_path))
+    model = nn.Sequential(nn.Flatten(), nn.Linear(108, 3))
+    problem = fedsim.Network(model, (data.features, Y), augment="crop_and_flip").problem(2, 0, Path())
+    assert sum("as 6 channels" in note for note in (*data.notes, *problem.notes)) == count
+
+
+@pytest.mark.parametrize(
+    ("labels", "keys", "task", "note"),
+    [
+        ([0.0, 1.0, 2.0], {"task": "classification"}, "multiclass", ""),
+        ([0.0, 1.0, 2.0], {}, "regression", ""),
+        ([0, 1, 2], {}, "multiclass", ""),
+        ([0.0, 1.0, 1.0], {}, "regression", "contains floats"),
+        ([0.0, 1.0, 1.0], {"task": "classification"}, "regression", "contains floats"),
+        ([10, 25, 99], {}, "multiclass", "100 classes, counted from 0, and 97 of them have no record"),
+        ([0, 1, 2], {"constant": "drop"}, "multiclass", "data.constant has no effect"),
+    ],
+)
+def test_an_archive_with_a_test_set_follows_its_keys_or_has_a_note(tmp_path, labels, keys, task, note):
+    """The labels keep their values in both splits."""
+    np.savez(tmp_path / "a.npz", X=X[:3], y=labels, other_X=X[3:6], other_y=labels[::-1])
+    data = Npz(file="a.npz", test=["other_X", "other_y"], **keys).load(LoadContext(tmp_path))
+    assert data.task == task
+    assert data.labels.tolist() == data.held_out.labels.tolist()[::-1] == labels
+    assert [note in one for one in data.notes] == [True] * bool(note)
+
+
+def test_linear_problems_reject_several_labels(tmp_path):
+    """The error names the problem that supports them."""
+    np.savez(tmp_path / "a.npz", X=X, y=X[:, :2])
+    with pytest.raises(InputError, match="several labels for each record"):
+        build({"kind": "least_squares", "data": {"kind": "npz", "file": "a.npz"}}, 2, 0, tmp_path)
 
 
 def test_a_seed_for_an_existing_module_gets_a_note():
