@@ -8,8 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from fedsim.algorithms.fedavg import DiLoCo
 from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
+from fedsim.components.registry import comes_with_fedsim
+from fedsim.problems.formula import Formula
 from fedsim.problems.parameters import ModelKeys, OnRecords
 from fedsim.scenario.combinations import instead_of_mixing
 
@@ -27,7 +31,7 @@ OF_MODELS = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", "sof
 def unused_keys(p: Prepared) -> list[str]:
     """Return the notes that are known before the run."""
     notes = [f"{key} has no effect, because {reason}" for key, reason in _with_reasons(p)]
-    return [*notes, *_share_of_clients(p), *cluster_notes(p.topology, p.platform)]
+    return [*notes, *_share_of_clients(p), *_equal_weights(p), *cluster_notes(p.topology, p.platform)]
 
 
 def _share_of_clients(p: Prepared) -> list[str]:
@@ -37,6 +41,20 @@ def _share_of_clients(p: Prepared) -> list[str]:
     if not (isinstance(participants, float) and participants == 1):
         return []
     return ["algorithm.participants: 1.0 is one client in each round, and no share. For all clients, remove the key"]
+
+
+def _equal_weights(p: Prepared) -> list[str]:
+    """Return a note if federated averaging cannot weight clients by their records, as it does for built-in problems."""
+    problem = p.problem
+    is_custom = problem.kind == Formula.kind or not comes_with_fedsim(problem)
+    if not (p.algorithm.weighs_samples and is_custom):
+        return []
+    if not np.ptp(problem.records) or np.ptp(problem.scale):
+        return []
+    return [
+        "the clients of this custom problem have equal weights, although their numbers of records differ. To weight "
+        "them, set its attribute scale = records / records.mean(), and multiply loss and gradient by it"
+    ]
 
 
 def cluster_notes(topology: Topology, platform: Platform | None) -> list[str]:
