@@ -49,18 +49,21 @@ class Answer:
         """Return the result as text for the terminal. `file` is the file with the instance."""
         where = ""
         if self.instance is not None:
-            where = f" on {self.instance['topology']['n']} nodes" + (f", written to {file}" if file else "")
+            where = f" on {self.instance['topology']['n']} nodes"
+            if file:
+                where += f", written to {file}"
+        diverges = self.speed is None and self.found is not None and self.found > 1
         if self.speed is not None:
             proved = self.case.contraction(self.speed)
             lines = [f"{proved[0].upper()}{proved[1:]}, {self.about('every')} (proved in exact arithmetic)"]
-        elif self.found is not None and self.found > 1:
+        elif self.found is not None and diverges:
             lines = [f"Diverges {self.about('some')}: grows by {_short(self.found)} a round{where}"]
         else:
             lines = [
                 f"No certificate {self.about('every')}: no quadratic measure of the distance was found to shrink by"
                 f" {float(SLOWEST):g}. The method may converge all the same"
             ]
-        if self.found is not None and not (self.speed is None and self.found > 1):
+        if self.found is not None and not diverges:
             lines.append(f"Worst case found: {_short(self.found)}{where}")
         return "\n".join([*lines, *(f"Certified: {text}" for text in self.advice)])
 

@@ -142,22 +142,23 @@ class RoundCase(Case):
             p.setting.require("certify", "symmetric mixing")
             spectrum["W"] = p.setting.mixing_eigenvalues
         assert isinstance(p.algorithm, SyncAlgorithm)
-        kinds = np.unique(_neighbours(p), return_index=True)[1]  # one node for each number of neighbours
-        first, later = extract(p.algorithm, p.problem, kinds.tolist(), p.setting.common_start)
-        if any(o.kind == "laplacian" for o in later.operators):
+        # Nodes with the same number of neighbours behave alike, so one of them is enough.
+        _, representatives = np.unique(_neighbours(p), return_index=True)
+        first, later = extract(p.algorithm, p.problem, representatives.tolist(), p.setting.common_start)
+        if any(operator.kind == "laplacian" for operator in later.operators):
             spectrum["laplacian"] = p.setting.laplacian_eigenvalues
         intervals = {kind: (_bound(low, -1), _bound(high, 1)) for kind, (low, high) in spectrum.items()}
-        mean, rest = split(first, later, intervals)
+        mean, disagreement = split(first, later, intervals)
         if changing:
-            rest = replace(rest, remembered=())
-        rests = rests_at_optimum(mean, rest, intervals, changing)
-        if not rests and any(o.kind == "error" for o in later.operators):
+            disagreement = replace(disagreement, remembered=())
+        stays_at_optimum = rests_at_optimum(mean, disagreement, intervals, changing)
+        if not stays_at_optimum and any(operator.kind == "error" for operator in later.operators):
             raise Unsupported(
                 f"certify: {p.algorithm.called} does not converge to the minimiser, so the error of a "
                 "compressor is unbounded. Use compress: identity"
             )
-        claim = Claim(*_curvature(p), intervals, changing, rests)
-        return cls(p, claim, mean, rest)
+        claim = Claim(*_curvature(p), intervals, changing, stays_at_optimum)
+        return cls(p, claim, mean, disagreement)
 
     def needed(self) -> RoundInequalities:
         """Return the inequalities of the fastest proof."""

@@ -90,12 +90,12 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
     """
     parts = list(inequalities.multipliers(speed))
     ends = np.cumsum([0, *(len(part.basis) for part in parts)])
-    sides = [np.zeros((ends[-1], size, size)) for size in inequalities.sizes]
-    others = []
+    inequality_blocks = [np.zeros((ends[-1], size, size)) for size in inequalities.sizes]
+    of_cones = []
     for part, begin, end in zip(parts, ends, ends[1:], strict=False):
         basis = part.basis.astype(float)
         for place, form in part.forms.items():
-            sides[place][begin:end] = form(basis)
+            inequality_blocks[place][begin:end] = form(basis)
         cone_blocks = []
         if part.cone == "definite":
             cone_blocks = [basis]
@@ -104,24 +104,25 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
             entries = basis[:, basis.any(axis=0)].T
             cone_blocks = entries[:, :, None, None]
         for block in cone_blocks:
-            others.append(np.zeros((ends[-1], *block.shape[1:])))
-            others[-1][begin:end] = block
-    return [*sides, *others]
+            of_cones.append(np.zeros((ends[-1], *block.shape[1:])))
+            of_cones[-1][begin:end] = block
+    return [*inequality_blocks, *of_cones]
 
 
 def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float64]) -> bool:
     """Return whether the multipliers `theta` prove the speed, in exact arithmetic."""
-    sides = [zeros(size, size) for size in inequalities.sizes]
-    for part in inequalities.multipliers(speed):
-        coefficients = exactly(theta[: len(part.basis)])
-        theta = theta[len(part.basis) :]
-        matrix = np.tensordot(coefficients, part.basis, axes=1)
-        for place, form in part.forms.items():
-            sides[place] = sides[place] + form(matrix)
-        if part.cone == "definite" and not positive_definite(matrix):
+    inequality_matrices = [zeros(size, size) for size in inequalities.sizes]
+    for multiplier in inequalities.multipliers(speed):
+        # `theta` has the coefficients of all multipliers, one after the other.
+        coefficients = exactly(theta[: len(multiplier.basis)])
+        theta = theta[len(multiplier.basis) :]
+        matrix = np.tensordot(coefficients, multiplier.basis, axes=1)
+        for place, form in multiplier.forms.items():
+            inequality_matrices[place] = inequality_matrices[place] + form(matrix)
+        if multiplier.cone == "definite" and not positive_definite(matrix):
             return False
-        if part.cone == "positive":
-            entries = matrix[(part.basis != 0).any(axis=0)]
+        if multiplier.cone == "positive":
+            entries = matrix[(multiplier.basis != 0).any(axis=0)]
             if not (entries >= 0).all():
                 return False
-    return all(positive_definite(side) for side in sides)
+    return all(positive_definite(of_inequality) for of_inequality in inequality_matrices)

@@ -92,9 +92,12 @@ def _substituted(
     """
     count = len(recursion.operators)
     states = len(recursion.shared)
-    pairs = [row for o in recursion.operators for row in (o.argument, o.value)]
-    rows, noise = fractions(np.vstack([recursion.next, recursion.output, *pairs]))
-    following, output, pairs = np.split(rows, [len(recursion.next), len(recursion.next) + 1])
+    # All rows become fractions together, so that they have one level of noise.
+    operator_rows = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
+    rows, noise = fractions(np.vstack([recursion.next, recursion.output, *operator_rows]))
+    following, output, operator_rows = np.split(rows, [len(recursion.next), len(recursion.next) + 1])
+    arguments = operator_rows[0::2]
+    values = operator_rows[1::2]
     following[absent] = 0
 
     free = [place for place, o in enumerate(recursion.operators) if o.kind not in known]
@@ -104,10 +107,12 @@ def _substituted(
     full[[states + place for place in free], states:] = identity(len(free))
     for place, operator in enumerate(recursion.operators):
         if operator.kind in known:
-            full[states + place] = known[operator.kind] * (pairs[2 * place] @ full)
-    chosen = [(recursion.operators[k], pairs[2 * k], pairs[2 * k + 1]) for k in free]
-    operators = tuple(Operator(o.kind, argument, value, meant(o.delta)) for o, argument, value in chosen)
-    return Direction(following, output[0], operators, noise).over(full, following @ full)
+            full[states + place] = known[operator.kind] * (arguments[place] @ full)
+    operators = []
+    for place in free:
+        operator = recursion.operators[place]
+        operators.append(Operator(operator.kind, arguments[place], values[place], meant(operator.delta)))
+    return Direction(following, output[0], tuple(operators), noise).over(full, following @ full)
 
 
 def _smallest(first: Direction, later: Direction) -> Direction:
@@ -141,14 +146,20 @@ def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
     LEAD has such a pair: one state is the sum of all vectors before mixing, and the other is the sum of the results.
     """
     size, width = later.next.shape
-    gains = np.hstack([later.next - identity(width)[:size], first.next])  # of a part, in a round and at the start
+    # The change of each state in a round, next to its value at the start.
+    gains = np.hstack([later.next - identity(width)[:size], first.next])
     for kind in ("W", "laplacian"):
-        of_later = [o for o in later.operators if o.kind == kind and o.value.any()]
-        of_first = [o for o in first.operators if o.kind == kind and o.value.any()]
+        of_later = [operator for operator in later.operators if operator.kind == kind and operator.value.any()]
+        of_first = [operator for operator in first.operators if operator.kind == kind and operator.value.any()]
         if not of_later:
             continue
-        arguments = _blocks(np.array([o.argument for o in of_later]), np.array([o.argument for o in of_first]))
-        values = _blocks(np.array([o.value for o in of_later]), np.array([o.value for o in of_first]))
+        arguments = _blocks(
+            np.array([operator.argument for operator in of_later]),
+            np.array([operator.argument for operator in of_first]),
+        )
+        values = _blocks(
+            np.array([operator.value for operator in of_later]), np.array([operator.value for operator in of_first])
+        )
         # A pair gains the same combination of the arguments and of the values in every round.
         equations = np.vstack([_blocks(gains, gains), -np.hstack([arguments, values])])
         states = identity(width)[:size]

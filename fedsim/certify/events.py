@@ -84,6 +84,7 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
         raise Unsupported("its jumps change from event to event or have a momentum. Certificates need constant jumps")
     if table.dual or not table.node_clocks:
         raise Unsupported("its nodes have no gradient clocks, which certificates need")
+    # All numbers become fractions together, so that they have one level of noise.
     columns = np.stack([table.gradient_jump, table.gossip_jump, *table.start.T])
     rows = np.stack([table.point, table.residual, table.message, table.output])
     exact_rows, noise = fractions(np.vstack([table.flow, columns, rows]))
@@ -94,7 +95,9 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
     starts = [own] if common_start else [x0, own]
     of_mean = _smallest(whole, [gradient, x0, own + mean], [point, residual, output], noise)
     of_rest = _smallest(whole, [gradient, gossip, *starts], [point, residual, output, message], noise)
-    if not (_rests(of_mean, 1, 0, [], noise) and _rests(of_rest, 0, 1, [of_rest.message], noise)):
+    mean_stays = _rests(of_mean, 1, 0, [], noise)
+    disagreement_stays = _rests(of_rest, 0, 1, [of_rest.message], noise)
+    if not (mean_stays and disagreement_stays):
         raise Unsupported("it converges only to a neighbourhood of the minimiser if the gradients of the nodes differ")
     of_mean = replace(of_mean, gossip=0 * of_mean.gossip)  # exchanges do not change the mean
     return of_mean, of_rest

@@ -134,20 +134,20 @@ def _independent(columns: Exact, noise: Fraction) -> Exact:
 
 def _eliminate(matrix: Exact, width: int, noise: Fraction) -> tuple[Exact, list[int]]:
     """Return the reduced row echelon form over the first `width` columns, and the columns of the pivots."""
-    rest = matrix.copy()
+    reduced = matrix.copy()
     pivots = []
     for column in range(width):
         row = len(pivots)
-        if row == len(rest):
+        if row == len(reduced):
             break
-        pivot_row = row + int(np.argmax(abs(rest[row:, column])))
-        if abs(rest[pivot_row, column]) <= noise:
-            rest[row:, column] = 0
+        pivot_row = row + int(np.argmax(abs(reduced[row:, column])))
+        if abs(reduced[pivot_row, column]) <= noise:
+            reduced[row:, column] = 0
             continue
-        rest[[row, pivot_row]] = rest[[pivot_row, row]]
-        rest[row] = rest[row] * (1 / Fraction(rest[row, column]))
-        for other in range(len(rest)):
-            if other != row and rest[other, column]:
-                rest[other] = rest[other] - rest[other, column] * rest[row]
+        reduced[[row, pivot_row]] = reduced[[pivot_row, row]]
+        reduced[row] = reduced[row] * (1 / Fraction(reduced[row, column]))
+        for other in range(len(reduced)):
+            if other != row and reduced[other, column]:
+                reduced[other] = reduced[other] - reduced[other, column] * reduced[row]
         pivots.append(column)
-    return rest, pivots
+    return reduced, pivots

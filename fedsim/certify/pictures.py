@@ -22,19 +22,20 @@ def draw(cases: Sequence[Case], key: str, out: Path) -> list[Path]:
     The first panel shows it over the parameter `key`, and the second one over the spectral gap, with the best parameter
     for each gap.
     """
-    networks = any(_mixes(case) for case in cases)
-    with panels(1, 1 + networks, (3.5 * (1 + networks), 3.0), sharey=True) as (figure, axes):
+    has_gap_panel = any(_mixes(case) for case in cases)
+    columns = 2 if has_gap_panel else 1
+    with panels(1, columns, (3.5 * columns, 3.0), sharey=True) as (figure, axes):
         for index, case in enumerate(cases):
             best, _ = tuned(case, key)
             colour = COLOURS[index % len(COLOURS)]
             marker = MARKERS[index % len(MARKERS)]
             steps = best.value(key) * STEPS
-            known = [_time(best.having(key, step)) for step in steps]
-            axes[0, 0].plot(steps, known, color=colour, marker=marker, markersize=4, label=case.name)
+            proved_rounds = [_time(best.having(key, step)) for step in steps]
+            axes[0, 0].plot(steps, proved_rounds, color=colour, marker=marker, markersize=4, label=case.name)
             if isinstance(best, RoundCase) and _mixes(best):
                 axes[0, 1].plot(GAPS, list(_over_gaps(best, key)), color=colour, marker=marker, markersize=4)
         axes[0, 0].set(xscale="log", yscale="log", xlabel=key, ylabel="rounds for a tenth of the distance (proved)")
-        if networks:
+        if has_gap_panel:
             axes[0, 1].set(xscale="log", xlabel=f"spectral gap of W (best {key} at each)")
         figure.legend(loc="outside upper center", ncols=4, frameon=False)
         return save(figure, out)

@@ -327,22 +327,23 @@ class _Tape:
         if isinstance(request, Mix | Sum | Mean) and isinstance(message, tuple):
             return tuple(self.answer(dataclasses.replace(request, v=part)) for part in message)
         if isinstance(request, Mix):
-            v = dense(message if request.copies is None else request.copies)
+            sent = dense(message if request.copies is None else request.copies)
             if request.matrix not in ("W", "laplacian"):
                 raise Unsupported(f"it mixes with {request.matrix!r}. Certificates support W and laplacian")
             kind = request.matrix
         elif isinstance(request, Sum | Mean):
             if request.weight is not None or request.rows is not None:
                 raise Unsupported("its server selects or weights nodes. Certificates need equal means over all nodes")
-            v = dense(message)
+            sent = dense(message)
             kind = "mean"
         else:
             raise Unsupported(f"it uses {type(request).__name__}. Certificates support Mix, Sum and Mean")
-        if v.numel() % self.width:
+        if sent.numel() % self.width:
             raise Unsupported("it sends single numbers in addition to vectors, which certificates do not support")
-        w = self.fresh(v.numel() // self.width).reshape(v.shape)
-        self.note(kind, v, w)
-        return self.n * w if isinstance(request, Sum) else w
+        # Each vector of the result is a new unknown, which the noted operator ties to the message.
+        result = self.fresh(sent.numel() // self.width).reshape(sent.shape)
+        self.note(kind, sent, result)
+        return self.n * result if isinstance(request, Sum) else result
 
 
 class _Compressor(Compressor):

@@ -82,22 +82,25 @@ class Unrolled:
     @classmethod
     def of(cls, direction: Direction, rounds: int) -> Unrolled:
         """Return a number of rounds. `V` includes the results of all but the last one."""
-        p = direction.size
-        m = direction.next.shape[1] - direction.size
-        every = identity(p + rounds * m)
-        state = every[:p]
-        following = every[:0]
+        states = direction.size
+        results = direction.next.shape[1] - states  # of the operators in one round
+        # The unknowns are the first state, followed by the results of each round.
+        unknowns = identity(states + rounds * results)
+        state = unknowns[:states]
+        second_state = unknowns[:0]
         played = []
-        for k in range(rounds):
-            known = np.vstack([state, every[p + k * m : p + (k + 1) * m]])
-            if k:
-                obeyed = direction.operators
-            else:
-                obeyed = (*direction.operators, *direction.remembered)
-            played.append(tuple(o.over(known) for o in obeyed))
-            state = direction.next @ known
-            following = state if k == 0 else following
-        return cls(every[: len(every) - m], np.vstack([following, every[p + m :]]), tuple(played))
+        for number in range(rounds):
+            begin = states + number * results
+            inputs = np.vstack([state, unknowns[begin : begin + results]])
+            operators = direction.operators
+            state = direction.next @ inputs
+            if number == 0:
+                operators = (*operators, *direction.remembered)
+                second_state = state
+            played.append(tuple(operator.over(inputs) for operator in operators))
+        before = unknowns[: len(unknowns) - results]
+        after = np.vstack([second_state, unknowns[states + results :]])
+        return cls(before, after, tuple(played))
 
     def operators(self, kind: str, rounds: slice = slice(None)) -> list[Operator]:
         """Return the operators of one kind in some of the rounds."""

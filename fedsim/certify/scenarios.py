@@ -57,17 +57,19 @@ def cases(
         InputError: the arguments are incomplete, or a method has no certificate.
     """
     names = [word for word in what if "=" not in word]
-    keys = [word for word in what if "=" in word]
+    settings = [word for word in what if "=" in word]
     if len(names) == 1 and names[0].endswith((".yaml", ".yml")):
         if numbers != Numbers():
             raise InputError("certify: a scenario contains L, mu and eigenvalues. Remove these options")
-        study = load_study(names[0], overrides=keys, short=short)
+        study = load_study(names[0], overrides=settings, short=short)
         shared: dict[str, Any] = {}
-        first = {run.variant: run for run in reversed(study.runs)}
-        return [read(prepare(run, shared=shared), changing) for run in reversed(first.values())]
+        first_runs = {}
+        for run in study.runs:
+            first_runs.setdefault(run.variant, run)
+        return [read(prepare(run, shared=shared), changing) for run in first_runs.values()]
     if not names or numbers.L is None or numbers.mu is None:
         raise InputError("certify: give a scenario, or a method with --L, --mu and --sigma")
-    return [_of_method(name, keys, numbers, changing, free) for name in names]
+    return [_of_method(name, settings, numbers, changing, free) for name in names]
 
 
 def _of_method(name: str, keys: Sequence[str], numbers: Numbers, changing: bool, free: str) -> Case:

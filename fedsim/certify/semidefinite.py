@@ -31,6 +31,7 @@ class Solver:
             blocks: symmetric matrices `[k, m, m]` for each constraint. Numbers that must be positive have `[k, 1, 1]`.
         """
         blocks = [block for block in blocks if block.shape[1]]
+        # A unit is a change of basis for one block. Those of the last success make a single attempt enough.
         units = self._units or [np.eye(block.shape[1]) for block in blocks]
         for _ in range(1 if self._units else TRIES):
             scaled = [unit @ block @ unit.T for unit, block in zip(units, blocks, strict=True)]
@@ -62,26 +63,28 @@ def _widest(blocks: list[Array]) -> Array:
     from scipy.sparse import csc_matrix
 
     library: Any = clarabel  # clarabel has no type annotations
-    rows = []
+    matrix_rows = []
     cones = []
-    numbers = []
+    scalar_rows = []
     for block in blocks:
         size = block.shape[1]
         if size == 1:
-            numbers.append(np.append(-block[:, 0, 0], 1.0))
+            scalar_rows.append(np.append(-block[:, 0, 0], 1.0))
             continue
         columns, places = np.tril_indices(size)  # Clarabel expects the scaled upper triangle, column by column
         scale = np.where(columns == places, 1.0, np.sqrt(2.0))
-        rows.append(np.column_stack([-(block[:, places, columns] * scale).T, columns == places]))
+        matrix_rows.append(np.column_stack([-(block[:, places, columns] * scale).T, columns == places]))
         cones.append(library.PSDTriangleConeT(size))
     traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
-    table = np.vstack([*rows, *numbers, np.append(traces, 0.0)])
-    cones.append(library.NonnegativeConeT(len(numbers) + 1))
-    right = np.zeros(len(table))
-    goal = np.zeros(table.shape[1])
+    constraints = np.vstack([*matrix_rows, *scalar_rows, np.append(traces, 0.0)])
+    cones.append(library.NonnegativeConeT(len(scalar_rows) + 1))
+    right = np.zeros(len(constraints))
+    objective = np.zeros(constraints.shape[1])
     right[-1] = 1.0
-    goal[-1] = -1.0
+    objective[-1] = -1.0
     settings = library.DefaultSettings()
     settings.verbose = False
-    no_squares = csc_matrix((len(goal), len(goal)))
-    return np.array(library.DefaultSolver(no_squares, goal, csc_matrix(table), right, cones, settings).solve().x)[:-1]
+    no_squares = csc_matrix((len(objective), len(objective)))
+    solver = library.DefaultSolver(no_squares, objective, csc_matrix(constraints), right, cones, settings)
+    theta_and_t = np.array(solver.solve().x)
+    return theta_and_t[:-1]

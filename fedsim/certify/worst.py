@@ -77,25 +77,31 @@ def growth(mean: Direction, rest: Direction, instances: Instances) -> Array:
     states = np.cumsum([0, *(side.size for side in sides)])
     inputs = states[-1] + np.cumsum([0, *(side.next.shape[1] - side.size for side in sides)])
     every = np.eye(inputs[-1])
-    own = [every[np.r_[states[k] : states[k + 1], inputs[k] : inputs[k + 1]]] for k in range(n)]
+    # For each direction, the rows that select its states and inputs from those of all directions.
+    selectors = [every[np.r_[states[k] : states[k + 1], inputs[k] : inputs[k + 1]]] for k in range(n)]
 
     # `value = multiple @ argument` for every operator, over all states and inputs
     coupled = np.swapaxes(instances.basis, 1, 2) @ (instances.curvature[:, :, None] * instances.basis)
     apart = instances.eigenvalues[:, :, None] * np.eye(n - 1)
     system = []
     for kind, multiple, first in (("gradient", coupled, 0), ("subgradient", 0 * coupled, 0), ("W", apart, 1)):
-        for operators in zip(*([o for o in side.operators if o.kind == kind] for side in sides[first:]), strict=True):
-            pairs = list(zip(operators, own[first:], strict=True))
-            argument = np.stack([o.argument.astype(float) @ place for o, place in pairs])
-            value = np.stack([o.value.astype(float) @ place for o, place in pairs])
-            obeyed = (value - multiple @ argument)[:, (argument.any(axis=1) | value.any(axis=1))]
-            system.append(obeyed)  # without operators whose input is always 0
-    known, unknown = np.split(np.concatenate(system, axis=1), [states[-1]], axis=2)
-    following = np.concatenate([side.next.astype(float) @ place for side, place in zip(sides, own, strict=True)])
-    step = following[:, : states[-1]] - following[:, states[-1] :] @ np.linalg.solve(unknown, known)
-    # Remove states that violate this relation, because the method never reaches them.
-    for o in rest.remembered:
-        argument, value = (np.stack([row.astype(float) @ place for place in own[1:]]) for row in (o.argument, o.value))
+        of_kind = [[operator for operator in side.operators if operator.kind == kind] for side in sides[first:]]
+        for operators in zip(*of_kind, strict=True):
+            pairs = list(zip(operators, selectors[first:], strict=True))
+            argument = np.stack([operator.argument.astype(float) @ selector for operator, selector in pairs])
+            value = np.stack([operator.value.astype(float) @ selector for operator, selector in pairs])
+            is_active = argument.any(axis=1) | value.any(axis=1)  # The input of the others is always 0.
+            system.append((value - multiple @ argument)[:, is_active])
+    # The equations give the inputs as a function of the states, which turns a round into one matrix.
+    of_states, of_inputs = np.split(np.concatenate(system, axis=1), [states[-1]], axis=2)
+    following = np.concatenate(
+        [side.next.astype(float) @ selector for side, selector in zip(sides, selectors, strict=True)]
+    )
+    step = following[:, : states[-1]] - following[:, states[-1] :] @ np.linalg.solve(of_inputs, of_states)
+    # Remove states that violate a remembered relation, because the method never reaches them.
+    for operator in rest.remembered:
+        argument = np.stack([operator.argument.astype(float) @ selector for selector in selectors[1:]])
+        value = np.stack([operator.value.astype(float) @ selector for selector in selectors[1:]])
         broken = (value - instances.eigenvalues[:, :, None] * argument)[..., : states[-1]]
         step = step - np.linalg.pinv(broken) @ broken
     return np.abs(np.linalg.eigvals(step)).max(axis=1)

@@ -117,34 +117,32 @@ class LoadBalancer(torch.nn.Module):
             )
         if logits.shape[-1] != len(self.bias):
             raise InputError(f"LoadBalancer: got logits of {logits.shape[-1]} experts, but it has {len(self.bias)}")
-        wide = logits.float()  # in half precision, different experts could have equal scores
+        float_logits = logits.float()  # in half precision, different experts could have equal scores
         with torch.no_grad():
             if self.score_func == "sigmoid":
-                scores = wide.sigmoid()
+                scores = float_logits.sigmoid()
             else:
-                scores = scores_of(wide, self.score_func)
+                scores = scores_of(float_logits, self.score_func)
             if self.training and self.rule.bias_rule == "qb":
-                every = scores.flatten(0, -2)
-                if mask is None:
-                    self._scores = every.clone()
-                else:
-                    self._scores = every[mask.flatten().bool()]
+                by_token = scores.flatten(0, -2)
+                self._scores = by_token.clone() if mask is None else by_token[mask.flatten().bool()]
             experts = self._choose(scores)
             if self.training:
-                counted = torch.ones((), dtype=torch.int64, device=logits.device)
+                # Each token adds 1 to the count of its experts, and padding adds 0.
+                increments = torch.ones((), dtype=torch.int64, device=logits.device)
                 if mask is not None:
-                    counted = mask.bool().long()[..., None]
-                self.counts.scatter_add_(0, experts.flatten(), counted.expand(experts.shape).flatten())
+                    increments = mask.bool().long()[..., None]
+                self.counts.scatter_add_(0, experts.flatten(), increments.expand(experts.shape).flatten())
         # Only the scores of the selected experts need gradients. This saves the memory for all other scores.
-        chosen = wide.gather(-1, experts)
+        chosen = float_logits.gather(-1, experts)
         if self.score_func == "softmax":
-            chosen = (chosen - wide.logsumexp(dim=-1, keepdim=True)).exp()
+            chosen = (chosen - float_logits.logsumexp(dim=-1, keepdim=True)).exp()
         else:
             chosen = scores_of(chosen, self.score_func)
         gates = gates_of(chosen, self.route_norm, self.route_scale)
         if self.shared:
-            always = torch.arange(len(self.bias), len(self.bias) + self.shared, device=logits.device)
-            experts = torch.cat([experts, always.expand(*experts.shape[:-1], -1)], dim=-1)
+            shared_experts = torch.arange(len(self.bias), len(self.bias) + self.shared, device=logits.device)
+            experts = torch.cat([experts, shared_experts.expand(*experts.shape[:-1], -1)], dim=-1)
             gates = torch.cat([gates, gates.new_ones(*gates.shape[:-1], self.shared)], dim=-1)
         return experts, gates.to(logits.dtype)
 

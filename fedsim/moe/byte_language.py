@@ -107,24 +107,25 @@ class ByteLanguage(Problem):
         self.n = n
         self.shape = p.shape()
         self._refuse(text)
-        held = p.validation * (p.sequence + 1)
+        held_out_bytes = p.validation * (p.sequence + 1)
         self.text = torch.from_numpy(text.astype(np.int64))
-        end = len(text) - held
-        self.held_out = self.text[end:].view(p.validation, p.sequence + 1)
+        training_bytes = len(text) - held_out_bytes
+        self.held_out = self.text[training_bytes:].view(p.validation, p.sequence + 1)
         if p.shard == "shared":
-            parts = [(0, end)] * n
+            parts = [(0, training_bytes)] * n
         else:
-            parts = [(end * i // n, end * (i + 1) // n) for i in range(n)]
+            parts = [(training_bytes * i // n, training_bytes * (i + 1) // n) for i in range(n)]
         self.parts = np.array(parts, dtype=np.int64)
+        # A record is a place at which a sequence can begin.
         self.records = self.parts[:, 1] - self.parts[:, 0] - p.sequence
         rng = np.random.default_rng(seed)
-        common = self.shape.common()
-        one = self.shape.one_expert()
-        self.common = model.count(common)
-        self.per_host = model.count(one) * self.shape.layers * p.moe_num_experts // n
+        common_shapes = self.shape.common()
+        expert_shapes = self.shape.one_expert()
+        self.common = model.count(common_shapes)
+        self.per_host = model.count(expert_shapes) * self.shape.layers * p.moe_num_experts // n
         self.dim = self.common + n * self.per_host
-        experts = [model.initial(one, rng) for _ in range(self.shape.layers * p.moe_num_experts)]
-        whole = np.concatenate([model.initial(common, rng), *experts])
+        experts = [model.initial(expert_shapes, rng) for _ in range(self.shape.layers * p.moe_num_experts)]
+        whole = np.concatenate([model.initial(common_shapes, rng), *experts])
         self.initial = torch.from_numpy(whole).to(self.dtype)
         self._evaluated: tuple[bytes, dict[str, Any]] | None = None
 

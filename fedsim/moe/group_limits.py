@@ -53,21 +53,24 @@ def limited_assignment(scores: NDArray, top_k: int, groups: int, limited: int) -
             f"and the limit is {MOST}. Use oracle: none"
         )
     gamma = np.ascontiguousarray(scores, dtype=np.float64)
-    opened = np.array(list(combinations(range(groups), limited)))
-    prices, bound = _prices(gamma, top_k, groups, opened)
-    choices = _choices(gamma + prices, opened, groups, top_k)
+    group_sets = np.array(list(combinations(range(groups), limited)))
+    prices, bound = _prices(gamma, top_k, groups, group_sets)
+    choices = _choices(gamma + prices, group_sets, groups, top_k)
+    # The program only gets the choices within `slack` of each token's best one. If its result is within `slack` of
+    # the bound, no other choice can be part of a better one. Otherwise, the slack grows.
     slack = 1e-3 * float(gamma.std())
     while True:
-        chosen = _solved(gamma, top_k, groups, limited, _allowed(gamma + prices, choices, opened, groups, slack))
+        allowed = _allowed(gamma + prices, choices, group_sets, groups, slack)
+        chosen = _solved(gamma, top_k, groups, limited, allowed)
         if chosen is None:
-            missing = np.inf
+            gap = np.inf
         else:
-            missing = bound - float(gamma[chosen].sum())
-        if chosen is not None and missing <= slack + 1e-9:
+            gap = bound - float(gamma[chosen].sum())
+        if chosen is not None and gap <= slack + 1e-9:
             return Assignment(float(gamma[chosen].sum()), bound, prices, chosen, chosen.sum(axis=0))
         if slack > 2 * np.ptp(gamma) * top_k:
             raise RunError("exact assignment: no balanced one within the group limits was found")
-        slack = min(missing + 1e-9, 8 * slack)
+        slack = min(gap + 1e-9, 8 * slack)
 
 
 def _prices(gamma: Floats, top_k: int, groups: int, opened: NDArray[np.int64]) -> tuple[Floats, float]:
@@ -75,24 +78,27 @@ def _prices(gamma: Floats, top_k: int, groups: int, opened: NDArray[np.int64]) -
 
     They are the best point of a subgradient method.
     """
-    prices = np.zeros(gamma.shape[1])
-    best = np.zeros(gamma.shape[1])
-    least = np.inf
-    target = len(gamma) * top_k / gamma.shape[1]
+    tokens, experts = gamma.shape
+    prices = np.zeros(experts)
+    best_prices = prices
+    lowest_value = np.inf
+    target = tokens * top_k / experts
     step = 0.5 * float(gamma.std())
-    group = np.arange(gamma.shape[1]) * groups // gamma.shape[1]
+    group = np.arange(experts) * groups // experts
     for n in range(1, STEPS + 1):
         biased = gamma + prices
         choices = _choices(biased, opened, groups, top_k)
         favourite = choices.value.argmax(axis=1)
-        value = dual_value(float(choices.value.max(axis=1).sum()), prices, len(gamma), top_k)
-        if value < least:
-            best, least = prices, value
+        value = dual_value(float(choices.value.max(axis=1).sum()), prices, tokens, top_k)
+        if value < lowest_value:
+            best_prices = prices
+            lowest_value = value
+        # A token uses the experts of its favourite groups whose scores reach its K-th best one.
         is_open = (opened[favourite][:, :, None] == group).any(axis=1)
         threshold = np.take_along_axis(choices.least, favourite[:, None], 1)
         loads = (is_open & (biased >= threshold)).sum(axis=0)
         prices = prices + step / n**0.7 * (target - loads) / target
-    return best, least
+    return best_prices, lowest_value
 
 
 def _allowed(
@@ -120,24 +126,32 @@ def _solved(
 
     tokens, experts = gamma.shape
     low, extra = divmod(tokens * top_k, experts)
-    i, k = np.nonzero(allowed)
-    open_group, place = np.unique(np.c_[i, k * groups // experts], axis=0, return_inverse=True)
+    token, expert = np.nonzero(allowed)
+    open_group, place = np.unique(np.c_[token, expert * groups // experts], axis=0, return_inverse=True)
     # The variables are 0 or 1: whether a token uses an expert (`count` of them), and a group (`pairs` of them).
-    count, pairs = len(i), len(open_group)
-    one = np.ones(count)
-    each = np.arange(count)
-    which = np.arange(pairs)
-    of_token = sparse.csr_array((one, (i, each)), (tokens, count + pairs))
-    of_expert = sparse.csr_array((one, (k, each)), (experts, count + pairs))
-    inside = sparse.csr_array((np.r_[one, -one], (np.r_[each, each], np.r_[each, count + place.ravel()])))
-    used = sparse.csr_array((np.ones(pairs), (open_group[:, 0], count + which)), (tokens, count + pairs))
+    count, pairs = len(token), len(open_group)
+    ones = np.ones(count)
+    expert_variables = np.arange(count)
+    group_variables = np.arange(pairs)
+    of_token = sparse.csr_array((ones, (token, expert_variables)), (tokens, count + pairs))
+    of_expert = sparse.csr_array((ones, (expert, expert_variables)), (experts, count + pairs))
+    # A token may only use an expert if it uses its group.
+    within_groups = sparse.csr_array(
+        (
+            np.r_[ones, -ones],
+            (np.r_[expert_variables, expert_variables], np.r_[expert_variables, count + place.ravel()]),
+        )
+    )
+    groups_of_token = sparse.csr_array(
+        (np.ones(pairs), (open_group[:, 0], count + group_variables)), (tokens, count + pairs)
+    )
     answer = milp(
-        np.r_[-gamma[i, k], np.zeros(pairs)],
+        np.r_[-gamma[token, expert], np.zeros(pairs)],
         constraints=[
             LinearConstraint(of_token, top_k, top_k),
             LinearConstraint(of_expert, low, low + (extra > 0)),
-            LinearConstraint(inside, -np.inf, 0),
-            LinearConstraint(used, -np.inf, limited),
+            LinearConstraint(within_groups, -np.inf, 0),
+            LinearConstraint(groups_of_token, -np.inf, limited),
         ],
         bounds=Bounds(0, 1),
         integrality=1,
@@ -146,7 +160,7 @@ def _solved(
     if answer.x is None:
         return None
     chosen = np.zeros(gamma.shape, np.bool_)
-    chosen[i, k] = answer.x[:count] > 0.5
+    chosen[token, expert] = answer.x[:count] > 0.5
     return chosen
 
 

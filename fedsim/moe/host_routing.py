@@ -83,15 +83,12 @@ class Part:
         s = self.s
         selected = self.selected
         values = {"score": selected.score, "biased": selected.biased, "kept": selected.score}
-        if s.p.route_norm or self._drops:
-            chosen = np.take_along_axis(self.scores, selected.experts, axis=1)
-        else:
-            chosen = None
-        values["gate"] = selected.score * s.p.route_scale
         if s.p.route_norm and s.top_k > 1:
             values["gate"] = s.p.route_scale * self._routed
+        else:
+            values["gate"] = s.p.route_scale * selected.score
         if self._drops:
-            assert chosen is not None
+            chosen = np.take_along_axis(self.scores, selected.experts, axis=1)
             capacity = math.ceil(self.rule.capacity_factor * s.top_k * len(self.scores) / s.experts)  # type: ignore[operator]
             fits = kept(selected.experts, self.scores, capacity, self.rule.drop_policy)
             values["dropped"] = float((~fits).sum())
@@ -102,7 +99,8 @@ class Part:
             target = len(self.scores) * s.top_k / s.experts
             at_best = s.select(self.scores, best[self.layer])
             dual_value = selected.biased - target * self.bias.sum()
-            values["regret"] = dual_value - (at_best.biased - target * best[self.layer].sum())
+            best_dual_value = at_best.biased - target * best[self.layer].sum()
+            values["regret"] = dual_value - best_dual_value
         return values
 
     @property

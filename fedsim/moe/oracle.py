@@ -128,12 +128,18 @@ def _gained(gamma, chosen, i, k, cost, token):  # pragma: no cover - compiled
 
 @njit(cache=True)
 def _bellman(cost, pooled, sources, distance, before):  # pragma: no cover - compiled
-    """Compute the shortest distances from the sources. Node E is a pool that lends one place beyond floor(L)."""
+    """Compute the shortest distances from the sources, by Bellman and Ford.
+
+    Node E is a pool that lends one place beyond floor(L), and `pooled` marks the experts that have borrowed one. Such
+    an expert can be reached from the pool, to return its place. Any other one can reach the pool, to borrow a place.
+    """
     experts = len(pooled)
     for k in range(experts + 1):
         distance[k] = 0.0 if sources[k] else np.inf
         before[k] = -1
-    changed, sweeps = True, 0
+    changed = True
+    sweeps = 0
+    # Without negative cycles, E sweeps suffice. The limit ends cycles that rounding errors cause.
     while changed and sweeps <= 2 * experts:
         changed = False
         sweeps = sweeps + 1
@@ -168,6 +174,7 @@ def _paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
     before = np.empty(experts + 1, np.int64)
     sources = np.zeros(experts + 1, np.bool_)
     while True:
+        # Experts with too many tokens are sources. The path ends at the nearest one with too few.
         for k in range(experts):
             sources[k] = loads[k] - low - pooled[k] > 0
         if not sources.any():
@@ -188,6 +195,7 @@ def _paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
             node = before[node]
             moves += 1
         _shift(gamma, chosen, pooled, loads, path[:moves], cost, token)
+    # The distances from all nodes are prices at which no move gains anything.
     everything = np.ones(experts + 1, np.bool_)
     _bellman(cost, pooled, everything, distance, before)
     return distance[:experts].copy()
@@ -197,33 +205,36 @@ def _paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
 def _shift(gamma, chosen, pooled, loads, path, cost, token):  # pragma: no cover - compiled
     """Move one token along every edge of a path, then update the cheapest moves."""
     experts = gamma.shape[1]
-    moved = np.full((len(path), 3), -1, np.int64)
-    for m in range(len(path)):
-        k, other = path[m]
+    moved = np.full((len(path), 3), -1, np.int64)  # token, old expert and new expert; -1 for edges of the pool
+    for move in range(len(path)):
+        k, other = path[move]
         if other == experts:
             pooled[k] = True
         elif k == experts:
             pooled[other] = False
         else:
-            moved[m, 0] = token[k, other]
-            moved[m, 1] = k
-            moved[m, 2] = other
-    for m in range(len(moved)):
-        if moved[m, 0] >= 0:
-            chosen[moved[m, 0], moved[m, 1]] = False
-            chosen[moved[m, 0], moved[m, 2]] = True
-            loads[moved[m, 1]] -= 1
-            loads[moved[m, 2]] += 1
+            moved[move, 0] = token[k, other]
+            moved[move, 1] = k
+            moved[move, 2] = other
+    for move in range(len(moved)):
+        mover, old, new = moved[move]
+        if mover >= 0:
+            chosen[mover, old] = False
+            chosen[mover, new] = True
+            loads[old] -= 1
+            loads[new] += 1
     stale = np.zeros(experts, np.bool_)
-    for m in range(len(moved)):
-        if moved[m, 0] >= 0:
-            stale[moved[m, 1]] = True
-            for k in range(experts):  # moves of this token may have disappeared or become possible
-                if chosen[moved[m, 0], k] and not stale[k]:
-                    if token[k, moved[m, 2]] == moved[m, 0]:
-                        stale[k] = True
-                    else:
-                        _gained(gamma, chosen, moved[m, 0], k, cost, token)
+    for move in range(len(moved)):
+        mover, old, new = moved[move]
+        if mover < 0:
+            continue
+        stale[old] = True
+        for k in range(experts):  # moves of this token may have disappeared or become possible
+            if chosen[mover, k] and not stale[k]:
+                if token[k, new] == mover:
+                    stale[k] = True
+                else:
+                    _gained(gamma, chosen, mover, k, cost, token)
     for k in range(experts):
         if stale[k]:
             _cheapest(gamma, chosen, k, cost, token)

@@ -140,16 +140,16 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return L, the floor of maxvio, the curvature at the optimal biases, the stable rate, and the regret."""
-        s = self._problem
-        floor = theory.sampling_floor(s.tokens, s.experts, s.top_k)
+        problem = self._problem
+        floor = theory.sampling_floor(problem.tokens, problem.experts, problem.top_k)
         constants = [
-            Constant("L", s.tokens * s.top_k / s.experts, "K T / E, tokens per expert"),
+            Constant("L", problem.tokens * problem.top_k / problem.experts, "K T / E, tokens per expert"),
             Constant("maxvio_floor", floor, "kappa_E sqrt((1 - K/E)/L E/(E - 1)), mean MaxVio of i.i.d. batches at p*"),
         ]
-        if not self._is_dual or not s.bends:
+        if not self._is_dual or not problem.bends:
             return tuple(constants)
-        smallest = min(bend.smallest for _, bend in s.bends)
-        spread = max(float(np.ptp(prices)) for prices, _ in s.bends)
+        smallest = min(bend.smallest for _, bend in problem.bends)
+        spread = max(float(np.ptp(prices)) for prices, _ in problem.bends)
         unit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
         formula = f"{self.error_unit} u below 2 sin(pi/(2(2d+1))) {unit[self.error_unit]} is stable"
         constants += [
@@ -163,7 +163,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
             if growth.rate is None:
                 value = growth.power
             else:
-                value = growth.rate * s.layers
+                value = growth.rate * problem.layers
             constants.append(Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}"))
         return tuple(constants)
 
@@ -224,17 +224,18 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return torch.cat([mine.flatten(1), s.own.flatten(1).double(), s.sums, optimum], dim=1)
 
     def metrics(self, setting: Setting) -> dict[str, Callable[[torch.Tensor], float]]:
-        s = self._problem
-        names = [*theory.load_metrics(np.ones((1, s.experts)), 1), "score_ratio", "gap", "lagrangian", "benefit"]
+        """Return all metrics that have a meaning for this rule and these scores."""
+        problem = self._problem
+        names = [*theory.load_metrics(np.ones((1, problem.experts)), 1), "score_ratio", "gap", "lagrangian", "benefit"]
         names += ["penalty", "bias_spread", "bias_range", "maxvio_floor", "dropped", "gate", "aux", "regret"]
         names += ["maxvio_global"]
         left_out = set()
         by_bias = self.bias_rule in ("none", "qb", *rules.BY_LOADS) and self.bias_sync == "global"
-        if s.stationary or s.moving or not by_bias:
+        if problem.stationary or problem.moving or not by_bias:
             left_out |= {"maxvio_global"}
         if not self._is_dual:
             left_out |= {"gap", "lagrangian", "benefit", "penalty"}
-        if s.stationary:
+        if problem.stationary:
             left_out |= {"maxvio_floor"}
         else:
             left_out |= {"benefit", "penalty"}
@@ -246,7 +247,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
             left_out |= {"dropped"}
         if not self.regret:
             left_out |= {"regret"}
-        names = [*(name for name in names if name not in left_out), *theory.names_by_expert(s.layers, s.experts)]
+        names = [
+            *(name for name in names if name not in left_out),
+            *theory.names_by_expert(problem.layers, problem.experts),
+        ]
         return {name: partial(self._metric, name) for name in names}
 
     def _metric(self, name: str, mean: torch.Tensor) -> float:
@@ -301,20 +305,22 @@ class RouterReplay(Balancing, SyncAlgorithm):
         self, batch: Batch, bias: torch.Tensor, velocity: torch.Tensor, last: ReplayState | None, f: Oracle
     ) -> ReplayState:
         """Route the hosts' tokens, and return the state that follows `last`, which is None for the first batch."""
-        p: RouterScores = self._problem
+        problem: RouterScores = self._problem
         host_loads = torch.zeros_like(bias, dtype=torch.int64)
         proposal = torch.zeros_like(bias)
-        sums = bias.new_zeros(len(bias), len(SUMS), p.layers)
-        for row, layer in np.ndindex(len(bias), p.layers):
-            part = Part(self, p, batch, int(f.nodes[row]), layer, bias[row, layer].numpy())
+        sums = bias.new_zeros(len(bias), len(SUMS), problem.layers)
+        for row, layer in np.ndindex(len(bias), problem.layers):
+            part = Part(self, problem, batch, int(f.nodes[row]), layer, bias[row, layer].numpy())
             host_loads.numpy()[row, layer] = part.selected.loads
             proposal.numpy()[row, layer] = part.proposal()
             values = part.sums(self._best)
             if last is not None:
                 values["benefit"] = values["biased"] - float((bias[row, layer] * last.own[row, layer]).sum())
             sums.numpy()[row, :, layer] = [values.get(name, 0.0) for name in SUMS]
-        loads = (await Sum(host_loads.flatten(1))).reshape(1, p.layers, p.experts)
-        newest = (host_loads if self.bias_sync == "local" else loads.expand_as(host_loads))[:, None]
+        loads = (await Sum(host_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
+        # `known` has the loads of the last `bias_delay + 1` batches, the newest first.
+        visible = host_loads if self.bias_sync == "local" else loads.expand_as(host_loads)
+        newest = visible[:, None]
         if last is None:
             known = newest.repeat(1, self.bias_delay + 1, 1, 1)
         else:
@@ -323,5 +329,5 @@ class RouterReplay(Balancing, SyncAlgorithm):
             sums[:, SUMS.index("benefit")] -= before[:, SUMS.index("score")]
             sums[:, SUMS.index("penalty")] = self._penalty(last, bias)
             sums[:, SUMS.index("regret")] += before[:, SUMS.index("regret")]
-        optimum = bias.new_full((1, 1), p.optimum_of(batch) if self._has_optimum else 0.0)
+        optimum = bias.new_full((1, 1), problem.optimum_of(batch) if self._has_optimum else 0.0)
         return ReplayState(bias, velocity, proposal, host_loads, known, sums.flatten(1), loads, optimum)

@@ -32,25 +32,25 @@ class View:
 
     def metric(self, name: str, multiply: bool = False) -> float:
         """Return one metric by its name. `multiply` selects experts by scores times 1 + bias."""
-        s = self.s
-        if name in self.sums and name not in ("dropped", "gate", "aux"):
-            return float(self.sums[name].sum())
+        problem = self.s
         if name in ("gate", "aux"):
-            return float(self.sums[name].mean() / s.tokens)
+            return float(self.sums[name].mean() / problem.tokens)
         if name == "dropped":
-            return float(self.sums[name].sum() / (s.tokens * s.top_k * s.layers))
+            return float(self.sums[name].sum() / (problem.tokens * problem.top_k * problem.layers))
+        if name in self.sums:
+            return float(self.sums[name].sum())
         if name == "score_ratio":
             return float(self.sums["kept"].sum() / self.optimum)
         if name == "lagrangian":
-            target = s.tokens * s.top_k / s.experts
+            target = problem.tokens * problem.top_k / problem.experts
             return float(self.sums["biased"].sum() - target * self.first_bias.sum())
         if name == "gap":
             pairs = zip(self.sums["biased"], self.first_bias, strict=True)
-            return sum(dual_value(biased, p, s.tokens, s.top_k) for biased, p in pairs) - self.optimum
+            return sum(dual_value(biased, bias, problem.tokens, problem.top_k) for biased, bias in pairs) - self.optimum
         if name == "maxvio_global":
-            pairs = zip(s.held_out, self.first_bias, strict=True)
-            loads = np.stack([s.select(scores, p, multiply).loads for scores, p in pairs])
-            return theory.load_metrics(loads.astype(float), s.n)["maxvio"]
+            pairs = zip(problem.held_out, self.first_bias, strict=True)
+            loads = np.stack([problem.select(scores, bias, multiply).loads for scores, bias in pairs])
+            return theory.load_metrics(loads.astype(float), problem.n)["maxvio"]
         if name == "maxvio_floor":
-            return theory.sampling_floor(s.tokens, s.experts, s.top_k)
+            return theory.sampling_floor(problem.tokens, problem.experts, problem.top_k)
         return theory.balance_metric(name, self.loads, self.first_bias, self.bias)

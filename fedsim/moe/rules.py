@@ -123,8 +123,10 @@ def updated(
     step = (rate * step).expand_as(bias)
     if rule.center_bias and rule.bias_rule != "mult":  # a shift of p changes the selection by gamma (1 + p)
         step = step - step.mean(dim=-1, keepdim=True)
-    new = bias + step
-    return (new if rule.bias_cap is None else new.clamp(-rule.bias_cap, rule.bias_cap)), velocity
+    bias = bias + step
+    if rule.bias_cap is not None:
+        bias = bias.clamp(-rule.bias_cap, rule.bias_cap)
+    return bias, velocity
 
 
 def stable_rate(top_k: int, experts: int, largest: float, delay: int = 0) -> float:

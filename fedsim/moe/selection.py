@@ -89,6 +89,7 @@ def _insert(value, expert, best, chosen, count, top_k):  # pragma: no cover - co
 
 @njit(cache=True)
 def _plainly(scores, bias, multiply, experts, loads):  # pragma: no cover - compiled
+    """Write the K best experts of each token and count their loads. Return their total score, also with biases."""
     top_k = experts.shape[1]
     score = 0.0
     biased = 0.0
@@ -117,6 +118,7 @@ def _plainly(scores, bias, multiply, experts, loads):  # pragma: no cover - comp
 
 @njit(cache=True)
 def _in_groups(scores, bias, groups, limited, multiply, experts, loads):  # pragma: no cover - compiled
+    """Do the same within the `limited` best groups. The score of a group is the sum of its two best biased scores."""
     top_k = experts.shape[1]
     score = 0.0
     biased = 0.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import lru_cache
 from pathlib import Path
 from typing import Literal
@@ -31,8 +32,9 @@ def offsets(workload: Workload, size: float, experts: int, hosts: int, step: int
     cosine over the experts, which makes one turn per period.
     """
     each = np.arange(experts)
-    host = np.arange(experts) * hosts // experts
-    few = max(1, experts // 8)
+    host = each * hosts // experts
+    eighth = max(1, experts // 8)
+    blocks = math.ceil(experts / eighth)
     if workload == "skew":
         return size * np.linspace(-1, 1, experts)
     if workload == "drift":
@@ -41,11 +43,11 @@ def offsets(workload: Workload, size: float, experts: int, hosts: int, step: int
         return np.where(host == hosts - 1, -20.0 * size, 0.0)
     hot = {
         "balanced": np.zeros(experts, bool),
-        "hot_experts": each < few,
+        "hot_experts": each < eighth,
         "hot_host": host == 0,
         "spread_hot": np.concatenate([[True], np.diff(host) > 0]),
-        "rotating": (each // few) == (step // period) % -(-experts // few),
-        "burst": (each < few) & (step % period < max(1, period // 4)),
+        "rotating": (each // eighth) == (step // period) % blocks,
+        "burst": (each < eighth) & (step % period < max(1, period // 4)),
     }[workload]
     return size * hot
 
@@ -135,7 +137,9 @@ def _from_parquet(file: Path) -> NDArray:
             f"problem.file: {file}: got {table.num_rows} rows and {len(experts)} columns of experts. "
             "Give at least one of each"
         )
-    step, layer, token = (table[k].to_numpy() if k in table.column_names else np.zeros(table.num_rows) for k in KEYS)
+    # A missing key has the same value in all rows.
+    keys = [table[key].to_numpy() if key in table.column_names else np.zeros(table.num_rows) for key in KEYS]
+    step, layer, token = keys
     pairs, counts = np.unique(np.stack([step, layer], axis=1), axis=0, return_counts=True)
     steps = len(np.unique(step))
     layers = len(np.unique(layer))

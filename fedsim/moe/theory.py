@@ -113,17 +113,17 @@ def curvature(scores: NDArray, bias: Floats, top_k: int) -> Curvature:
     """
     values = scores + bias
     order = np.argsort(-values, axis=1, kind="stable")[:, : top_k + 1]
-    last = order[:, top_k - 1]
-    next_ = order[:, top_k]
+    weakest_chosen = order[:, top_k - 1]
+    runner_up = order[:, top_k]
     rows = np.arange(len(values))
-    gap = values[rows, last] - values[rows, next_]
-    apart = gap[gap > 1e-12]  # exact prices cause exact ties, which do not belong to the density
+    gap = values[rows, weakest_chosen] - values[rows, runner_up]
+    positive_gaps = gap[gap > 1e-12]  # exact prices cause exact ties, which do not belong to the density
     share = min(0.3, max(0.05, 20 * values.shape[1] / len(values)))
-    delta = float(np.quantile(apart, share)) if len(apart) else 1.0
-    close = (gap > 1e-12) & (gap <= delta)
+    window = float(np.quantile(positive_gaps, share)) if len(positive_gaps) else 1.0
+    is_close = (gap > 1e-12) & (gap <= window)
     density = np.zeros((values.shape[1], values.shape[1]))
-    np.add.at(density, (last[close], next_[close]), 1.0)
-    density = (density + density.T) / (2 * len(values) * delta)
+    np.add.at(density, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
+    density = (density + density.T) / (2 * len(values) * window)
     laplacian = np.diag(density.sum(axis=1)) - density
     eigenvalues, vectors = np.linalg.eigh(laplacian)
     chosen = np.zeros(values.shape)
@@ -165,32 +165,49 @@ def predicted_regret(
 ) -> Growth | None:
     """Return the growth law of the regret for i.i.d. batches, or None if it is unknown.
 
-    It is also None for `prop` with a constant step so large that the bias oscillates (`c lambda_E >= 2`).
+    It is also None for `prop` with a constant step so large that the bias oscillates (`step lambda_E >= 2`).
     """
     experts = len(found.eigenvalues) + 1
     share = top_k / experts
-    noise = top_k * (1 - top_k / experts)
-    lam = found.eigenvalues
-    var = found.variances
     if rule == "prop":
-        c = rate * {"relative": 1 / share, "fraction": 1.0, "tokens": tokens}[unit]
-        if schedule == "const":
-            if c * found.largest < 2:
-                return Growth("N", float((c * var / 4 / (1 - c * lam / 2)).sum()))
-            return None
-        if schedule == "inv_sqrt":
-            return Growth("sqrt N", c * noise / 2)
-        if c * found.smallest <= 0.5:
-            return Growth("N^power", None, 1 - 2 * c * found.smallest)
-        return Growth("ln N", float((lam * var * c**2 / (2 * (2 * c * lam - 1))).sum()))
+        step = rate * {"relative": 1 / share, "fraction": 1.0, "tokens": tokens}[unit]
+        return _regret_of_prop(schedule, step, top_k * (1 - share), found)
     if rule == "sign":
-        angle = 1 + (2 / math.pi) * math.asin(1 / (experts - 1))
-        spread = math.sqrt(share * (1 - share))
-        base = rate * math.sqrt(tokens) * (experts - 1) * spread * math.sqrt(math.pi / 2) / 4 * angle
-        c = rate * math.sqrt(2 / math.pi * tokens) / spread  # slope of the mean sign near p*, as a step c / n
-        if schedule == "inv_n" and c * found.smallest <= 0.5:
-            return Growth("N^power", None, 1 - 2 * c * found.smallest)
-        return {"const": Growth("N", base), "inv_sqrt": Growth("sqrt N", 2 * base), "inv_n": Growth("ln N", base)}[
-            schedule
-        ]
+        return _regret_of_sign(schedule, rate, tokens, share, found)
     return None
+
+
+def _regret_of_prop(schedule: str, step: float, noise: float, curvature: Curvature) -> Growth | None:
+    """Return the law for steps in proportion to the error. `noise` is the total variance of a token's choices."""
+    eigenvalues = curvature.eigenvalues
+    variances = curvature.variances
+    if schedule == "const":
+        if step * curvature.largest >= 2:
+            return None
+        by_direction = step * variances / 4 / (1 - step * eigenvalues / 2)
+        return Growth("N", float(by_direction.sum()))
+    if schedule == "inv_sqrt":
+        return Growth("sqrt N", step * noise / 2)
+    # Steps of `step / n` are too short for a logarithmic regret if the flattest direction is too flat.
+    if step * curvature.smallest <= 0.5:
+        return Growth("N^power", None, 1 - 2 * step * curvature.smallest)
+    by_direction = eigenvalues * variances * step**2 / (2 * (2 * step * eigenvalues - 1))
+    return Growth("ln N", float(by_direction.sum()))
+
+
+def _regret_of_sign(schedule: str, rate: float, tokens: int, share: float, curvature: Curvature) -> Growth:
+    """Return the law for steps by the sign of the error. `share` is K / E."""
+    experts = len(curvature.eigenvalues) + 1
+    deviation = math.sqrt(share * (1 - share))  # of one token's choice of one expert
+    # The errors of two experts have the correlation -1 / (E - 1), which the arcsine converts to that of their signs.
+    correlation_factor = 1 + (2 / math.pi) * math.asin(1 / (experts - 1))
+    per_step = rate * math.sqrt(tokens) * (experts - 1) * deviation * math.sqrt(math.pi / 2) / 4 * correlation_factor
+    if schedule == "const":
+        return Growth("N", per_step)
+    if schedule == "inv_sqrt":
+        return Growth("sqrt N", 2 * per_step)
+    # Near the optimum, the mean sign is linear in the error, so the rule acts like `prop` with this step.
+    step = rate * math.sqrt(2 / math.pi * tokens) / deviation
+    if step * curvature.smallest <= 0.5:
+        return Growth("N^power", None, 1 - 2 * step * curvature.smallest)
+    return Growth("ln N", per_step)

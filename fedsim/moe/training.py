@@ -179,37 +179,39 @@ class MoETraining(Step, SyncAlgorithm):
         return TrainingState(weights, zero, zero, experts, none, none, bias, bias, loads, loads, counts, loss)
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
-        p: ByteLanguage = self._problem
-        places = rng.integers("sequences", self.sequences * self.accumulation, p.records[f.nodes])
+        problem: ByteLanguage = self._problem
+        places = rng.integers("sequences", self.sequences * self.accumulation, problem.records[f.nodes])
         hosts = [self._host(s, row) for row in range(len(f.nodes))]
         losses = np.zeros(len(hosts))
         for micro in range(self.accumulation):
             part = slice(micro * self.sequences, (micro + 1) * self.sequences)
             for host, node, of_host in zip(hosts, f.nodes, places, strict=True):
-                host.begin(p.sequences(int(node), of_host[part]))
+                host.begin(problem.sequences(int(node), of_host[part]))
             losses += await self._micro_batch(hosts, f)
         f.charge(gradients=len(hosts) * self.accumulation, samples=places.numel())
         common = await Mean(torch.stack([_flat([host.weights]) for host in hosts]))
-        experts = torch.stack([_flat([e for layer in host.experts for e in layer]) for host in hosts]) / p.n
+        # The loss is a mean over the hosts. The gradient of an expert already sums over their tokens.
+        of_hosts = [_flat([expert for layer in host.experts for expert in layer]) for host in hosts]
+        experts = torch.stack(of_hosts) / problem.n
         scale = await self._clipping(common, experts)
-        weights = self._adamw(s.weights, s.m, s.v, common * scale, k, p.shape.common())
-        own_experts = self._adamw(s.experts, s.m_experts, s.v_experts, experts * scale, k, p.shape.one_expert())
-        own = torch.from_numpy(np.stack([host.loads for host in hosts]))
-        loads = await self._total_loads(own)
+        weights = self._adamw(s.weights, s.m, s.v, common * scale, k, problem.shape.common())
+        own_experts = self._adamw(s.experts, s.m_experts, s.v_experts, experts * scale, k, problem.shape.one_expert())
+        host_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
+        loads = await self._total_loads(host_loads)
         if self.bias_sync == "local":
-            newest = own
+            newest = host_loads
         else:
-            newest = loads.expand_as(own)
+            newest = loads.expand_as(host_loads)
         known = torch.cat([newest[:, None], s.known[:, :-1]], dim=1)
         # Before round `bias_delay`, no loads are known. With equal ones, the error is 0.
         if k >= self.bias_delay:
             due = known[:, -1]
         else:
-            due = torch.ones_like(own)
-        bias, velocity = rules.updated(self, s.bias, s.velocity, due, p.shape.top_k, k + 1)
+            due = torch.ones_like(host_loads)
+        bias, velocity = rules.updated(self, s.bias, s.velocity, due, problem.shape.top_k, k + 1)
         sent = torch.from_numpy(np.stack([host.sent for host in hosts]))
         loss = torch.from_numpy(losses)[:, None]
-        return TrainingState(*weights, *own_experts, bias, velocity, own, sent, known, loss)
+        return TrainingState(*weights, *own_experts, bias, velocity, host_loads, sent, known, loss)
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
         """Return for each host the common weights, and its experts, biases and loads at its position."""
@@ -261,15 +263,16 @@ class MoETraining(Step, SyncAlgorithm):
         for layer in range(self._problem.shape.layers):
             addresses.append(await self._forward(hosts, layer, f))
         losses = np.array([host.loss(share) * share for host in hosts])
-        pull = await self._aux_gradients(hosts)
+        aux_gradients = await self._aux_gradients(hosts)
         for layer in reversed(range(self._problem.shape.layers)):
             to_experts, to_owners = addresses[layer]
+            # The gradients take the same ways as the tokens in the forward pass.
             gradients = [host.returned_gradient(layer) for host in hosts]
             arrived = await Route(torch.cat(gradients), *to_experts)
             of_inputs = [host.back_experts(layer, part) for host, part in zip(hosts, arrived.by_row(), strict=True)]
-            home = await Route(torch.cat(of_inputs), *to_owners)
-            for row, (host, part) in enumerate(zip(hosts, home.by_row(), strict=True)):
-                host.back(layer, part, pull[row, layer], self._losses, share)
+            returned = await Route(torch.cat(of_inputs), *to_owners)
+            for row, (host, part) in enumerate(zip(hosts, returned.by_row(), strict=True)):
+                host.back(layer, part, aux_gradients[row, layer], self._losses, share)
         return losses
 
     async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> tuple[Any, Any]:

@@ -46,9 +46,9 @@ class Clients:
         most_kept = np.inf if memory is None else max(0, memory - asks)
         kept = np.where(taking_part, np.minimum(counts, most_kept).astype(np.int64), counts)
         self.counts: NDArray[np.int64] = kept + asks * taking_part
-        room = int(self.counts.max())
-        self.points = points.new_zeros((len(f.nodes), room, points.shape[2]))
-        self.values = values.new_zeros((len(f.nodes), room))
+        capacity = int(self.counts.max())
+        self.points = points.new_zeros((len(f.nodes), capacity, points.shape[2]))
+        self.values = values.new_zeros((len(f.nodes), capacity))
         for row, node in enumerate(f.nodes):
             size = kept[node]
             newest = slice(counts[node] - kept[node], counts[node])

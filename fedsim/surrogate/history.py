@@ -134,24 +134,21 @@ class History:
 
     def _conditioned(self, chosen: torch.Tensor, x: torch.Tensor, spread: float) -> Posterior:
         """Return the surrogate of a window. If the window only grew, the last factorisation is extended."""
-        old = self._chosen
-        level = self._level
-        known = 0
+        known = 0  # points whose factorisation can be kept
         if self._posterior is not None and self._posterior.kernel == self.kernel:
-            grew = len(chosen) >= len(old) and torch.equal(chosen[: len(old)], old)
-            if grew and (level == 0.0 or spread == self.spread):
-                known = len(old)
-            else:
-                known = 0
+            has_only_grown = torch.equal(chosen[: len(self._chosen)], self._chosen)
+            has_same_noise = self._level == 0.0 or spread == self.spread
+            if has_only_grown and has_same_noise:
+                known = len(self._chosen)
         if self._posterior is None or not known:
             self._posterior = Posterior(self.kernel, self._noise_of(spread))
-        before = self._posterior.raised
+        raised_before = self._posterior.raised
         if len(chosen) == self.count:
             points = self.points[: self.count]
         else:
             points = self.points[chosen]
         self._posterior.condition(points, x, known)
-        self.raised += self._posterior.raised - before
+        self.raised += self._posterior.raised - raised_before
         self._chosen = chosen
         self.spread = spread
         return self._posterior

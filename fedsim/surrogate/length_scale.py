@@ -42,7 +42,8 @@ def best(likelihood: torch.Tensor, dim: int) -> float:
     if top in (0, STEPS - 1):
         return float(scales[top])
     left, middle, right = (float(likelihood[top + k]) for k in (-1, 0, 1))
-    bend = left - 2.0 * middle + right
-    shift = 0.5 * (left - right) / bend if bend < 0.0 else 0.0
-    step = math.log(scales[1] / scales[0])
-    return float(scales[top]) * math.exp(shift * step)
+    second_difference = left - 2.0 * middle + right
+    shift = 0.5 * (left - right) / second_difference if second_difference < 0.0 else 0.0
+    # The grid is even in the logarithm, and `shift` counts its points.
+    log_spacing = math.log(scales[1] / scales[0])
+    return float(scales[top]) * math.exp(shift * log_spacing)

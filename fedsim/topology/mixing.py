@@ -101,14 +101,17 @@ def _of_degrees(topology: Topology, kind: str) -> Weights:
         in_degree = out_degree = np.full(topology.n, max(in_degree.max(), out_degree.max()))
 
     def matrix(shares: Vector, owners: NDArray[np.int64]) -> Any:
+        """Return the matrix with these weights on the arcs, whose diagonal completes the weights of each owner to 1."""
         diagonal = 1 - np.bincount(owners, shares, topology.n)
         nodes = np.arange(topology.n)
-        where = np.concatenate([receivers, nodes]), np.concatenate([senders, nodes])
-        return coo_array((np.concatenate([shares, diagonal]), where), shape=(topology.n, topology.n)).tocsr()
+        rows = np.concatenate([receivers, nodes])
+        columns = np.concatenate([senders, nodes])
+        entries = np.concatenate([shares, diagonal])
+        return coo_array((entries, (rows, columns)), shape=(topology.n, topology.n)).tocsr()
 
     average = Weights.of(matrix(1 / (1 + in_degree[receivers]), receivers))
     split = matrix(1 / (1 + out_degree[senders]), senders)
-    if average.W is not None:
+    if average.W is not None:  # The matrix is doubly stochastic.
         return average
     return Weights(average.row, split)
 
@@ -197,8 +200,8 @@ def _of_text(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.
     if names in (from_zero, from_one):
         return values
     number = {name: node for node, name in enumerate(topology.names)}
-    if strange := [name for name in names if name not in number]:
-        raise InputError(f"it names {strange[0]!r}, which is no node of {topology.name!r}")
+    if unknown := [name for name in names if name not in number]:
+        raise InputError(f"it names {unknown[0]!r}, which is no node of {topology.name!r}")
     order = np.argsort([number[name] for name in names])
     return values[np.ix_(order, order)]
 

@@ -29,9 +29,10 @@ def read_rates(file: str, topology: Topology, base: Path | None = None) -> Vecto
         raise InputError(f"rates: no file {file!r}")
     if place.suffix in (".yaml", ".yml"):
         return _listed_rates(place, topology)
-    number = {no_formula(name): i for i, name in enumerate(topology.names)}
-    number |= {name: i for i, name in enumerate(topology.names)}
-    edge = {(int(u), int(v)): e for e, (u, v) in enumerate(topology.edges)}
+    # A name may also be written in the form that a spreadsheet does not take for a formula.
+    node_numbers = {no_formula(name): i for i, name in enumerate(topology.names)}
+    node_numbers |= {name: i for i, name in enumerate(topology.names)}
+    edge_numbers = {(int(u), int(v)): edge_number for edge_number, (u, v) in enumerate(topology.edges)}
     rates = np.full(topology.m, np.nan)
     listed = edge_list(place.name, decoded(place.read_bytes(), place.name))
     columns = {name.lower(): values for name, values in listed.attributes.items()}
@@ -43,13 +44,13 @@ def read_rates(file: str, topology: Topology, base: Path | None = None) -> Vecto
         )
     for line, ends, text in zip(listed.lines, listed.edges.tolist(), texts, strict=True):
         first, second = (str(listed.ids[end]) for end in ends)
-        u, v = sorted((number.get(first, -1), number.get(second, -1)))
-        e = edge.get((u, v))
-        if e is None:
+        u, v = sorted((node_numbers.get(first, -1), node_numbers.get(second, -1)))
+        edge_number = edge_numbers.get((u, v))
+        if edge_number is None:
             raise InputError(f"{place.name}:{line}: {topology.name!r} has no edge ({first}, {second})")
-        if not np.isnan(rates[e]):
+        if not np.isnan(rates[edge_number]):
             raise InputError(f"{place.name}:{line}: edge ({first}, {second}) is given twice")
-        rates[e] = _number(place, line, text)
+        rates[edge_number] = _number(place, line, text)
     missing = np.flatnonzero(np.isnan(rates))
     if len(missing):
         u, v = (topology.label(int(i)) for i in topology.edges[missing[0]])
@@ -76,19 +77,19 @@ def write_rates(place: Path, topology: Topology, rates: Vector) -> None:
 
 def _listed_rates(place: Path, topology: Topology) -> Vector:
     content = files.load_yaml(place)
-    given = content.get("rates")
-    if isinstance(given, list):
+    listed = content.get("rates")
+    if isinstance(listed, list):
         labels, pairs = files.listed_edges(place, content)
     else:
         labels, pairs = [], []
-    if not isinstance(given, list) or len(given) != len(pairs):
+    if not isinstance(listed, list) or len(listed) != len(pairs):
         raise InputError(f"{place.name}: 'rates' must list one number per entry of 'edges'")
     ends = np.sort(np.array(pairs).reshape(-1, 2), axis=1)
-    by_row = np.lexsort((ends[:, 1], ends[:, 0]))
+    edge_order = np.lexsort((ends[:, 1], ends[:, 0]))
     has_same_nodes = labels == [topology.label(i) for i in range(topology.n)]
-    if not has_same_nodes or not np.array_equal(ends[by_row], topology.edges):
+    if not has_same_nodes or not np.array_equal(ends[edge_order], topology.edges):
         raise InputError(f"{place.name}: its edges are not those of {topology.name!r}")
-    rates = np.array([_number(place, None, str(r)) for r in given])[by_row]
+    rates = np.array([_number(place, None, str(rate)) for rate in listed])[edge_order]
     check_rates(topology, rates)
     return rates
 

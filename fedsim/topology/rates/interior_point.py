@@ -55,20 +55,21 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
         return Answer(rates.normalise(edges), certified(topology, rates, np.ones(rates.arcs), 16.0), STOPPED)
     best = rates.merge @ point.l
     try:
-        least = required(topology, rates, best)
+        lowest_cost = required(topology, rates, best)
         for step in range(1, STEPS + 1):
             try:
-                moved = point.step()
+                step_length = point.step()
             except np.linalg.LinAlgError:
                 break
-            stalled = stalled + 1 if moved < 1e-3 else 0
+            stalled = stalled + 1 if step_length < 1e-3 else 0
             edges = rates.merge @ point.l
-            if (value := required(topology, rates, edges)) < least:
-                least, best = value, edges
+            if (value := required(topology, rates, edges)) < lowest_cost:
+                lowest_cost, best = value, edges
             LOG.info("step %d, %.0f s: within about %.2g %%", step, time.perf_counter() - began, 100 * point.gap)
+            # The certified bound is expensive, so it is only computed near the end.
             if point.gap < 3 * tolerance or stalled:
                 bound = max(bound, point.bound())
-                if least - bound < tolerance * least:
+                if lowest_cost - bound < tolerance * lowest_cost:
                     break
             if stalled > 2:
                 break
@@ -222,19 +223,21 @@ class _Direction:
         mu = self.mu
         cover = self.at.set.cover
         merge = self.at.set.merge
+        # The arcs are eliminated first, since their block is diagonal. This leaves a system over the edges.
         D = at.l / at.z
         delta = merge @ D
         C = ((cover * D) @ merge.T) / delta
         N = ((cover * D) @ cover.T).toarray() - (C * delta) @ C.T
         C = C.toarray()
-        pull = merge @ (D * (mu / at.l))
-        u0 = cover @ (D * mu / at.l) - C @ pull
+        barrier_pull = merge @ (D * (mu / at.l))
+        u0 = cover @ (D * mu / at.l) - C @ barrier_pull
         H[np.diag_indices(len(H))] += 1 / delta
         factor = cho_factor(H, lower=False, overwrite_a=True, check_finite=False)
-        solved = cho_solve(factor, np.column_stack([pull / delta + self.g0, self.h, C.T]), check_finite=False)
+        solved = cho_solve(factor, np.column_stack([barrier_pull / delta + self.g0, self.h, C.T]), check_finite=False)
         r = solved[:, 0]
         h = solved[:, 1]
         c = solved[:, 2:]
+        # The remaining unknowns are the K dual variables, t and g.
         K = len(at.y)
         caps = at.set.caps
         small = np.zeros((K + 2, K + 2))
@@ -249,8 +252,9 @@ class _Direction:
         dual = solution[:K]
         self.t = float(solution[K])
         self.g = float(solution[K + 1])
+        # Substitute back for the steps of the edges and the arcs.
         self.w = r - c @ dual + self.t * h
-        lam = (self.w - pull + merge @ (D * (cover.T @ dual))) / delta
+        lam = (self.w - barrier_pull + merge @ (D * (cover.T @ dual))) / delta
         self.l = D * (mu / at.l - cover.T @ dual + merge.T @ lam)
         self.y = dual - at.y
 

@@ -147,11 +147,14 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
     value = required(topology, affordable, rates)
     while share * len(kept) >= 1:
         fewer = _drop(topology, kept, rates[kept], share)
+        if len(fewer) == len(kept):
+            share /= 2
+            continue
         smaller = _restrict(topology, fewer)
-        its_set = rate_set(smaller, affordable.kind, affordable.caps)
-        better = _best(smaller, its_set, solver) if len(fewer) < len(kept) else None
-        new_value = np.inf if better is None else required(smaller, its_set, better.rates)
-        if better is None or new_value >= value * (1 - 1e-6):
+        smaller_set = rate_set(smaller, affordable.kind, affordable.caps)
+        better = _best(smaller, smaller_set, solver)
+        new_value = required(smaller, smaller_set, better.rates)
+        if new_value >= value * (1 - 1e-6):
             share /= 2
             continue
         kept = fewer

@@ -61,16 +61,18 @@ def minimise(
 
 
 def _value_and_slope(arcs: Vector, topology: Topology, rates: RateSet, power: float) -> tuple[float, Vector]:
-    values, vectors, inverse = decompose(topology, rates.merge @ arcs)
-    slow, q = _soft_max(-np.log(values), power)
+    """Return a smooth form of the logarithm of `sqrt(chi1 chi2)` times the largest load, and its gradient `[arcs]`."""
+    eigenvalues, vectors, inverse = decompose(topology, rates.merge @ arcs)
+    log_chi1, eigenvalue_weights = _soft_max(-np.log(eigenvalues), power)
     resistances = forms(inverse, topology)
-    far, r = _soft_max(np.log(resistances), power)
+    log_resistance, resistance_weights = _soft_max(np.log(resistances), power)
     load = (rates.cover @ arcs) / rates.caps
-    heavy, k = _soft_max(np.log(load), power)
-    by_edge = -0.5 * forms((vectors * (q / values)) @ vectors.T, topology)
-    lap = weighted_laplacian(r / resistances, topology)
-    by_edge -= 0.5 * forms(inverse @ lap @ inverse, topology)
-    return 0.5 * slow + 0.5 * far + heavy, rates.merge.T @ by_edge + rates.cover.T @ (k / load / rates.caps)
+    log_load, load_weights = _soft_max(np.log(load), power)
+    by_edge = -0.5 * forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
+    laplacian = weighted_laplacian(resistance_weights / resistances, topology)
+    by_edge -= 0.5 * forms(inverse @ laplacian @ inverse, topology)
+    gradient = rates.merge.T @ by_edge + rates.cover.T @ (load_weights / load / rates.caps)
+    return 0.5 * log_chi1 + 0.5 * log_resistance + log_load, gradient
 
 
 def decompose(topology: Topology, weights: Vector) -> tuple[Vector, NDArray[np.float64], NDArray[np.float64]]:

@@ -112,14 +112,15 @@ def of_table(
     ends = _named_ends(file, table, source, target)
     if bipartite:
         ends = [(left, f"right {right}") for left, right in ends]
-    plain = not head.columns and not konect and all(len(fields) <= 3 for _, fields in table)
+    # In a bare list with three columns, the third one can only be meant as the cost.
+    is_bare = not head.columns and not konect and all(len(fields) <= 3 for _, fields in table)
     attributes = _attributes(file, table, head.columns, (source, target))
     return of_names(
         file,
         ends,
         head.nodes,
         attributes=attributes,
-        usual_cost="weight" if plain and "cost" not in attributes else "cost",
+        usual_cost="weight" if is_bare and "cost" not in attributes else "cost",
         lines=[number for number, _ in table],
         notes=notes,
         form=_form(head.columns, source, target),
@@ -137,12 +138,12 @@ def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str],
 def _named_ends(file: str, table: Sequence[Row], source: int, target: int) -> list[tuple[str, str]]:
     """Return the names of the two nodes of each edge, given their columns."""
     names = whole_names(name for _, fields in table for name in (fields[source], fields[target]))
-    lost = {name for name in names if NO_NODE.fullmatch(name)}
+    placeholders = {name for name in names if NO_NODE.fullmatch(name)}
     ends = []
     for number, fields in table:
         u, v = fields[source], fields[target]
-        if u in lost or v in lost:
-            name = u if u in lost else v
+        if u in placeholders or v in placeholders:
+            name = u if u in placeholders else v
             raise InputError(f"{file}:{number}: two nodes are needed, and one is {name!r}; complete the edge")
         ends.append((names[u], names[v]))
     return ends
@@ -159,10 +160,11 @@ def _with_corner(table: list[Row]) -> list[Row]:
     """Return the table with an empty name for the column of row labels. Files from R do not contain this cell."""
     first, *rest = (cells for _, cells in table)
     labels = [cells[0] for cells in rest]
-    numbered = labels == [str(place + 1) for place in range(len(rest))]
+    is_numbered_from_one = labels == [str(place + 1) for place in range(len(rest))]
     lacks_one_name = {*map(len, rest)} == {len(first) + 1}
-    if numbered and lacks_one_name and len(first) > 1 and not _numbers(first):
-        return [(table[0][0], ["", *first]), *table[1:]]
+    if is_numbered_from_one and lacks_one_name and len(first) > 1 and not _numbers(first):
+        line_number = table[0][0]
+        return [(line_number, ["", *first]), *table[1:]]
     return table
 
 
@@ -207,13 +209,14 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
     n = len(values)
     has_header = len(table) > n
     body = table[1:] if square.names and has_header else table
-    has_row_labels = has_header and len(table[0][1]) > n
-    first = 1 if has_row_labels else 0
-    if not _may_be_list([fields for _, fields in body], (first, first + 1)):
+    _, first_cells = table[0]
+    has_row_labels = has_header and len(first_cells) > n
+    first_column = 1 if has_row_labels else 0
+    if not _may_be_list([fields for _, fields in body], (first_column, first_column + 1)):
         return n > 3 or matrices.is_typical(values)
     # If the first two columns have no fractions, those in other columns are attributes of edges.
-    attributes = not (values[:, :2] % 1).any() and (values % 1 > 0).any()
-    if header is False or ((n < 4 or attributes) and not matrices.is_typical(values)):
+    has_attributes = not (values[:, :2] % 1).any() and (values % 1 > 0).any()
+    if header is False or ((n < 4 or has_attributes) and not matrices.is_typical(values)):
         return False
     if n > matrices.SMALL:
         return True
@@ -249,24 +252,24 @@ def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
 
     Every node must have a separate row. If all rows have the same length, the neighbours must list each other.
     """
-    lists = [fields for _, fields in table]
-    marked = all(fields[0].endswith(":") for fields in lists)
-    if marked:
-        lists = [[fields[0].removesuffix(":"), *fields[1:]] for fields in lists]
-    lists = [[*filter(None, fields)] for fields in lists]
-    nodes = _neighbours_by_node(lists)
+    rows = [fields for _, fields in table]
+    has_colons = all(fields[0].endswith(":") for fields in rows)
+    if has_colons:
+        rows = [[fields[0].removesuffix(":"), *fields[1:]] for fields in rows]
+    rows = [[*filter(None, fields)] for fields in rows]
+    nodes = _neighbours_by_node(rows)
     if nodes is None:
         return None
-    mutual = all(node in nodes[other] and node != other for node, others in nodes.items() for other in others)
-    if not marked and _has_lengths_of_edges({*map(len, lists)}, mutual):
+    is_mutual = all(node in nodes[other] and node != other for node, others in nodes.items() for other in others)
+    if not has_colons and _has_lengths_of_edges({*map(len, rows)}, is_mutual):
         return None
-    ends = [(fields[0], other) for fields in lists for other in fields[1:]]
-    if mutual:
+    ends = [(fields[0], other) for fields in rows for other in fields[1:]]
+    if is_mutual:
         # Each edge is listed at both of its ends. Keep the first of the two.
         ends = [*{frozenset(pair): pair for pair in reversed(ends)}.values()][::-1]
     # A loop keeps a node without neighbours in the graph.
     ends += [(node, node) for node, others in nodes.items() if not others]
-    return of_names(file, ends, directed=False if mutual else None, form="lists of neighbours")
+    return of_names(file, ends, directed=False if is_mutual else None, form="lists of neighbours")
 
 
 def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] | None:
@@ -312,22 +315,22 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect:
 
 def _refuse_several_widths(file: str, table: Sequence[Row]) -> None:
     """Raise an error for rows of unequal length, unless they are edges of which only some have a weight."""
-    lists = [fields for _, fields in table]
-    widths = Counter(map(len, lists))
+    rows = [fields for _, fields in table]
+    widths = Counter(map(len, rows))
     # If all cells were nodes, the table could be a list of neighbours.
-    has_only_nodes = {*chain.from_iterable(lists)} <= {fields[0] for fields in lists}
-    weights = [fields[2] for fields in lists if len(fields) > 2]
+    has_only_nodes = {*chain.from_iterable(rows)} <= {fields[0] for fields in rows}
+    weights = [fields[2] for fields in rows if len(fields) > 2]
     if widths.keys() == {2, 3} and not has_only_nodes and _numbers(weights):
         return
     usual = widths.most_common(1)[0][0]
     number, fields = next((number, fields) for number, fields in table if len(fields) != usual)
-    way = "Write two nodes on each line, and put double quotes around names with blanks"
-    as_neighbours = [(node, other) for node, *others in lists for other in set(others) if other]
+    advice = "Write two nodes on each line, and put double quotes around names with blanks"
+    as_neighbours = [(node, other) for node, *others in rows for other in set(others) if other]
     if _may_be_list(as_neighbours):
-        way = "If each line lists a node and its neighbours, rename the file to end in .adjlist"
+        advice = "If each line lists a node and its neighbours, rename the file to end in .adjlist"
     raise InputError(
         f"{file}:{number}: this line has {len(fields)} cells, and most lines have {usual}, so this is no list of"
-        f" edges. {way}"
+        f" edges. {advice}"
     )
 
 
@@ -342,11 +345,11 @@ def _known_ends(columns: Sequence[str], twins: bool = True) -> tuple[int, int] |
 
     With `twins`, adjacent columns such as `city1` and `city2` count, too.
     """
-    bare = [NODE_WORDS.sub("", name) for name in columns]
-    if ends := _usual_ends(columns) or _usual_ends(bare):
+    stems = [NODE_WORDS.sub("", name) for name in columns]
+    if ends := _usual_ends(columns) or _usual_ends(stems):
         return ends
-    if "id" in columns and "parent" in bare:
-        return columns.index("id"), bare.index("parent")
+    if "id" in columns and "parent" in stems:
+        return columns.index("id"), stems.index("parent")
     if not twins or any(map(_is_number, columns)):
         return None
     # Do not accept coordinates `x` and `y`, or later columns.
@@ -395,13 +398,11 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
     # The first column may contain the numbers of the edges.
     labels = [fields[0] for fields in lists]
     numbered = len({*labels}) == len(labels) and all(map(str.isdecimal, labels))
-    if len(columns) > 2 and columns[0] in INDEX and numbered:
-        first = 1
-    else:
-        first = 0
+    first = 1 if len(columns) > 2 and columns[0] in INDEX and numbered else 0
     pairs = [fields[first : first + 2] for fields in lists]
     is_undeclared = width > first + 1 and header is None
-    if is_undeclared and not _may_be_ends(pairs) and (columns or _fractions(chain(*pairs))):
+    has_contrary_signs = bool(columns) or _fractions(chain(*pairs))
+    if is_undeclared and has_contrary_signs and not _may_be_ends(pairs):
         shown = f"{pairs[0][0]!r} and {pairs[0][1]!r}"
         raise InputError(
             f"topology {file!r}: {shown} are no two nodes of one edge, so this is no list of edges. Name the columns"
@@ -471,16 +472,16 @@ def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
     if counts_alone:
         return _Header(len(counts_alone), nodes=int(counts_alone[0][0]))
     # The lines of a title have only one cell that is not empty.
-    title = len(list(takewhile(lambda cells: sum(map(bool, cells)) == 1, lines)))
-    if title:
-        below = _header(file, table[title:], wanted)
+    title_rows = len(list(takewhile(lambda cells: sum(map(bool, cells)) == 1, lines)))
+    if title_rows:
+        below = _header(file, table[title_rows:], wanted)
         if not below.columns:
             return _Header()
-        return replace(below, rows=title + below.rows)
+        return replace(below, rows=title_rows + below.rows)
     first, *rest = lines
     if len(first) > 1 and all(field.isdecimal() for field in first):
-        counts = wanted or (len(first) == 2 and _counts(file, first, rest))
-        return _Header(1, nodes=int(first[0])) if counts else _Header()
+        is_counts = wanted or (len(first) == 2 and _counts(file, first, rest))
+        return _Header(1, nodes=int(first[0])) if is_counts else _Header()
     if wanted or _names_columns(first, rest):
         return _Header(1, columns=first)
     return _Header()
@@ -496,8 +497,8 @@ def _names_columns(first: list[str], rest: list[list[str]]) -> bool:
     has_known_names = _of_nodes(names) or _known_ends(names) is not None
     if has_known_names and ends.isdisjoint(first[:2]):
         return True
-    beside = zip(*(fields[2:] for fields in rest), strict=False)
-    for name, values in zip(first[2:], beside, strict=False):
+    other_columns = zip(*(fields[2:] for fields in rest), strict=False)
+    for name, values in zip(first[2:], other_columns, strict=False):
         if not NO_NODE.fullmatch(name) and not _is_number(name) and _numbers(values):
             return True
     return bool(ends) and not any(map(_is_number, first[:2])) and _numbers(ends)
@@ -631,17 +632,20 @@ def _is_number(cell: str) -> bool:
 
 
 def _first_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.int64]]) -> bool:
+    """Return whether the first row has the numbers of nodes and edges, given the two columns of the other rows."""
     names = distinct(rest)
-    new = len({*first}) - int(np.isin(names, first).sum())
-    same = ((rest[0] == first[0]) & (rest[1] == first[1])) | ((rest[0] == first[1]) & (rest[1] == first[0]))
+    new_names = len({*first}) - int(np.isin(names, first).sum())
+    is_same = (rest[0] == first[0]) & (rest[1] == first[1])
+    is_reversed = (rest[0] == first[1]) & (rest[1] == first[0])
+    span = max(*first, int(names[-1])) - min(*first, int(names[0]))
     return _counts_others(
         file,
         first,
         names=len(names),
         edges=len(rest[0]),
-        repeats=bool(same.any()),
-        gap=max(*first, int(names[-1])) - min(*first, int(names[0])) >= len(names) + new,
-        known=new == 0,
+        repeats=bool((is_same | is_reversed).any()),
+        gap=span >= len(names) + new_names,
+        known=new_names == 0,
     )
 
 

@@ -231,8 +231,10 @@ def _of_neighbours(file: str, content: dict[str, Any]) -> ListedGraph:
             nodes.setdefault(_cell(other))
             edges.append((node, _cell(other), data))
     pairs = {(u, v) for u, v, _ in edges}
-    mutual = pairs == {(v, u) for u, v in pairs}
-    return listed_graph(file, {node: {} for node in nodes}, edges, [mutual] * len(edges), form="JSON with neighbours")
+    is_mutual = pairs == {(v, u) for u, v in pairs}
+    return listed_graph(
+        file, {node: {} for node in nodes}, edges, [is_mutual] * len(edges), form="JSON with neighbours"
+    )
 
 
 def _nodes_and_links(file: str, content: Any) -> tuple[list[dict[str, Any]], list[Any]]:
