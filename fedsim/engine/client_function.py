@@ -69,12 +69,13 @@ def delegate(
     Raises:
         RunError: the function failed, or returned a wrong value. The message names the client.
     """
-    new = rows.clone()
+    new_rows = rows.clone()
     samples = torch.zeros(len(rows), dtype=torch.float64)
     metric_rows = []
     for row, node in enumerate(nodes.tolist()):
         rng = np.random.Generator(np.random.Philox(key=int(seeds[row])))
         where = f"algorithm.client: client {node}"
+        # The seed is set twice, so that the function gets the same numbers whatever the copy of the model has drawn.
         with seeded(int(seeds[row])):
             arguments = (_model(problem, rows[row]), _records(problem, node))
         try:
@@ -87,19 +88,16 @@ def delegate(
             raise RunError(f"{where}: returned {returned}. Return {NEEDED}")
         try:
             model, count, metrics = (*answer, {}) if len(answer) == 2 else answer
-            new[row] = _row(problem, model, rows[row])
+            new_rows[row] = _row(problem, model, rows[row])
             samples[row] = float(count)
             if not 0 <= samples[row] < np.inf:
                 raise ValueError(f"{count} samples returned. Return a number of at least 0")
             metric_rows.append([float(metrics[name]) for name in names])
         except Exception as error:
-            if isinstance(error, TypeError):
-                hint = f". Return {NEEDED}"
-            else:
-                hint = ""
+            hint = f". Return {NEEDED}" if isinstance(error, TypeError) else ""
             raise RunError(f"{where}: {type(error).__name__}: {error}{hint}") from error
     metrics = torch.tensor(metric_rows, dtype=torch.float64).reshape(len(rows), len(names))
-    return Worked(new, samples, metrics)
+    return Worked(new_rows, samples, metrics)
 
 
 def _model(problem: Problem, row: torch.Tensor) -> Any:

@@ -52,9 +52,9 @@ def clipped_means(
         else:
             weight = weights[row]
         records = np.flatnonzero(weight)
-        old = None if before is None else before[row]
-        means[row] = clipped_sum(gradients, node, records, weight[records], x[row], clip.of_row(row), old)
+        earlier_point = None if before is None else before[row]
+        means[row] = clipped_sum(gradients, node, records, weight[records], x[row], clip.of_row(row), earlier_point)
         evaluations = 1 if before is None else 2
-        used = np.array([evaluations * len(records)])
-        oracle.spend(slice(row, row + 1), evaluations, used, gradients=evaluations, samples=used)
+        samples = np.array([evaluations * len(records)])
+        oracle.spend(slice(row, row + 1), evaluations, samples, gradients=evaluations, samples=samples)
     return means

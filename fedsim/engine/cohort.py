@@ -56,13 +56,17 @@ class Cohort:
     def __init__(self, layout: Layout, members: Ints, work: Ints | None = None, shared: bool = False) -> None:
         self._layout = layout
         self.members = members
+        # The members are sorted by their positions, which the ranks divide into ranges.
         positions = layout.topology.position[members]
         order = np.argsort(positions, kind="stable")
         self._positions = positions[order]
         self._ranges = layout.ranges
+        # With `shared`, the ranks divide the work evenly, instead of running the clients that they store.
         if shared and layout.size > 1 and work is not None and len(members):
             self._ranges = _even(self._positions, work[order], layout)
-        of_rank = slice(*np.searchsorted(self._positions, self._ranges[layout.rank : layout.rank + 2]))
+        own_range = self._ranges[layout.rank : layout.rank + 2]
+        of_rank = slice(*np.searchsorted(self._positions, own_range))
+        # Within a rank, the clients with the most work come first.
         self._first = of_rank.start
         self._order = np.arange(of_rank.stop - of_rank.start)
         if work is not None:
@@ -126,11 +130,14 @@ class Cohort:
     @cached_property
     def additions(self) -> tuple[list[tuple[Ints, Ints]], Ints]:
         """Pairs of rows to add on each level of the tree, and the rows that finally hold the sums of the tiles."""
+        # For each client in the order of positions: its row, its position, and the height of its tile.
         row = np.empty(len(self.nodes), np.int64)
         row[self._order] = np.arange(len(self.nodes))
-        tiles = [(height, a - self._first, b - self._first) for (height, _), a, b in self._tiles[self._layout.rank]]
         places = self._positions[self._first : self._first + len(row)]
-        heights = np.repeat([height for height, _, _ in tiles], [b - a for _, a, b in tiles])
+        tiles = self._tiles[self._layout.rank]
+        tile_heights = [height for (height, _), _, _ in tiles]
+        tile_sizes = [end - begin for _, begin, end in tiles]
+        heights = np.repeat(tile_heights, tile_sizes)
         levels = []
         remaining = np.arange(len(row))
         for level in range(int(heights.max(initial=0))):

@@ -71,7 +71,8 @@ class RoundCosts(Account):
             for name, amounts in costs.items():
                 if name not in tallies:
                     tallies[name] = np.zeros((4, n), np.int64)
-                tallies[name][:, nodes] += np.broadcast_arrays(amounts, amounts * lost // passes, passes, lost)
+                lost_amounts = amounts * lost // passes
+                tallies[name][:, nodes] += np.broadcast_arrays(amounts, lost_amounts, passes, lost)
         self._computations = []
         cancelled = {}
         for name, (amounts, lost_amounts, passes, lost) in tallies.items():

@@ -128,9 +128,11 @@ class RowBlocks:
     def total(self, layout: Layout) -> NDArray:
         """Return the sum over the nodes of all ranks, `[d]`. Only sums of intervals leave a device."""
         tiles = [intervals(lo, hi, layout.n) for lo, hi in pairwise(layout.ranges)]
+        # A tile `(height, index)` has the `2^height` positions from `index 2^height` on.
         begins = [(index << height) - layout.lo for height, index in tiles[layout.rank]]
         of_shared: dict[tuple[int, int], torch.Tensor] = {}
-        sums = np.stack([self._sum(*ends, of_shared).numpy(force=True) for ends in pairwise([*begins, len(self)])])
+        tile_sums = [self._sum(begin, end, of_shared) for begin, end in pairwise([*begins, len(self)])]
+        sums = np.stack([tile_sum.numpy(force=True) for tile_sum in tile_sums])
         add = partial(finish, [tile for of_rank in tiles for tile in of_rank], n=layout.n)
         if layout.size == 1:
             return add(sums)

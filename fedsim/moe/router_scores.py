@@ -168,15 +168,16 @@ class RouterScores(Problem):
 
     def batch(self, step: int, fresh: np.random.Generator) -> Batch:
         """Return the global batch of a step. `fresh` samples new batches. The last batch is cached."""
-        drawn = self._recorded is None and self.p.fresh
-        if drawn:
+        is_sampled = self._recorded is None and self.p.fresh
+        if is_sampled:
+            # The generator of each step has its own key, so equal keys give equal batches.
             key = tuple(fresh.bit_generator.state["state"]["key"])
         elif self.stationary:
             key = 0
         else:
             key = step
         if self._last is None or self._last[0] != key:
-            self._last = key, self._made(step, fresh if drawn else None)
+            self._last = key, self._made(step, fresh if is_sampled else None)
         return self._last[1]
 
     def select(self, scores: NDArray, bias: NDArray, multiply: bool = False) -> Selected:

@@ -215,18 +215,21 @@ def _sort(time, clock, start, end) -> None:  # pragma: no cover - compiled
     if n < 2:
         return
     scale = n / (end - start) if end > start else 0.0
+    # Count the events of each bucket, which gives the place at which the bucket begins.
     offset = np.zeros(n + 1, np.int64)
     for i in range(n):
         offset[min(int((time[i] - start) * scale), n - 1) + 1] += 1
     for i in range(n):
         offset[i + 1] += offset[i]
-    times, clocks = time.copy(), clock.copy()
+    times = time.copy()
+    clocks = clock.copy()
     for i in range(n):
         bucket = min(int((times[i] - start) * scale), n - 1)
         place = offset[bucket]
         offset[bucket] += 1
         time[place] = times[i]
         clock[place] = clocks[i]
+    # Only events within a bucket can still be out of order, so this takes few steps.
     for i in range(1, n):
         t = time[i]
         c = clock[i]

@@ -71,21 +71,22 @@ class CrossRankExchanges:
     def play(self, batch: Batch) -> int:
         """Run a batch, and return the place of the first event with a value that is not finite, or -1."""
         left = np.arange(len(batch.time))
-        bad = len(batch.time)
+        first_bad = len(batch.time)
         self._open(batch)
         while len(left) or self._peers:
-            left, worst = self._hand.step(batch, left)
+            left, bad_of_step = self._hand.step(batch, left)
             events, messages, depths = self._hand.sent(batch)
             self._begun[events] = True
             self._trade(events, messages, depths)
-            ready = self._events[self._begun[self._events] & (self._slot[self._events] >= 0)]
+            is_ready = self._begun[self._events] & (self._slot[self._events] >= 0)  # Both messages exist.
+            ready = self._events[is_ready]
             if len(ready):
                 slots = self._slot[ready]
-                worst = min(worst, self._hand.meet(batch, ready, self._inbox, slots))
+                bad_of_step = min(bad_of_step, self._hand.meet(batch, ready, self._inbox, slots))
                 self._unused = np.concatenate([self._unused, slots])
-                self._events = self._events[~(self._begun[self._events] & (self._slot[self._events] >= 0))]
-            bad = min(bad, worst)
-        return bad if bad < len(batch.time) else -1
+                self._events = self._events[~is_ready]
+            first_bad = min(first_bad, bad_of_step)
+        return first_bad if first_bad < len(batch.time) else -1
 
     def _open(self, batch: Batch) -> None:
         """Number the exchanges with every other rank, in the order that both ranks see."""
@@ -105,23 +106,30 @@ class CrossRankExchanges:
 
     def _trade(self, events: Ints, messages: NDArray, depths: Ints) -> None:
         """Send the messages of started exchanges to the ranks that need them, and receive theirs."""
-        chosen = {r: np.flatnonzero(self._peer[events] == r) for r in self._peers}
+        chosen = {peer: np.flatnonzero(self._peer[events] == peer) for peer in self._peers}
         # The headers come first, because a receiver must know the number of messages.
-        heads = {r: np.array([sum(self._peers[r]), len(chosen[r]), self._dim], np.int64) for r in self._peers}
-        theirs = {r: np.empty(HEADER * 8, np.uint8) for r in self._peers}
-        self._layout.transport.exchange({r: as_bytes(head) for r, head in heads.items()}, theirs)
-        counts = {r: self._count(r, heads[r], theirs[r].view(np.int64)) for r in self._peers}
-        sends = {r: self._pack(events[c], messages[c], depths[c]) for r, c in chosen.items() if len(c)}
-        width = 16 + self._dim * self._dtype.itemsize
-        receives = {r: np.empty(count * width, np.uint8) for r, count in counts.items() if count}
+        heads = {
+            peer: np.array([sum(self._peers[peer]), len(chosen[peer]), self._dim], np.int64) for peer in self._peers
+        }
+        received_heads = {peer: np.empty(HEADER * 8, np.uint8) for peer in self._peers}
+        self._layout.transport.exchange({peer: as_bytes(head) for peer, head in heads.items()}, received_heads)
+        counts = {peer: self._count(peer, heads[peer], received_heads[peer].view(np.int64)) for peer in self._peers}
+        sends = {
+            peer: self._pack(events[indices], messages[indices], depths[indices])
+            for peer, indices in chosen.items()
+            if len(indices)
+        }
+        message_bytes = 16 + self._dim * self._dtype.itemsize
+        receives = {peer: np.empty(count * message_bytes, np.uint8) for peer, count in counts.items() if count}
         self._layout.transport.exchange(sends, receives)
-        for r, body in receives.items():
-            self._unpack(r, body, counts[r])
-        for r in list(self._peers):
-            self._peers[r][0] -= len(chosen[r])
-            self._peers[r][1] -= counts[r]
-            if sum(self._peers[r]) == 0:
-                del self._peers[r]
+        for peer, body in receives.items():
+            self._unpack(peer, body, counts[peer])
+        for peer in list(self._peers):
+            # These are the numbers of messages that remain to be sent and received.
+            self._peers[peer][0] -= len(chosen[peer])
+            self._peers[peer][1] -= counts[peer]
+            if sum(self._peers[peer]) == 0:
+                del self._peers[peer]
 
     def _count(self, peer: int, mine: Ints, theirs: Ints) -> int:
         if theirs[0] != mine[0] or theirs[2] != mine[2]:

@@ -186,10 +186,10 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
         if centre.imag < 0.0:
             continue
         mean = complex(np.trace(block) / len(members))
-        if centre == 0j:
-            centre = 0j
-        else:
+        if centre != 0j:  # An exact 0 stays exact, and a real eigenvalue stays real.
             centre = complex(mean.real, mean.imag if centre.imag else 0.0)
+        else:
+            centre = 0j  # without a negative zero
         terms = _terms(left, right, block, centre, float(np.abs(eigenvalues).max()))
         exponents.append((centre.real, centre.imag))
         powers.append(len(terms))
@@ -234,7 +234,8 @@ def _invariant_spaces(balanced: Matrix, eigenvalues: NDArray[np.complex128], clu
     """
     from scipy.linalg import schur, solve_sylvester
 
-    lefts, rights = [], []
+    lefts = []
+    rights = []
     for members in clusters:
         others = np.delete(eigenvalues, members)
         inside = eigenvalues[members]
@@ -242,6 +243,7 @@ def _invariant_spaces(balanced: Matrix, eigenvalues: NDArray[np.complex128], clu
         def belongs(x: complex, others=others, inside=inside) -> bool:
             return len(others) == 0 or np.abs(inside - x).min() < np.abs(others - x).min()
 
+        # The Schur form is sorted so that this cluster comes first.
         upper, basis, size = schur(balanced.astype(complex), output="complex", sort=belongs)  # pyright: ignore
         block = upper[:size, :size]
         rest = upper[size:, size:]
@@ -264,21 +266,23 @@ def _refined(balanced: Matrix, left: Any, right: Any, places: list[slice]) -> Sp
     from scipy.linalg import solve_sylvester
 
     matrix = balanced.astype(np.clongdouble)
-    one = np.eye(len(balanced))
+    unit = np.eye(len(balanced))
     left = left.astype(np.clongdouble)
     right = right.astype(np.clongdouble)
     for _ in range(2):
+        # Newton's iteration makes `right` the inverse of `left`.
         for _ in range(2):
-            right = right @ (2 * one - left @ right)
+            right = right @ (2 * unit - left @ right)
         whole = right @ matrix @ left
-        turn = np.zeros(whole.shape, np.clongdouble)
+        # To first order, this change of basis removes the blocks between different clusters.
+        correction = np.zeros(whole.shape, np.clongdouble)
         for a, b in permutations(places, 2):
             blocks = [np.asarray(part, np.complex128) for part in (whole[a, a], -whole[b, b], -whole[a, b])]
             if not all(np.isfinite(part).all() for part in blocks):
                 return left, right, whole
-            turn[a, b] = solve_sylvester(*blocks)
-        left = left @ (one + turn)
-        right = (one - turn) @ right
+            correction[a, b] = solve_sylvester(*blocks)
+        left = left @ (unit + correction)
+        right = (unit - correction) @ right
     return left, right, right @ matrix @ left
 
 
@@ -313,12 +317,12 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
         return
     for i in range(size):
         out[_u(at) + _u(i)] = 0.0
-    m = 2 * groups
+    mode_at = 2 * groups
     for group in range(groups):
         real = numbers[2 * group]
         imaginary = numbers[2 * group + 1]
-        less = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real part * t) - 1
-        whole = 1.0 + less
+        exp_minus_one = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real part * t) - 1
+        growth = 1.0 + exp_minus_one
         half = imaginary * t / 2.0
         if half != 0.0:
             sine = math.sin(half)
@@ -326,20 +330,21 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
         else:
             sine, cosine = 0.0, 1.0
         # These are exp(.) cos - 1 and exp(.) sin.
-        first = less - 2.0 * sine * sine * whole
-        second = 2.0 * sine * cosine * whole
+        cosine_part = exp_minus_one - 2.0 * sine * sine * growth
+        sine_part = 2.0 * sine * cosine * growth
         for _ in range(sizes[2 + group]):
             if imaginary == 0.0:
-                add(out, at, less, numbers, m, size)
-                m += size
+                add(out, at, exp_minus_one, numbers, mode_at, size)
+                mode_at += size
             else:
-                add(out, at, first, numbers, m, size)
-                add(out, at, second, numbers, m + size, size)
-                m += 2 * size
-            whole *= t
-            less = whole
-            first = whole * (cosine * cosine - sine * sine)
-            second = second * t
+                add(out, at, cosine_part, numbers, mode_at, size)
+                add(out, at, sine_part, numbers, mode_at + size, size)
+                mode_at += 2 * size
+            # The next mode belongs to the next power of t.
+            growth *= t
+            exp_minus_one = growth
+            cosine_part = growth * (cosine * cosine - sine * sine)
+            sine_part = sine_part * t
     for i in range(k):
         out[_u(at) + _u(i * k + i)] += 1.0  # the sum of the projectors, which every first power left out
 
@@ -356,6 +361,7 @@ def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
     """Write the same by squaring `F = exp - 1`, `F <- 2 F + F^2`, which keeps the digits that `E^2` would lose."""
     # A plain 0 has a type of its own, for which numba would compile the functions below again.
     balanced = np.int64(0)
+    # These are the places of matrices in `numbers`: the balanced A, its scales, and three for the calculation.
     scale = balanced + k * k
     step = scale + k
     f = step + k * k
@@ -366,6 +372,7 @@ def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
         for j in range(k):
             row += abs(numbers[balanced + i * k + j] * t)
         norm = max(norm, row)
+    # The step is halved until its norm is at most 1/2, where the series converges quickly.
     if norm > 0.0:
         doublings = max(0, math.ceil(math.log2(2.0 * norm)))
     else:

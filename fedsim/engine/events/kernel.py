@@ -289,6 +289,7 @@ def _three(out, to, s, p, a, q, b, r, d, size):  # pragma: no cover - compiled
 
 @lean
 def _six(out, to, s, p, step, m, row, size):  # pragma: no cover - compiled
+    """Write the sum of six rows of `s`, which are `step` apart, with the weights `m[row : row + 6]`."""
     a = m[row]
     b = m[row + 1]
     d = m[row + 2]
@@ -308,6 +309,7 @@ def _combine(out, to, total, v, at, dim, m, row, pattern, a, size):  # pragma: n
     count = pattern.counts[a]
     first = a * k
     b = pattern.columns[first]
+    # The usual numbers of terms have their own loops, which write the result only once.
     if k == 6 and count == 6:
         _six(out, to, v, at, dim, m, row, size)
         return
@@ -511,24 +513,25 @@ def finish_remote_exchange(
     k = len(table.point)
     dim = len(room.x)
     jump = room.jump
-    m = room.m
-    good = True
+    difference = room.m
+    is_finite = True
     _write_jump(table, jump, e)
     for lo in range(0, dim, TILE):
         size = min(TILE, dim - lo)
+        # Both ranks subtract the second node's message from the first one's, so that they get the same bits.
         if sign > 0.0:
-            _copy(m, FIRST, messages, place + lo, size)
-            add(m, FIRST, -1.0, theirs, at + lo, size)
+            _copy(difference, FIRST, messages, place + lo, size)
+            add(difference, FIRST, -1.0, theirs, at + lo, size)
         else:
-            _copy(m, FIRST, theirs, at + lo, size)
-            add(m, FIRST, -1.0, messages, place + lo, size)
-        _keep(m, table.travels - lo, size)
-        good &= _finite(m, FIRST, size)
+            _copy(difference, FIRST, theirs, at + lo, size)
+            add(difference, FIRST, -1.0, messages, place + lo, size)
+        _keep(difference, table.travels - lo, size)
+        is_finite &= _finite(difference, FIRST, size)
         for a in range(k):
             if jump[a] != 0.0:
-                add(state.v, (i * k + a) * dim + lo, sign * jump[a], m, FIRST, size)
+                add(state.v, (i * k + a) * dim + lo, sign * jump[a], difference, FIRST, size)
     state.depth[i] = max(state.depth[i], depth) + 1
-    return good
+    return is_finite
 
 
 @flat
@@ -538,7 +541,8 @@ def apply(state, table, room, i):  # pragma: no cover - compiled
     dim = len(room.x)
     v = state.v
     g = room.g
-    good = True
+    is_finite = True
+    # Tables may have one part for each of a node's first gradients. The last part holds from then on.
     part = min(state.gradients[i], len(table.gradient_jump) // k - 1)
     for lo in range(0, dim, TILE):
         size = min(TILE, dim - lo)
@@ -552,9 +556,9 @@ def apply(state, table, room, i):  # pragma: no cover - compiled
             jump = table.gradient_jump[part * k + a]
             if jump != 0.0:
                 add(v, at + a * dim, jump, g, lo, size)
-        good &= _finite(g, lo, size)
+        is_finite &= _finite(g, lo, size)
     state.gradients[i] += 1
-    return good
+    return is_finite
 
 
 @flat
@@ -604,12 +608,14 @@ def play(gradient, state, table, room, data, batch):  # pragma: no cover - compi
 
 @njit(cache=True, error_model="numpy")
 def _outputs(v, last, now, table, weights, out):  # pragma: no cover - compiled
+    """Write each node's variables at the time `now`, combined by `weights [k]`, without changing the state."""
     k = len(weights)
     flow = np.empty(k * k)
     row = np.empty(k)
     for i in range(v.shape[0]):
         for a in range(k):
             row[a] = weights[a]
+        # The flow since the node's last event is applied to the weights, which is cheaper than to the variables.
         if now != last[i]:
             write_flow(table, now - last[i], flow, FIRST)
             for b in range(k):

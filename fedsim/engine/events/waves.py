@@ -154,15 +154,15 @@ class Waves:
         """Compute the awaited gradients, and complete their events. Return the first one that is not finite."""
         rows = self._wave.row[:awaited]
         points = torch.from_numpy(self._wave.point[:awaited])
-        meets = batch.b[self._wave.event[:awaited]] != NO_PEER
+        is_exchange = batch.b[self._wave.event[:awaited]] != NO_PEER
         answers = np.empty_like(self._wave.point[:awaited])
-        if not meets.all():
-            chosen = rows[~meets]
-            answers[~meets] = self._gradients.primal(
-                chosen, points[torch.from_numpy(~meets)], self._state.gradients[chosen]
-            )
-        if meets.any():
-            answers[meets] = self._gradients.dual(rows[meets], points[torch.from_numpy(meets)])
+        if not is_exchange.all():
+            is_gradient = ~is_exchange
+            chosen = rows[is_gradient]
+            steps = self._state.gradients[chosen]
+            answers[is_gradient] = self._gradients.primal(chosen, points[torch.from_numpy(is_gradient)], steps)
+        if is_exchange.any():
+            answers[is_exchange] = self._gradients.dual(rows[is_exchange], points[torch.from_numpy(is_exchange)])
         begun, bad = _finish(self._nodes, batch, self._wave, awaited, answers)
         if begun:
             self._begun = self._wave.begun[:begun].copy()
@@ -179,9 +179,9 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
     kept = 0
     awaited = 0
     begun = 0
-    taken = 0
+    gradients = 0
     samples = 0
-    bad = len(batch.time)
+    first_bad = len(batch.time)
     # With a compiled gradient there is no reference counting, which assignments of whole arrays need.
     for row in range(len(wave.busy)):
         wave.busy[row] = wave.away[row]
@@ -190,14 +190,15 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
         i = batch.a[event]
         j = batch.b[event]
         t = batch.time[event]
-        good, waits = True, True
+        is_finite = True
+        waits = True
         if (i >= 0 and wave.busy[i]) or (j >= 0 and wave.busy[j]):
             # A node plays its events in order, so both ends wait for the next pass.
             left[kept] = event
             kept += 1
         elif j == NO_PEER and data is not None:
-            good, cost = gradient_event(gradient, state, table, data, room, i, t)
-            taken = taken + 1
+            is_finite, cost = gradient_event(gradient, state, table, data, room, i, t)
+            gradients = gradients + 1
             samples = samples + cost
             waits = False
         elif (i == REMOTE or j == REMOTE) and not dual:
@@ -206,7 +207,7 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
             wave.begun[begun] = event
             begun += 1
         elif j != NO_PEER and not dual:
-            good = gossip(state, table, room, i, j, batch.edge[event], t)
+            is_finite = gossip(state, table, room, i, j, batch.edge[event], t)
             waits = False
         else:
             # This is a gradient that torch computes, or an exchange of two dual gradients.
@@ -222,9 +223,9 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
             wave.busy[i] = True
         if waits and j >= 0:
             wave.busy[j] = True
-        if not good:
-            bad = min(bad, event)
-    return kept, awaited, begun, taken, samples, bad
+        if not is_finite:
+            first_bad = min(first_bad, event)
+    return kept, awaited, begun, gradients, samples, first_bad
 
 
 _pass_that_waits = njit(cache=True, error_model="numpy")(_pass)
@@ -235,47 +236,50 @@ def _finish(nodes, batch, wave, awaited, answers):  # pragma: no cover - compile
     """Use the awaited gradients. Return the number of exchanges that start with them, and the first bad event."""
     state, table, room = nodes
     begun = 0
-    bad = len(batch.time)
+    first_bad = len(batch.time)
     place = 0
     dim = len(room.x)
     while place < awaited:
         event = wave.event[place]
         row = wave.row[place]
-        good = True
+        is_finite = True
         if batch.b[event] == NO_PEER:
             room.g[:] = answers[place]
-            good = apply(state, table, room, row)
+            is_finite = apply(state, table, room, row)
         elif batch.a[event] == REMOTE or batch.b[event] == REMOTE:
             wave.message[row * dim : (row + 1) * dim] = answers[place]
             wave.away[row] = True
             wave.begun[begun] = event
             begun += 1
         else:
+            # Both nodes are on this rank, and their dual gradients follow each other.
             room.g[:] = answers[place]
             room.x[:] = answers[place + 1]
-            good = finish_dual_exchange(state, table, room, row, wave.row[place + 1], batch.edge[event])
+            is_finite = finish_dual_exchange(state, table, room, row, wave.row[place + 1], batch.edge[event])
             place += 1
         place += 1
-        if not good:
-            bad = min(bad, event)
-    return begun, bad
+        if not is_finite:
+            first_bad = min(first_bad, event)
+    return begun, first_bad
 
 
 @njit(cache=True, error_model="numpy")
 def _meet(nodes, batch, events, wave, inbox, depths, slots):  # pragma: no cover - compiled
     """Complete exchanges with other ranks. Both nodes use the difference between the first and the second message."""
     state, table, room = nodes
-    bad, dim = len(batch.time), len(room.x)
+    first_bad = len(batch.time)
+    dim = len(room.x)
     for place in range(len(events)):
-        event, slot = events[place], slots[place]
-        first = batch.a[event] >= 0
-        row = batch.a[event] if first else batch.b[event]
+        event = events[place]
+        slot = slots[place]
+        is_first = batch.a[event] >= 0
+        row = batch.a[event] if is_first else batch.b[event]
         wave.away[row] = False
-        sign = 1.0 if first else -1.0
+        sign = 1.0 if is_first else -1.0
         edge = batch.edge[event]
         at = slot * dim
         if not finish_remote_exchange(
             state, table, room, row, edge, sign, wave.message, row * dim, inbox, at, depths[slot]
         ):
-            bad = min(bad, event)
-    return bad
+            first_bad = min(first_bad, event)
+    return first_bad

@@ -113,6 +113,7 @@ class Adversary(Feature):
             return pass_on(requests)
         if isinstance(first, Serve) and first.at is not None and self._is_bad[first.at]:
             raise Unsupported(f"adversary.nodes: node {first.at} is a part of the server. List other nodes")
+        # `Attacked` has already forged the values of the next `covers` requests.
         if self._covered and not isinstance(first, Attacked):
             self._covered -= 1
             return pass_on(requests)
@@ -130,8 +131,10 @@ class Adversary(Feature):
         parts: Any = forged.split([len(v) for v in values])
         if not isinstance(first.v, torch.Tensor):
             parts = [Decoded(part, request.v.lengths()) for part, request in zip(parts, requests, strict=True)]
-        plain = {} if first.copies is None else {"copies": None}
-        return pass_on([replace(request, v=part, **plain) for request, part in zip(requests, parts, strict=True)])
+        without_copies = {} if first.copies is None else {"copies": None}
+        return pass_on(
+            [replace(request, v=part, **without_copies) for request, part in zip(requests, parts, strict=True)]
+        )
 
     def _sending(self, requests: list[Any]) -> NDArray[np.bool_]:
         """Return which rows send a message to the server. On a graph, the adversary also knows the others."""
@@ -230,11 +233,8 @@ class Adversary(Feature):
         known_rows = (byzantine if honest is None else honest).clone()
         keywords = {name: facts[name] for name in self._wanted if name in facts}
         forged = self._function(known_rows, byzantine, self._attack.strength, **keywords)
-        if not isinstance(forged, torch.Tensor) or forged.shape not in (
-            byzantine.shape,
-            byzantine.shape[1:],
-            byzantine[:1].shape,
-        ):
+        allowed_shapes = (byzantine.shape, byzantine.shape[1:], byzantine[:1].shape)
+        if not isinstance(forged, torch.Tensor) or forged.shape not in allowed_shapes:
             raise RunError(
                 f"adversary.kind: the function must return a tensor {list(byzantine.shape)}, or one row for all"
             )
@@ -253,9 +253,8 @@ class Adversary(Feature):
         # A rank without a Byzantine neighbour must remember the same honest messages as the others.
         self._remember(rows, senders)
         results = []
-        for answer, neighbours, block in zip(
-            answers, self._network.senders(request), self._network.blocks, strict=True
-        ):
+        by_block = zip(answers, self._network.senders(request), self._network.blocks, strict=True)
+        for answer, neighbours, block in by_block:
             values = (answer.values if isinstance(request, Gather) else answer).clone()
             for row, receiver in enumerate(self._network.nodes[block].tolist()):
                 edges = np.arange(neighbours.offsets[row], neighbours.offsets[row + 1])
@@ -267,6 +266,7 @@ class Adversary(Feature):
                 if isinstance(request, Gather):
                     values[edges] = forged.to(values.device)
                 else:
+                    # The honest mixture is corrected by the weighted differences of the forged messages.
                     changes = torch.from_numpy(neighbours.weights[edges])[:, None] * (forged - rows[places])
                     values[row] += changes.sum(dim=0).to(values)
             results.append(replace(answer, values=values) if isinstance(request, Gather) else values)
@@ -298,7 +298,8 @@ class Adversary(Feature):
         forged = items.clone()
         if self._function is None:
             known = self._recalled(self._statistics(rows, ~self._is_bad[senders], tree_sum), rows)
-            known = self._statistics(rows, self._is_bad[senders], tree_sum) if known is None else known
+            if known is None:  # No honest node has ever sent an item.
+                known = self._statistics(rows, self._is_bad[senders], tree_sum)
             assert known is not None
             forged[torch.from_numpy(is_bad)] = self._from_statistics(known).to(items.device)
             return forged

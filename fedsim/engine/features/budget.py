@@ -66,6 +66,7 @@ class Budget:
             costs: int64 `[events]` for every bounded count. An event is counted by one rank only.
         """
         before = reduce_counts(counts.as_dict(), self._layout)
+        # Each row is an event of some rank: its time, and its cost for each bound.
         of_rank = np.stack([time, *(costs[name].astype(np.float64) for name in self.bounds)], axis=1)
         events = np.concatenate(self._layout.transport.gather(of_rank))
         events = events[np.argsort(events[:, 0], kind="stable")]

@@ -117,7 +117,8 @@ class _Averaged(Feature):
         is_plain = trained in (0, clients) or network.here is not None
         self._last = [Mean(NOTHING, None if is_plain else weight) for weight in weights]
         if trained:
-            mean = network.total(torch.cat(buffers)[:, : self._sent] * torch.cat(weights)[:, None]) / int(trained)
+            sum_of_trained = network.total(torch.cat(buffers)[:, : self._sent] * torch.cat(weights)[:, None])
+            mean = sum_of_trained / int(trained)
             self._receive([mean[None]] * len(buffers))
             self._offer = _Offer(buffers, [oracle.buffers for oracle in self._oracles])
 
@@ -282,7 +283,8 @@ class ClientBuffers(_Averaged):
         """Average the buffers that are sent, and keep the others for the clients' next rounds."""
         assert cohort is not None
         averages = self._average()
-        self._server = self._server if averages is None else averages[0]
+        if averages is not None:
+            self._server = averages[0]
         pairs = zip(oracles, self._handed_out, strict=True)
         has_changed = any(f.buffers is not buffers or f.layers is not layers for f, (buffers, layers) in pairs)
         if self._stay and (has_changed or cohort.moves):

@@ -95,7 +95,8 @@ class Queries:
             log = self.log.get(node, [])
             by_call = [values for _, values, _ in log]
             values = np.concatenate(by_call) if log else np.empty(0)
-            rounds = np.repeat([k for k, _, _ in log], list(map(len, by_call))).astype(np.int64)
+            round_of_call = [number for number, _, _ in log]
+            rounds = np.repeat(round_of_call, [len(of_call) for of_call in by_call]).astype(np.int64)
             count = len(values)
             part = {"node": np.full(count, node), "number": np.arange(count), "round": rounds, "value": values}
             if dim <= POINTS_UP_TO:
@@ -157,6 +158,7 @@ class FunctionValues(Feature):
             rows = is_member if rows is None else rows & is_member
         allowed = queries.allowed(rows, count)
         values = torch.zeros(points.shape[:2], dtype=torch.float64)
+        # At the end of the budget, some nodes get fewer values. Those with equal numbers are evaluated together.
         for number in np.unique(allowed[oracle.nodes]):
             chosen = np.flatnonzero(allowed[oracle.nodes] == number)
             if number and len(chosen):
@@ -185,17 +187,17 @@ class FunctionValues(Feature):
             values = problem.sampled_values(points, nodes, batch.of(chosen))
             failures = 0
         values = values.double()
-        number = -1 if self._run is None else self._run.round
+        round_number = -1 if self._run is None else self._run.round
         for place, node in enumerate(nodes.tolist()):
             if problem.noise:
-                before = int(queries.asked[node])
-                noise = oracle.streams.normal("query noise", nodes[place : place + 1], before, count)[0]
+                asked_before = int(queries.asked[node])
+                noise = oracle.streams.normal("query noise", nodes[place : place + 1], asked_before, count)[0]
                 values[place] += problem.noise * torch.from_numpy(noise)
             if problem.dim <= POINTS_UP_TO:
-                kept = points[place].numpy().astype(np.float64)
+                logged_points = points[place].numpy().astype(np.float64)
             else:
-                kept = None
-            queries.log.setdefault(node, []).append((number, values[place].numpy().copy(), kept))
+                logged_points = None
+            queries.log.setdefault(node, []).append((round_number, values[place].numpy().copy(), logged_points))
         oracle.spend(chosen, count, count * oracle.records_in(batch)[chosen], queries=count)
         oracle.counts.charge(failures=failures)
         return values

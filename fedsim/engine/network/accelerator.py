@@ -121,15 +121,18 @@ class DeviceNetwork(LocalNetwork):
             far = self._send(requests, on_cpu, base, addresses, plan)
             assert far is not None
             far.finish()
-            return torch.cat([local, rows_at(far.addresses, on_cpu[0]).to(self._device)]), lambda: None
+            ghost_rows = rows_at(far.addresses, on_cpu[0]).to(self._device)
+            return torch.cat([local, ghost_rows]), lambda: None
         ghosts.compare(local[:1].nbytes)
         everything = local.new_empty(len(local) + len(ghosts.positions), local.shape[1])
         everything[: len(local)] = local
         received = everything[len(local) :]
         sends = {peer: local[rows] for peer, rows in self._there(plan).sent.items()}
-        return everything, self._links.start(sends, {peer: received[place] for peer, place in ghosts.came.items()})
+        receives = {peer: received[place] for peer, place in ghosts.came.items()}
+        return everything, self._links.start(sends, receives)
 
     def total(self, terms: torch.Tensor) -> torch.Tensor:
+        """Return the sum of the rows of all ranks. Each rank first adds its own tiles of the tree of sums."""
         layout = self._layout
         cohort = self._cohort
         if cohort is not None:

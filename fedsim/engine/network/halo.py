@@ -206,32 +206,32 @@ class Ghosts:
         """
         if self._layout.size == 1:
             return None
-        bodies = {r: [_body(packets, blocks, int(row)) for row in rows] for r, rows in self._to.items()}
+        bodies = {rank: [_body(packets, blocks, int(row)) for row in rows] for rank, rows in self._to.items()}
         # Packets differ in length, so receivers must know the lengths before they can allocate memory.
         head = header(self._layout.transport, -1)
-        sizes = {r: np.array([*head.view(np.int64), *map(len, parts)], np.int64) for r, parts in bodies.items()}
-        theirs = {r: np.empty(8 * (HEADER + len(place)), np.uint8) for r, place in self._places.items()}
-        self._layout.transport.exchange({r: as_bytes(size) for r, size in sizes.items()}, theirs)
-        lengths = {r: message.view(np.int64)[HEADER:] for r, message in theirs.items()}
-        for peer, message in theirs.items():
+        sizes = {rank: np.array([*head.view(np.int64), *map(len, parts)], np.int64) for rank, parts in bodies.items()}
+        received_sizes = {rank: np.empty(8 * (HEADER + len(place)), np.uint8) for rank, place in self._places.items()}
+        self._layout.transport.exchange({rank: as_bytes(size) for rank, size in sizes.items()}, received_sizes)
+        lengths = {rank: message.view(np.int64)[HEADER:] for rank, message in received_sizes.items()}
+        for peer, message in received_sizes.items():
             refuse_another(self._layout.transport, peer, message[: HEADER * 8], head)
-        sends = {r: np.frombuffer(b"".join(parts), np.uint8) for r, parts in bodies.items()}
-        receives = {r: np.empty(int(length.sum()), np.uint8) for r, length in lengths.items()}
+        sends = {rank: np.frombuffer(b"".join(parts), np.uint8) for rank, parts in bodies.items()}
+        receives = {rank: np.empty(int(length.sum()), np.uint8) for rank, length in lengths.items()}
         wait = self._layout.transport.start(sends, receives)
         dense = packets[0].dense
-        far = torch.empty(len(self.positions), *dense.shape[1:], dtype=dense.dtype).numpy()
+        ghost_rows = torch.empty(len(self.positions), *dense.shape[1:], dtype=dense.dtype).numpy()
 
         def finish() -> None:
             wait()
             for peer, body in receives.items():
                 ends = np.cumsum(lengths[peer])
                 for place, end, length in zip(self._places[peer], ends, lengths[peer], strict=True):
-                    far[place] = packets[0].decode(body[end - length : end].tobytes())
+                    ghost_rows[place] = packets[0].decode(body[end - length : end].tobytes())
             if onto is not None:
-                np.add(onto, far, out=far)
-                self.copies[name] = far
+                np.add(onto, ghost_rows, out=ghost_rows)
+                self.copies[name] = ghost_rows
 
-        return Underway(addresses_of(far), finish)
+        return Underway(addresses_of(ghost_rows), finish)
 
     def send_copies(
         self, name: str, places: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]

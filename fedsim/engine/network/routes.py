@@ -91,27 +91,35 @@ class Routes:
         width = _width(values)
         nodes = np.concatenate(self._sources)
         tables = self._tables(table, width)
-        bounds = [int(table[:r].sum()) for r in layout.ranges]
+        bounds = [int(table[:first_node].sum()) for first_node in layout.ranges]  # of the items for each rank
         # If the items must be reordered anyway, those for this rank are read where they are, and are not sent.
-        away = np.ones(layout.size, bool)
-        away[layout.rank] = order is None
+        is_transported = np.ones(layout.size, bool)
+        is_transported[layout.rank] = order is None
         # Order of the ranks in `places` below: first the received items, then those that stayed.
-        ranks = [*np.flatnonzero(away), *np.flatnonzero(~away)]
+        ranks = [*np.flatnonzero(is_transported), *np.flatnonzero(~is_transported)]
         sources = np.concatenate([self._sources[rank] for rank in ranks])
-        begin, whole = merged([tables[rank] for rank in ranks], np.argsort(sources))
-        send = [width * int(count) if is_sent else 0 for count, is_sent in zip(np.diff(bounds), away, strict=True)]
-        receive = [width * int(t.sum()) if is_sent else 0 for t, is_sent in zip(tables, away, strict=True)]
-        stay = slice(bounds[layout.rank], bounds[layout.rank + 1])
+        item_order, counts = merged([tables[rank] for rank in ranks], np.argsort(sources))
+        send = [
+            width * int(count) if is_sent else 0 for count, is_sent in zip(np.diff(bounds), is_transported, strict=True)
+        ]
+        receive = [
+            width * int(of_rank.sum()) if is_sent else 0
+            for of_rank, is_sent in zip(tables, is_transported, strict=True)
+        ]
+        staying = slice(bounds[layout.rank], bounds[layout.rank + 1])
         if order is None:
             packed = values
         else:
-            packed = taken(values, np.delete(order, stay))
+            packed = taken(values, np.delete(order, staying))
         raw = layout.transport.all_to_all(as_bytes(packed.numpy()), send, receive)
         arrived = torch.from_numpy(raw.view(values.numpy().dtype).reshape(-1, *values.shape[1:]))
         if order is None:
-            return (arrived if begin is None else taken(arrived, begin)), whole, np.sort(nodes)
-        places = np.concatenate([addresses_of(arrived.numpy()), addresses_of(values.numpy())[order[stay]]])
-        return rows_at(places if begin is None else places[begin], values), whole, np.sort(nodes)
+            ordered = arrived if item_order is None else taken(arrived, item_order)
+            return ordered, counts, np.sort(nodes)
+        places = np.concatenate([addresses_of(arrived.numpy()), addresses_of(values.numpy())[order[staying]]])
+        if item_order is not None:
+            places = places[item_order]
+        return rows_at(places, values), counts, np.sort(nodes)
 
     def _tables(self, table: Ints, width: int) -> list[Ints]:
         """Exchange the numbers of items. Return, for every rank, those that it sends here: `[own rows, its rows]`."""
@@ -168,12 +176,12 @@ def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: L
         _refuse_outside("to", to, n, "nodes")
         senders = layout.nodes[rows][source]
         if topology.arcs is not None and topology.one_way:
+            # A pair of nodes is encoded as one number.
             linked = np.isin(senders * n + to, topology.arcs[:, 0] * n + topology.arcs[:, 1])
+        elif topology.m:
+            linked = edge_numbers(topology.edges, n, senders, to) >= 0
         else:
-            if topology.m:
-                linked = edge_numbers(topology.edges, n, senders, to) >= 0
-            else:
-                linked = np.zeros(len(to), bool)
+            linked = np.zeros(len(to), bool)
         missing = np.flatnonzero(~linked & (senders != to))
         if len(missing):
             raise RunError(
@@ -208,14 +216,15 @@ def sorted_items(to: Ints, source: Ints, destinations: int, sources: int) -> tup
 
 @njit(cache=True)
 def _counting_sort(to, source, table, order):  # pragma: no cover - compiled
+    """Count the items by receiver and source in `table`, and write their sorted `order`. Return whether it is new."""
     for i in range(len(to)):
         table[to[i], source[i]] += 1
     slot = np.empty_like(table)
     total = 0
-    for d in range(table.shape[0]):
-        for s in range(table.shape[1]):
-            slot[d, s] = total
-            total += table[d, s]
+    for receiver in range(table.shape[0]):
+        for sender in range(table.shape[1]):
+            slot[receiver, sender] = total
+            total += table[receiver, sender]
     moved = False
     for i in range(len(to)):
         place = slot[to[i], source[i]]

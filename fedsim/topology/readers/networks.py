@@ -125,23 +125,35 @@ class _Sources:
         """Return the value of each link, in bit/s or seconds."""
         tables = [*self._columns(quantity), *self._measured(quantity)]
         values = []
-        has_used_key = False
+        needs_default = False
         for pair in pairs:
             directions = pair, (pair[1], pair[0])
             known = [table[link] for table in tables for link in directions if link in table]
-            has_used_key |= not known
-            values.append(known[0] if known else self._default(quantity, pair))
+            if known:
+                values.append(known[0])
+            else:
+                values.append(self._default(quantity, pair))
+                needs_default = True
+        unused = self._hidden_matrices(quantity, pairs)
+        if not needs_default:
+            unused += self._default_keys(quantity)[:1]
+        self.notes += [f"{key} has no effect, because every link has its own {quantity.name}" for key in unused]
+        return values
+
+    def _hidden_matrices(self, quantity: Quantity, pairs: list[Pair]) -> list[str]:
+        """Return the keys of the matrices of a quantity, if the file's own columns cover all these links."""
         of_file = {link for table in self._columns(quantity) for link in table}
         of_file |= {(receiver, sender) for sender, receiver in of_file}
-        for key in self._matrices:
-            if key in quantity.units and of_file.issuperset(pairs):
-                self.notes.append(f"{key} has no effect, because every link has its own {quantity.name}")
-        unused = [key for key in self._numbers if key in quantity.units]
+        if not of_file.issuperset(pairs):
+            return []
+        return [key for key in self._matrices if key in quantity.units]
+
+    def _default_keys(self, quantity: Quantity) -> list[str]:
+        """Return the keys that give a value to links without their own one."""
+        keys = [key for key in self._numbers if key in quantity.units]
         if quantity is LATENCY and self._keys.ms_per_km:
-            unused.append("ms_per_km")
-        if unused and not has_used_key:
-            self.notes.append(f"{unused[0]} has no effect, because every link has its own {quantity.name}")
-        return values
+            keys.append("ms_per_km")
+        return keys
 
     def _columns(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
         """Yield the values of each column of the file that contains this quantity."""
