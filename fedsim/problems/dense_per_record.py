@@ -156,17 +156,19 @@ class DenseRecords:
         outputs = []
         for place, (weight, bias) in enumerate(weights):
             if bias is None:
-                z = inputs[-1] @ weight.T
+                output = inputs[-1] @ weight.T
             else:
-                z = torch.addmm(bias, inputs[-1], weight.T)
-            outputs.append(z)
+                output = torch.addmm(bias, inputs[-1], weight.T)
+            outputs.append(output)
             if place + 1 < len(weights):
-                inputs.append(self._value(z))
-        s = self._output_gradient(outputs[-1], labels)
-        parts = [LayerSignals(inputs[-1], s)]
-        for place in range(len(weights) - 2, -1, -1):
-            s = (s @ weights[place + 1][0]) * self._slope(outputs[place], inputs[place + 1])
-            parts.append(LayerSignals(inputs[place], s))
+                inputs.append(self._value(output))
+        signal = self._output_gradient(outputs[-1], labels)
+        parts = [LayerSignals(inputs[-1], signal)]
+        # Backpropagation, from the last hidden layer to the first one.
+        for place in reversed(range(len(weights) - 1)):
+            next_weight, _ = weights[place + 1]
+            signal = (signal @ next_weight) * self._slope(outputs[place], inputs[place + 1])
+            parts.append(LayerSignals(inputs[place], signal))
         return DenseSignals(self.layers, parts[::-1])
 
     def _weights(self, x: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor | None]]:

@@ -42,12 +42,16 @@ class GameParameters(Parameters):
         """Return the problem for n nodes."""
         d = self.dim
         l2 = self.l2
+        # Each node has a coupling matrix a, and the linear terms b of x and c of y.
         w = torch.from_numpy(waves(self.phase, n, self.dim, self.dim + 2))
         eye = torch.eye(d, dtype=w.dtype)
         a = eye + w[..., :d] / 2
         b = w[..., d]
         c = w[..., d + 1]
-        operator = torch.cat([torch.cat([l2 * eye, a.mean(0)], 1), torch.cat([-a.mean(0).T, l2 * eye], 1)])
+        # At the saddle point, the mean of the gradient in x and of the negative gradient in y is 0.
+        x_rows = torch.cat([l2 * eye, a.mean(0)], 1)
+        y_rows = torch.cat([-a.mean(0).T, l2 * eye], 1)
+        operator = torch.cat([x_rows, y_rows])
         solution = torch.linalg.solve(operator, -torch.cat([b.mean(0), c.mean(0)]))
 
         def value(i: int, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:

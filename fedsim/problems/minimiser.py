@@ -31,25 +31,27 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
     mu = float(problem.mu[nodes].mean())
     if mu <= 0:
         return None
-    root = math.sqrt(mu / L)
-    if 70 / root > MOST:  # every step reduces the error by the factor exp(-root / 2)
+    inverse_root_kappa = math.sqrt(mu / L)
+    if 70 / inverse_root_kappa > MOST:  # every step reduces the error by the factor exp(-root / 2)
         return None
-    momentum = (1 - root) / (1 + root)
-    x = before = torch.zeros(1, problem.dim, dtype=torch.float64)
+    momentum = (1 - inverse_root_kappa) / (1 + inverse_root_kappa)
+    x = previous = torch.zeros(1, problem.dim, dtype=torch.float64)
     nodes = np.asarray(nodes)
+    # Accelerated proximal gradient descent.
     for _ in range(MOST):
-        y = x + momentum * (x - before)
+        y = x + momentum * (x - previous)
         if pooled is None:
             g = problem.gradient(y.expand(len(nodes), -1).contiguous(), nodes).mean(dim=0, keepdim=True)
         else:
             g = torch.from_numpy(pooled(y[0].numpy()))[None]
-        before = x
+        previous = x
         x = problem.prox(y - g / L, 1.0 / L)
         moved = float((x - y).abs().max())
         if not math.isfinite(moved):
             return None
         if moved <= TOLERANCE * max(1.0, float(x.abs().max())):
             return x[0]
-        if pooled is not None and float(((y - x) * (x - before)).sum()) > 0:
-            before = x
+        # Restart the momentum if it points uphill.
+        if pooled is not None and float(((y - x) * (x - previous)).sum()) > 0:
+            previous = x
     return None

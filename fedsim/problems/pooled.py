@@ -114,18 +114,20 @@ class Pooled(Problem):
         if batch is None:
             nodes = np.arange(self._problem.n)
             shares = self._shares
-            theirs = None
+            node_batches = None
         else:
-            nodes, shares, theirs = self._of_nodes(batch.indices[row], batch.weights[row])
+            nodes, shares, node_batches = self._of_nodes(batch.indices[row], batch.weights[row])
         scales = self._problem.scale[nodes]
         factors = torch.from_numpy(shares / np.where(scales > 0, scales, 1.0)).to(x)[:, None]
         total = torch.zeros_like(x)
-        step = max(1, BYTES // (x.numel() * x.element_size()))
-        for begin in range(0, len(nodes), step):
-            chosen = np.arange(begin, min(begin + step, len(nodes)))
-            some: Any = None if theirs is None else theirs.of(chosen)
+        nodes_at_once = max(1, BYTES // (x.numel() * x.element_size()))
+        for begin in range(0, len(nodes), nodes_at_once):
+            chosen = np.arange(begin, min(begin + nodes_at_once, len(nodes)))
+            chunk_batch: Any = None if node_batches is None else node_batches.of(chosen)
             points = x.expand(len(chosen), -1).contiguous()
-            total += (self._problem.gradient(points, nodes[chosen], some) * factors[chosen]).sum(dim=0, keepdim=True)
+            total += (self._problem.gradient(points, nodes[chosen], chunk_batch) * factors[chosen]).sum(
+                dim=0, keepdim=True
+            )
         return total
 
     def _of_nodes(self, indices: Any, weights: Any) -> tuple[Nodes, Any, Minibatch]:
@@ -139,9 +141,8 @@ class Pooled(Problem):
         order = np.argsort(indices, kind="stable")
         indices = indices[order]
         weights = weights[order]
-        nodes, first, counts = np.unique(
-            np.searchsorted(self._ends, indices, side="right"), return_index=True, return_counts=True
-        )
+        owners = np.searchsorted(self._ends, indices, side="right")
+        nodes, first, counts = np.unique(owners, return_index=True, return_counts=True)
         if len(first):
             totals = np.add.reduceat(weights, first)
         else:
@@ -150,6 +151,7 @@ class Pooled(Problem):
         is_filled = np.arange(shape[1]) < counts[:, None]
         local_indices = np.zeros(shape, np.int64)
         local_weights = np.zeros(shape)
-        local_indices[is_filled] = indices - np.repeat(self._ends[nodes] - self._problem.records[nodes], counts)
+        first_records = self._ends[nodes] - self._problem.records[nodes]
+        local_indices[is_filled] = indices - np.repeat(first_records, counts)
         local_weights[is_filled] = weights / np.repeat(totals, counts)
         return nodes, totals, Minibatch(local_indices, local_weights)

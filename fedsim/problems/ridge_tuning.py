@@ -38,7 +38,8 @@ class TuningParameters(Records):
             raise InputError(f"problem.data: {data.name!r} has classes as labels. Use data with numbers as labels")
         a = torch.tensor(data.features, dtype=torch.float64)
         b = torch.tensor(data.labels, dtype=torch.float64)
-        train, check = zip(*(np.array_split(np.array(part), 2) for part in parts), strict=True)
+        # Each node trains on the first half of its records, and validates on the second one.
+        train, validation = zip(*(np.array_split(np.array(part), 2) for part in parts), strict=True)
         n = len(train)
         sizes = {"x": a.shape[1], "y": a.shape[1]}
         gram = torch.stack([a[part].T @ a[part] / len(part) for part in train]).mean(0)
@@ -48,7 +49,7 @@ class TuningParameters(Records):
             return ((a[train[i]] @ y - b[train[i]]) ** 2 + x.exp() @ y**2) / 2
 
         def outer(i: int, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
-            return ((a[check[i]] @ y - b[check[i]]) ** 2 + self.l2 * x @ x) / 2
+            return ((a[validation[i]] @ y - b[validation[i]]) ** 2 + self.l2 * x @ x) / 2
 
         def outer_loss(x: torch.Tensor) -> torch.Tensor:
             y = torch.linalg.solve(gram + x.exp().diag(), moment)
@@ -59,7 +60,9 @@ class TuningParameters(Records):
             "hypergradient": lambda x, _: torch.func.grad(outer_loss)(x).square().sum(),
         }
         functions = {"inner": Formula(inner, n, sizes, records=[len(part) for part in train])}
-        tuning = Formula(outer, n, sizes, records=[len(part) for part in check], functions=functions, metrics=metrics)
+        tuning = Formula(
+            outer, n, sizes, records=[len(part) for part in validation], functions=functions, metrics=metrics
+        )
         tuning.kind = "ridge_tuning"
         tuning.notes = data.notes
         return tuning

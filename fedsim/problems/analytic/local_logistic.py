@@ -44,10 +44,13 @@ def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: V
 
     def gradient(x: Vector) -> tuple[Vector, Vector]:
         chances = softmax(logits(x), axis=1)
-        errors = chances - (labels[:, None] == np.arange(chances.shape[1]))
+        one_hot = labels[:, None] == np.arange(chances.shape[1])
+        errors = chances - one_hot
         return ridge * x - linear + weight * (a.T @ errors).T.ravel(), chances
 
     def solved(chances: Vector, g: Vector) -> Vector:
+        """Return Newton's step for the gradient g. Only small dense problems form the Hessian."""
+
         def product(v: Vector) -> Vector:
             changes = logits(v)
             curved = chances * (changes - (chances * changes).sum(axis=1, keepdims=True))

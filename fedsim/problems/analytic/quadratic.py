@@ -17,37 +17,39 @@ CACHED = 1 << 16  # number of values that fit into the cache
 
 @njit(GRADIENT, cache=True)
 def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
+    """Write `A_i (x - b_i)`. `reals` has the matrices of all nodes, or their diagonals, and then their centres."""
     d = ints[0]
     n = ints[1]
-    wide = ints[2]
+    matrix_size = ints[2]
     node = ints[3 + slot]
-    centre = n * wide + node * d
+    centre = n * matrix_size + node * d
     for c in range(d):
         scratch[c] = x[c] - reals[centre + c]
-    if wide == d:
+    if matrix_size == d:
         for c in range(d):
             out[c] = reals[node * d + c] * scratch[c]
     else:
         for c in range(d):
-            out[c] = dot(reals, node * wide + c * d, scratch, 0, d)
+            out[c] = dot(reals, node * matrix_size + c * d, scratch, 0, d)
 
 
 @njit(LOSS, cache=True)
 def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
+    """Return `(x - b_i)' A_i (x - b_i) / 2`."""
     d = ints[0]
     n = ints[1]
-    wide = ints[2]
+    matrix_size = ints[2]
     node = ints[3 + slot]
-    centre = n * wide + node * d
+    centre = n * matrix_size + node * d
     for c in range(d):
         scratch[c] = x[c] - reals[centre + c]
     value = 0.0
     for c in range(d):
-        if wide == d:
-            row = reals[node * d + c] * scratch[c]
+        if matrix_size == d:
+            product = reals[node * d + c] * scratch[c]
         else:
-            row = dot(reals, node * wide + c * d, scratch, 0, d)
-        value += row * scratch[c]
+            product = dot(reals, node * matrix_size + c * d, scratch, 0, d)
+        value += product * scratch[c]
     return 0.5 * value
 
 

@@ -55,7 +55,10 @@ def stack(model: torch.nn.Module) -> tuple[list[Layer], Activation] | None:
     names: dict[type, Activation] = {torch.nn.Tanh: "tanh", Softplus: "softplus"}
     if len(kinds) > 1 or not kinds <= set(names) or len(linear) != len(between) + 1:
         return None
-    layers = [Layer(m.in_features, m.out_features, m.bias is not None) for m in linear if type(m) is torch.nn.Linear]
-    if len(layers) != len(linear):
-        return None
-    return layers, names[kinds.pop()] if kinds else "none"
+    layers = []
+    for module in linear:
+        if type(module) is not torch.nn.Linear:
+            return None
+        layers.append(Layer(module.in_features, module.out_features, module.bias is not None))
+    activation = names[kinds.pop()] if kinds else "none"
+    return layers, activation

@@ -27,11 +27,14 @@ def crop_and_flip(images: torch.Tensor) -> torch.Tensor:
     padded = torch.nn.functional.pad(images, (PADDING,) * 4)
     down, right = torch.randint(2 * PADDING + 1, (2, m), device=images.device)
     mirrored = torch.rand(m, device=images.device) < 0.5
+    # For each image, these are the rows and columns of the padded image that it shows.
     rows = down[:, None] + torch.arange(height, device=images.device)
     columns = torch.arange(width, device=images.device).expand(m, -1)
     columns = right[:, None] + torch.where(mirrored[:, None], width - 1 - columns, columns)
-    with_rows = padded.gather(2, rows[:, None, :, None].expand(-1, padded.shape[1], -1, padded.shape[3]))
-    return with_rows.gather(3, columns[:, None, None, :].expand(-1, padded.shape[1], height, -1))
+    _, colours, _, padded_width = padded.shape
+    row_index = rows[:, None, :, None].expand(-1, colours, -1, padded_width)
+    column_index = columns[:, None, None, :].expand(-1, colours, height, -1)
+    return padded.gather(2, row_index).gather(3, column_index)
 
 
 def refuse_misfit(augment: Augment, images: torch.Tensor) -> None:

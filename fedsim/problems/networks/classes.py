@@ -111,16 +111,16 @@ def _among(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Los
     answers = torch.randint(count, label.shape, generator=torch.Generator().manual_seed(0))
 
     def value(axis: int, classes: torch.Tensor) -> float:
+        """Return the loss of outputs that predict these classes along an axis."""
         scores = torch.full_like(output, 0.1 / count).scatter(axis, classes.unsqueeze(axis), 0.9)
         return _value(loss, scores, answers)
 
-    gains = {axis: value(axis, (answers + 1) % count) - value(axis, answers) for axis in axes}
+    wrong_answers = (answers + 1) % count
+    gains = {axis: value(axis, wrong_answers) - value(axis, answers) for axis in axes}
     best = max(axes, key=gains.__getitem__)
-    is_known = gains[best] > 0
-    best = best if is_known else axes[-1]
-    if is_known:
-        reason = "as the loss does"
-    else:
+    reason = "as the loss does"
+    if not gains[best] > 0:
+        best = axes[-1]
         reason = "although the loss does not show this"
     note = (
         f"several axes of the outputs {list(output.shape[1:])} of a record could hold the classes. The accuracy takes "

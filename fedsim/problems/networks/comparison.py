@@ -35,14 +35,20 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
         return torch.from_numpy(np.asarray(records)[np.linspace(0, len(records) - 1, count).astype(np.int64)])
 
     rng = np.random.default_rng(0)
-    width = labels[0].numel()
-    many = rng.permutation(len(labels))[: max(48, (1 << 20) // width)]
-    _, first, counts = np.unique(labels[many].numpy(force=True), return_index=True, return_counts=True)
+    labels_per_record = labels[0].numel()
+    many = rng.permutation(len(labels))[: max(48, (1 << 20) // labels_per_record)]
+    _, first_places, counts = np.unique(labels[many].numpy(force=True), return_index=True, return_counts=True)
     # Padding usually has the smallest, the largest or the most frequent label.
-    kinds = many[np.r_[first[[0, -1, counts.argmax()]], first[:60]] // width]
-    chosen = spread(parts[0], 4), spread(parts[len(parts) - 1], 3), np.resize(many, 48), np.r_[kinds, many[:8]]
-    first_node, last_node, further, of_labels = (torch.as_tensor(part).to(labels.device) for part in chosen)
-    return Samples((first_node, last_node), further, of_labels)
+    of_padding = first_places[[0, -1, counts.argmax()]]
+    with_each_label = many[np.r_[of_padding, first_places[:60]] // labels_per_record]
+
+    def on_device(records: Any) -> torch.Tensor:
+        return torch.as_tensor(records).to(labels.device)
+
+    of_first_node = on_device(spread(parts[0], 4))
+    of_last_node = on_device(spread(parts[len(parts) - 1], 3))
+    further = on_device(np.resize(many, 48))
+    return Samples((of_first_node, of_last_node), further, on_device(np.r_[with_each_label, many[:8]]))
 
 
 class Summary(NamedTuple):

@@ -68,7 +68,9 @@ def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma:
     few = len(which) <= FEW
     m = len(which)
     # Plain constants have types of their own, for which numba would compile `_layer` again.
-    begin, first = np.int64(0), np.int64(1)
+    begin = np.int64(0)
+    first = np.int64(1)
+    # Forward pass. With few records, the first layer reads them where they are.
     a = _taken(records, which, 0 if few else m)
     w, bias = _layer(x, begin, widths, first)
     z = np.empty((len(w), m), x.dtype)
@@ -86,6 +88,7 @@ def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma:
         z = np.empty((len(w), m), x.dtype)
         np.dot(w, inputs[layer - 1], z)
         _add_bias(z, bias)
+    # Backward pass. s is the gradient with respect to the outputs of the current layer.
     s = z
     _softmax_slopes(s, labels, which, weights)
     for layer in range(len(widths) - 2, 0, -1):
@@ -166,14 +169,14 @@ def _through_activation(s, values, tanh):  # pragma: no cover - compiled
 def _softmax_slopes(z, labels, which, weights):  # pragma: no cover - compiled
     """Replace the outputs of the last layer by the gradient of the weighted cross-entropies with respect to them."""
     for j in range(len(which)):
-        most = z[0, j]
+        largest = z[0, j]
         total = z.dtype.type(0)
         for c in range(1, len(z)):
             # With a nan, all slopes become nan.
-            if z[c, j] > most or z[c, j] != z[c, j]:
-                most = z[c, j]
+            if z[c, j] > largest or z[c, j] != z[c, j]:
+                largest = z[c, j]
         for c in range(len(z)):
-            z[c, j] = math.exp(z[c, j] - most)
+            z[c, j] = math.exp(z[c, j] - largest)
             total += z[c, j]
         for c in range(len(z)):
             z[c, j] *= weights[j] / total
@@ -183,7 +186,9 @@ def _softmax_slopes(z, labels, which, weights):  # pragma: no cover - compiled
 @_part
 def _products(w, records, which, z):  # pragma: no cover - compiled
     """Write `W a_j` for a few records to z, without copying the records."""
-    outputs, m = len(w), len(which)
+    outputs = len(w)
+    m = len(which)
+    # Four outputs and two records are computed at a time. At the ends, the last one fills the unused places.
     for o in range(0, outputs, 4):
         p = min(o + 1, outputs - 1)
         q = min(o + 2, outputs - 1)
@@ -217,6 +222,7 @@ def _write_sums(s, records, which, dw):  # pragma: no cover - compiled
     m = len(which)
     factors = np.empty(5, s.dtype)
     for begin in range(0, m, 5):
+        # Beyond the last record, it is repeated with the factor 0.
         second = which[min(begin + 1, m - 1)]
         third = which[min(begin + 2, m - 1)]
         fourth = which[min(begin + 3, m - 1)]
@@ -257,16 +263,18 @@ def dense_rows(layout: ModelLayout, per_record: PerRecord, a: object, b: torch.T
         return None
     if any(module._forward_hooks or module._forward_pre_hooks for module in model.modules()):
         return None
-    if type(model) is torch.nn.Sequential:
-        layers = list(model)
-    else:
-        layers = [model]
+    layers = list(model) if type(model) is torch.nn.Sequential else [model]
     linear = layers[::2]
     between = {type(layer) for layer in layers[1::2]}
     if len(between) > 1 or not between <= set(ACTIVATIONS) or len(linear) * 2 - 1 != len(layers):
         return None
-    sizes = [(m.in_features, m.out_features) for m in linear if type(m) is torch.nn.Linear and m.bias is not None]
-    if len(sizes) != len(linear) or sum((inner + 1) * outer for inner, outer in sizes) != layout.dim:
+    sizes = []
+    for layer in linear:
+        if type(layer) is not torch.nn.Linear or layer.bias is None:
+            return None
+        sizes.append((layer.in_features, layer.out_features))
+    if sum((inputs + 1) * outputs for inputs, outputs in sizes) != layout.dim:  # Some parameters are tied or frozen.
         return None
-    widths = [sizes[0][0], *(outer for _, outer in sizes)]
-    return DenseRows(widths, between.pop() if between else torch.nn.ReLU, a, b)
+    widths = [sizes[0][0], *(outputs for _, outputs in sizes)]
+    activation = between.pop() if between else torch.nn.ReLU
+    return DenseRows(widths, activation, a, b)

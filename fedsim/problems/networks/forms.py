@@ -204,7 +204,9 @@ class ShortForm(Form):
         """Choose the loss and the shape of its labels, and return the scores and labels `[m, ...]` of some records."""
         may_be_own = self._asked == OF_MODEL or (self._asked is None and self._reader(model).label_name)
         prefers_axis = self._data.has_label_axis and (self._loss.is_of_user or may_be_own)
-        for has_axis in (True, False) if prefers_axis else (False,):
+        # Labels [N, 1] are tried as they are first, and then without their axis.
+        attempts = (True, False) if prefers_axis else (False,)
+        for has_axis in attempts:
             twin, twin_function = copied(model, function, share_frozen=True)
             step = DefaultStep(self._reader(twin), Loss(twin_function, self._data), joins_parts=False)
             self._labels = self._labels._replace(has_axis=has_axis)
@@ -229,16 +231,18 @@ class ShortForm(Form):
     def _task_of(self, output: Any, labels: torch.Tensor, predict: Predict | None, model: str) -> Task:
         """Return how the outputs predict the labels. The loss decides this, unless there is `predict`."""
         loss = self._loss
-        every = self.feed(self._data, CPU).labels
+        all_labels = self.feed(self._data, CPU).labels
         has_axis = self._labels.has_axis
         refuse_width(output, labels, self._data, model, loss)
         if not loss.of_model:
-            stride = 1 + every.numel() // 2**20  # About a million labels suffice.
-            loss.find_ignored(output, every[::stride])
-        is_single = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
-        is_binary = bool(((every == 0) | (every == 1) | (every == loss.ignored)).all())
-        has_numbers = labels.is_floating_point() or (is_single and not is_binary)
-        is_one_hot = is_single and is_binary and predict is None and self._has_one_hot(output, labels, every)
+            stride = 1 + all_labels.numel() // 2**20  # About a million labels suffice.
+            loss.find_ignored(output, all_labels[::stride])
+        has_one_output_per_label = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
+        is_binary = bool(((all_labels == 0) | (all_labels == 1) | (all_labels == loss.ignored)).all())
+        has_numbers = labels.is_floating_point() or (has_one_output_per_label and not is_binary)
+        is_one_hot = (
+            has_one_output_per_label and is_binary and predict is None and self._has_one_hot(output, labels, all_labels)
+        )
 
         def compared(outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
             if is_one_hot:
@@ -256,7 +260,7 @@ class ShortForm(Form):
                 self.notes.append(rule.note)
             return Task(compared, rule, has_accuracy=True, has_numbers=has_numbers)
         # Losses of torch need two classes as the numbers 0.0 and 1.0. Such labels have scores such as the AUC.
-        rule = classes_of(output, labels.long(), loss, None) if is_single and is_binary else None
+        rule = classes_of(output, labels.long(), loss, None) if has_one_output_per_label and is_binary else None
         return Task(compared, rule, has_numbers=has_numbers)
 
     def _has_one_hot(self, output: torch.Tensor, labels: torch.Tensor, every: torch.Tensor) -> bool:

@@ -52,24 +52,24 @@ def _gru(
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the outputs and the last states, as `torch.gru` does."""
     x = x.transpose(0, 1) if batch_first else x
-    last = []
+    last_states = []
     directions = 2 if both_directions else 1
     for layer in range(layers):
         outputs = []
-        for direction in range(directions):
-            place = layer * directions + direction
-            w, recurrent, b, recurrent_b = parameters[4 * place : 4 * place + 4]
-            inputs = torch.nn.functional.linear(x.flip(0) if direction else x, w, b)
-            states = _Recurrence.apply(inputs, start[place], recurrent, recurrent_b)
-            last.append(states[-1])
-            outputs.append(states.flip(0) if direction else states)
+        for is_reversed in range(directions):
+            place = layer * directions + is_reversed
+            input_weight, state_weight, input_bias, state_bias = parameters[4 * place : 4 * place + 4]
+            inputs = torch.nn.functional.linear(x.flip(0) if is_reversed else x, input_weight, input_bias)
+            states = _Recurrence.apply(inputs, start[place], state_weight, state_bias)
+            last_states.append(states[-1])
+            outputs.append(states.flip(0) if is_reversed else states)
         if both_directions:
             x = torch.cat(outputs, dim=-1)
         else:
             x = outputs[0]
     if batch_first:
         x = x.transpose(0, 1)
-    return x, torch.stack(last)
+    return x, torch.stack(last_states)
 
 
 class _Recurrence(torch.autograd.Function):
@@ -110,6 +110,7 @@ def _differentiable(
     inputs, state, w, b = arguments
     states = []
     for gate_inputs in inputs:
+        # r is the reset gate, z the update gate, and n the candidate for the new state.
         r, z, n = gate_inputs.chunk(3, dim=-1)
         of_r, of_z, of_n = torch.nn.functional.linear(state, w, b).chunk(3, dim=-1)
         n = torch.tanh(n + torch.sigmoid(r + of_r) * of_n)
@@ -134,8 +135,10 @@ def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
             gate = gates[t, row]
             before = states[t, row]
             after = states[t + 1, row]
+            # The gates r and z.
             for i in range(2 * hidden):
                 gate[i] = 1.0 / (1.0 + math.exp(-(from_input[i] + from_state[i] + b[i])))
+            # The candidate n, with its recurrent part q, and the new state.
             for i in range(hidden):
                 q = from_state[2 * hidden + i] + b[2 * hidden + i]
                 gate[3 * hidden + i] = q
@@ -162,6 +165,7 @@ def _backward(slopes, w, states, gates, of_inputs, of_products, of_state):  # pr
                 z = gate[hidden + i]
                 n = gate[2 * hidden + i]
                 q = gate[3 * hidden + i]
+                # `of_X` is the gradient with respect to the argument of the gate X.
                 s = of_before[i] + slope[i]
                 of_n = s * (1 - z) * (1 - n * n)
                 of_r = of_n * q * r * (1 - r)

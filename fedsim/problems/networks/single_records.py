@@ -68,9 +68,10 @@ class MappedRecords(PlainRecords):
         """
         loop = self.loop
         leaves, forms = zip(*(tree_flatten(loop.feed(place)) for place in places.split(1)), strict=True)
-        are_tensors = all(leaf is None or isinstance(leaf, torch.Tensor) for one in leaves for leaf in one)
+        are_tensors = all(leaf is None or isinstance(leaf, torch.Tensor) for of_record in leaves for leaf in of_record)
         if not are_tensors or any(form != forms[0] for form in forms):
             raise ValueError("the records have different forms")
+        # Each tensor of a record is stacked with those of the others, so that `vmap` gets one batch of them.
         stacks = [None if parts[0] is None else torch.stack(parts) for parts in zip(*leaves, strict=True)]
 
         def loss(point: torch.Tensor, batch: list[Any]) -> torch.Tensor:
@@ -120,8 +121,9 @@ def first_that_agrees(
         return gradients.sum(torch.ones_like(norms)), norms.sum(dim=1).sqrt()
 
     expected = [summary(plain.at(0, chosen, start))]
-    g = expected[0][0]
-    points = start, start - STEP * start.norm().clamp(min=1) / g.norm().clamp(min=1e-6) * g
+    gradient, _ = expected[0]
+    step_size = STEP * start.norm().clamp(min=1) / gradient.norm().clamp(min=1e-6)
+    points = start, start - step_size * gradient
     expected.append(summary(plain.at(0, chosen, points[1])))
     for shortcut in shortcuts:
         try:

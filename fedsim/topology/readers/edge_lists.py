@@ -193,10 +193,12 @@ def _matrix(
 def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool:
     """Return whether the first row of a square table names the two ends of edges."""
     # The columns of a matrix can have such names, too: V1, V2, V3 (as in R), or the letters from a to z.
-    clear = matrices.is_adjacency(square.values)
-    if clear and len(square.values) > matrices.SMALL:
+    is_adjacency = matrices.is_adjacency(square.values)
+    if is_adjacency and len(square.values) > matrices.SMALL:
         return False
-    return _known_ends([name.lower() for name in table[0][1]], twins=not clear) is not None
+    _, headings = table[0]
+    # Above a typical matrix, names such as `a` and `b` are no evidence, so only the usual names of ends count.
+    return _known_ends([name.lower() for name in headings], twins=not is_adjacency) is not None
 
 
 def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], header: bool | None) -> bool:
