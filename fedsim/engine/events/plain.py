@@ -32,6 +32,10 @@ Ints = NDArray[np.int64]
 class Rules(Protocol):
     """Effects of events on the state of one node, `v [k, dim]`, in place."""
 
+    def after(self, count: int) -> Rules:
+        """Return the rules of a node that has computed `count` gradients."""
+        ...
+
     def flow(self, v: Reals, elapsed: float) -> None:
         """Update the state after `elapsed` units of time."""
         ...
@@ -105,7 +109,7 @@ class PlainHand:
 
     def _begin(self, event: int, row: int, t: float) -> None:
         _elapse(self._rules, self._state, row, t)
-        self._sent[row] = self._rules.message(self._state.v[row], row)
+        self._sent[row] = _of_node(self._rules, self._state, row).message(self._state.v[row], row)
         self._away[row] = True
         self._begun.append(event)
 
@@ -124,8 +128,9 @@ class PlainHand:
             row = max(int(batch.a[event]), int(batch.b[event]))
             sent = self._sent.pop(row)
             received = inbox.message[slot].copy()
+            rules = _of_node(self._rules, self._state, row)
             with np.errstate(all="ignore"):
-                self._rules.gossip(self._state.v[row], sent, received, int(batch.edge[event]))
+                rules.gossip(self._state.v[row], sent, received, int(batch.edge[event]))
             self._state.depth[row] = max(self._state.depth[row], inbox.depth[slot]) + 1
             self._away[row] = False
             if not np.isfinite(sent - received).all():
@@ -133,13 +138,19 @@ class PlainHand:
         return bad
 
 
+def _of_node(rules: Rules, state: State, i: int) -> Rules:
+    """Return the rules with the step sizes that a node has reached."""
+    return rules.after(int(state.gradients[i]))
+
+
 def _elapse(rules: Rules, state: State, i: int, t: float) -> None:
-    rules.flow(state.v[i], t - state.last[i])
+    _of_node(rules, state, i).flow(state.v[i], t - state.last[i])
     state.last[i] = t
 
 
 def _gradient(rules: Rules, gradients: RowGradients, state: State, i: int, t: float) -> bool:
     _elapse(rules, state, i, t)
+    rules = _of_node(rules, state, i)
     x = torch.from_numpy(rules.point(state.v[i])[None])
     g = gradients.primal(np.array([i]), x, state.gradients[i : i + 1])[0].numpy()
     e = rules.gradient(state.v[i], g, int(state.gradients[i]))
@@ -150,10 +161,12 @@ def _gradient(rules: Rules, gradients: RowGradients, state: State, i: int, t: fl
 def _gossip(rules: Rules, state: State, i: int, j: int, edge: int, t: float) -> bool:
     for node in (i, j):
         _elapse(rules, state, node, t)
-    m_i = rules.message(state.v[i], i)
-    m_j = rules.message(state.v[j], j)
-    rules.gossip(state.v[i], m_i, m_j, edge)
-    rules.gossip(state.v[j], m_j, m_i, edge)
+    rules_i = _of_node(rules, state, i)
+    rules_j = _of_node(rules, state, j)
+    m_i = rules_i.message(state.v[i], i)
+    m_j = rules_j.message(state.v[j], j)
+    rules_i.gossip(state.v[i], m_i, m_j, edge)
+    rules_j.gossip(state.v[j], m_j, m_i, edge)
     state.depth[i] = state.depth[j] = max(state.depth[i], state.depth[j]) + 1
     return bool(np.isfinite(m_i - m_j).all())
 
@@ -171,6 +184,10 @@ class TableRules:
             self._maps = None
         else:
             self._maps = table.gradient_map.reshape(-1, table.k, table.k)
+
+    def after(self, count: int) -> Rules:
+        """Return the same rules, because only the gradient events of a table depend on the count."""
+        return self
 
     def flow(self, v: Reals, elapsed: float) -> None:
         """`v <- exp(A elapsed) v`."""
@@ -247,6 +264,9 @@ class FunctionRules:
         self._algorithm = algorithm
         self._travels = travels
 
+    def after(self, count: int) -> Rules:
+        return FunctionRules(self._algorithm.in_round(count), self._travels)
+
     def flow(self, v: Reals, elapsed: float) -> None:
         if elapsed != 0.0:
             self._set(v, "flow", self._algorithm.flow(self._rows(v), torch.full((1, 1), elapsed, dtype=torch.float64)))
@@ -256,8 +276,7 @@ class FunctionRules:
 
     def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
         number = torch.full((1, 1), count, dtype=torch.int64)
-        now = self._algorithm.in_round(count)
-        self._set(v, "gradient", now.gradient(self._rows(v), torch.from_numpy(g[None]), number))
+        self._set(v, "gradient", self._algorithm.gradient(self._rows(v), torch.from_numpy(g[None]), number))
         return v
 
     def message(self, v: Reals, row: int) -> Reals:

@@ -198,7 +198,7 @@ class Events(Runner):
             assert isinstance(self._algorithm, EventAlgorithm)
             gradients = {"gradient": gradient, "mean_gradient": mean}
             x0 = separate(x0)
-            first = self._algorithm.start(x0, **{name: gradients[name] for name in takes})
+            first = self._algorithm.in_round(0).start(x0, **{name: gradients[name] for name in takes})
             plain.refuse_missing(self._algorithm, "start", first)
             return torch.stack([first[name].expand_as(x0) for name in self._algorithm.variables], dim=1).numpy()
         v = np.empty((len(x0), table.k, x0.shape[1]), x0.numpy().dtype)
@@ -451,11 +451,20 @@ class Events(Runner):
         return {"player": self.player}
 
     def _function_outputs(self, now: float | None) -> torch.Tensor:
-        assert isinstance(self._algorithm, EventAlgorithm)
-        rows = plain.rows_by_name(self._algorithm.variables, self.state.v.copy())
-        if now is not None:
-            rows = self._algorithm.flow(rows, torch.from_numpy(now - self.state.last)[:, None])
-        return self._algorithm.local_model(rows).clone()
+        """Return the models of an `EventAlgorithm`, each with the step sizes that its node has reached."""
+        algorithm = self._algorithm
+        assert isinstance(algorithm, EventAlgorithm)
+        counts = self.state.gradients if algorithm._changing else np.zeros_like(self.state.gradients)
+        models = []
+        for count in np.unique(counts).tolist():
+            chosen = counts == count
+            current = algorithm.in_round(count)
+            rows = plain.rows_by_name(algorithm.variables, self.state.v[chosen])
+            if now is not None:
+                rows = current.flow(rows, torch.from_numpy(now - self.state.last[chosen])[:, None])
+            models.append(current.local_model(rows))
+        row_of_model = np.argsort(counts, kind="stable")
+        return torch.cat(models)[torch.from_numpy(np.argsort(row_of_model))]
 
     def save(self) -> dict[str, np.ndarray]:
         """Return state, clocks and counts of all ranks, to resume the run. All ranks call this."""

@@ -88,6 +88,11 @@ class Guard(Feature):
         self._is_releasing = False
         self._unprotected = set[str]()
         self._spent: set[tuple[int, Charge]] = set()
+        # The round, name, step and worker of all releases of this process.
+        self._released: set[tuple[int, str, int, int | None]] = set()
+        # The samples of the latest round, in their order, and the releases that had a rate but no sample.
+        self._samples: list[Subsample] = []
+        self._unsampled = set[str]()
         if privacy is not None:
             if privacy.trust == "local":
                 exposure = np.ones(layout.n)
@@ -151,6 +156,35 @@ class Guard(Feature):
                 " first, with one charge (name, step, worker) for each release"
             )
         self._spent.discard(place)
+        if self.privacy is not None and not self.privacy.secure_noise:
+            self._refuse_repetition(request.round, request.charge)
+
+    def _refuse_repetition(self, number: int, charge: Charge) -> None:
+        """Reject a release at the place of an earlier one. It would get the same noise, and not be counted."""
+        place = number, charge.name, charge.step, charge.worker
+        if place in self._released:
+            raise RunError(
+                f"release {charge.name!r} with round {number} and step {charge.step} is repeated, so it would get the"
+                " same noise. Pass the current round, and number its releases, as in Charge(name, step=t)"
+            )
+        self._released.add(place)
+
+    def _check_sampling(self, request: Release | Perturb) -> None:
+        """Check that a release has the secret sample on which the accounting of its rate relies."""
+        charge = request.charge
+        if self.privacy is None or charge.rate == 1:
+            return
+        sampled = {sample.of for sample in self._samples if (sample.round, sample.charge) == (request.round, charge)}
+        if not sampled:
+            self._unsampled.add(charge.name)
+        if "workers" not in sampled or self.privacy.trust != "local":
+            return
+        senders = self._network.participants(request.rows if isinstance(request, Release) else None)
+        if senders < self._layout.n:
+            raise RunError(
+                "privacy.trust: with local, the server sees which workers send, so their sample is not secret. Use"
+                " trust: central, or a charge with the rate 1"
+            )
 
     def deviation(self, charge: Charge, radius: float) -> float:
         """Return the standard deviation of the noise of a sum over workers: multiplier times sensitivity."""
@@ -182,6 +216,7 @@ class Guard(Feature):
     def _release(self, first: Release, requests: list[Any]) -> list[torch.Tensor]:
         """Return the noisy weighted sum for each block. The workers or the server add the noise, as `trust` says."""
         self._paid(first)
+        self._check_sampling(first)
         network = self._network
         values = [r.v for r in requests]
         trust = None if self.privacy is None else self.privacy.trust
@@ -211,9 +246,11 @@ class Guard(Feature):
     def _refuse_missing_workers(self, request: Release) -> None:
         """Raise an error if too few workers add their share of the noise to a secure sum."""
         assert self.privacy is not None
-        if request.rows is None or self.privacy.trust == "local":
+        if self.privacy.trust == "local":
             return
-        present = int(np.count_nonzero(request.rows))
+        # Workers with the weight 0 send nothing.
+        has_weight = self._shares > 0
+        present = self._network.participants(has_weight if request.rows is None else has_weight & request.rows)
         if present < (self.privacy.honest or self._layout.n):
             raise RunError(
                 f"secure aggregation: only {present} of {self._layout.n} workers take part in round {request.round}, so"
@@ -222,6 +259,7 @@ class Guard(Feature):
 
     def _perturb(self, first: Perturb, requests: list[Any]) -> list[torch.Tensor]:
         self._paid(first)
+        self._check_sampling(first)
         if self.privacy is None:
             return [r.v for r in requests]
         if first.charge.worker is None and self.privacy.trust != "local":
@@ -252,12 +290,20 @@ class Guard(Feature):
     def _subsample(self, first: Subsample) -> list[Any]:
         charge = first.charge
         blocks = self._network.blocks
+        self._samples = [*(sample for sample in self._samples if sample.round == first.round), first]
         if first.of == "workers":
-            return [self.noise.common_uniform("workers", first.round, self._layout.n) < charge.rate] * len(blocks)
+            return [self._draws_of_workers(first) < charge.rate] * len(blocks)
         records = self._records[self._network.nodes][:, None]
         drawn = self.noise.uniform(f"batch {charge.name}", self._step(first), self._longest, self._network.nodes)
         weights = ((drawn < charge.rate) & (np.arange(self._longest) < records)) / (charge.rate * records)
         return [weights[rows] for rows in blocks]
+
+    def _draws_of_workers(self, request: Subsample) -> NDArray[np.float64]:
+        """Return a uniform number for each worker. The accounting needs independent ones for each release."""
+        first_of_round = next(sample for sample in self._samples if sample.of == "workers")
+        if request.charge == first_of_round.charge:
+            return self.noise.common_uniform("workers", request.round, self._layout.n)
+        return self.noise.common_uniform(f"workers {request.charge.name}", self._step(request), self._layout.n)
 
     @staticmethod
     def _step(request: Release | Perturb | Subsample) -> int:
@@ -293,13 +339,21 @@ class Guard(Feature):
         return {"epsilon": spent, "epsilon_server": math.inf if self.privacy.trust == "central" else spent}
 
     def notes(self) -> Sequence[str]:
-        if self.privacy is None or not self._unprotected or comes_with_fedsim(self._run.algorithm):
+        if self.privacy is None or comes_with_fedsim(self._run.algorithm):
             return ()
-        names = ", ".join(sorted(self._unprotected))
-        return (
-            f"epsilon only covers Release and Perturb, but the algorithm also sends {names} without noise. If these"
-            " messages depend on records, the run is not differentially private",
-        )
+        notes = []
+        if self._unprotected:
+            names = ", ".join(sorted(self._unprotected))
+            notes.append(
+                f"epsilon only covers Release and Perturb, but the algorithm also sends {names} without noise. If these"
+                " messages depend on records, the run is not differentially private"
+            )
+        notes += [
+            f"the release {name!r} has a rate below 1, but no Subsample with its charge. epsilon is too small unless"
+            " each such release has its own secret Poisson sample"
+            for name in sorted(self._unsampled)
+        ]
+        return notes
 
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
         """Store the ledger in the run's folder. A resumed run continues the existing ledger.

@@ -55,7 +55,9 @@ def same_size(width: int) -> NDArray[np.int64]:
 
 
 def _summable(values: torch.Tensor) -> torch.Tensor:
-    """Return truth values and integers as int64, because their own type may not hold their sum."""
+    """Return truth values and integers as int64, and 16-bit reals as float32. Their types may not hold their sum."""
+    if values.dtype in (torch.float16, torch.bfloat16):
+        return values.float()
     return values if values.is_floating_point() or values.is_complex() else values.long()
 
 
@@ -388,15 +390,19 @@ class LocalNetwork:
             return self._cohort.total(terms)
         return global_sum(terms, self._layout)
 
+    def participants(self, rows: NDArray[np.bool_] | None) -> int:
+        """Return the number of this round's nodes, on all ranks, that are in the mask `rows [n]`. None has all."""
+        if self._cohort is None:
+            return self._layout.n if rows is None else int(np.count_nonzero(rows))
+        members = self._cohort.members
+        return len(members) if rows is None else int(np.count_nonzero(rows[members]))
+
     def _mass(
         self, weight: torch.Tensor | None, mask: NDArray[np.bool_] | None, rows: NDArray[np.bool_] | None
     ) -> float:
         """Return the denominator of a mean. `rows` masks all nodes, and `mask` the rows of this rank."""
         if weight is None:
-            if self._cohort is None:
-                return float(self._layout.n if rows is None else np.count_nonzero(rows))
-            members = self._cohort.members
-            return float(len(members) if rows is None else np.count_nonzero(rows[members]))
+            return float(self.participants(rows))
         weight = weight.cpu()
         if mask is None:
             kept = weight.clone()
