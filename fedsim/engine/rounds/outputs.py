@@ -55,16 +55,17 @@ class Outputs:
         f.hooks = STANDALONE
         return f
 
-    def models(self, blocks: Sequence[Any], name: str | None = None) -> Models:
+    def models(self, blocks: Sequence[Any], k: int, name: str | None = None) -> Models:
         """Return every node's model with its buffers, `[rows, dim + buffers]`: the one that it uses, or a named one.
 
         If all nodes have the server's model, the result is one row, expanded to all of them. Large models, and those on
-        a device, stay in their blocks.
+        a device, stay in their blocks. `k` is the latest round. Methods with named models, such as fine-tuned ones, use
+        the largest step sizes instead of those of this round.
         """
         algorithm = self._run.algorithm
         problem = self._run.problem
         if not (named := algorithm.models()):
-            return self._usual(blocks)
+            return self._usual(blocks, algorithm.in_round(k))
         field = getattr(algorithm, "_model_field", None) if name is None and self._is_built_in else None
         if field and are_large(self._run.layout.rows, self._row_bytes):
             return self._stored(getattr(blocks[0], field))
@@ -80,9 +81,8 @@ class Outputs:
         """Return the models in a field of the state. A call of `local_model` would copy each one from the device."""
         return self._gathered(field.blocks()) if isinstance(field, ClientRows) else self._of_server(field)
 
-    def _usual(self, blocks: Sequence[Any]) -> Models:
+    def _usual(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
         """Return the models of an algorithm that names no further ones."""
-        algorithm = self._run.algorithm
         if type(algorithm).final_model is not SyncAlgorithm.final_model:
             return self._completed(self._requested(blocks, algorithm.final_model))
         parts = []
@@ -173,11 +173,11 @@ class Outputs:
         self._features.call("discard_steps")
         return models
 
-    def metrics(self, blocks: Sequence[Any]) -> dict[str, float | None]:
-        """Return the means over all nodes of the algorithm's own metrics."""
+    def metrics(self, blocks: Sequence[Any], k: int) -> dict[str, float | None]:
+        """Return the means over all nodes of the algorithm's own metrics, with the step sizes of round k."""
         if not self._has_state_metrics:
             return {}
-        algorithm = self._run.algorithm
+        algorithm = self._run.algorithm.in_round(k)
         layout = self._run.layout
         parts = [algorithm.state_metrics(s, f) for s, f in zip(self._views(blocks), self._oracles, strict=True)]
         means: dict[str, float | None] = {}

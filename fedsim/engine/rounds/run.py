@@ -178,10 +178,11 @@ class Rounds(Runner):
         self.spent = bound and bound.name
 
     def _start_states(self) -> list[Any]:
+        algorithm = self._algorithm.in_round(0)
         if self._clients:
-            return [self._clients.start(self._algorithm, START)]
+            return [self._clients.start(algorithm, START)]
         points = [self._x0[rows] for rows in self._blocks]
-        return self.player.play(START, self._algorithm.start, points, self._oracles)
+        return self.player.play(START, algorithm.start, points, self._oracles)
 
     def advance(self, until: float) -> None:
         """Run rounds up to number `until`.
@@ -315,6 +316,11 @@ class Rounds(Runner):
     def finish(self) -> None:
         self.player.refuse_ignored_options()
 
+    @property
+    def _latest_round(self) -> int:
+        """The round that has produced the state. The start has the step sizes of round 0."""
+        return max(0, self._round - 1)
+
     def outputs(self) -> torch.Tensor:
         """Return every node's model with its buffers, `[rows, dim + buffers]`; see `Outputs.models`."""
         return as_tensor(self.models())
@@ -323,12 +329,12 @@ class Rounds(Runner):
         return as_tensor(self.models(name))
 
     def models(self, name: str | None = None) -> Models:
-        return self._outputs.models(self._states, name)
+        return self._outputs.models(self._states, self._latest_round, name)
 
     def state_metrics(self) -> dict[str, float | None]:
         """Return the columns of features, and the means over all nodes of the algorithm's own metrics."""
         self.player.compare_processes(self._states[0])
-        return self._features.merged("columns") | self._outputs.metrics(self._states)
+        return self._features.merged("columns") | self._outputs.metrics(self._states, self._latest_round)
 
     def traffic(self) -> NDArray[np.float64]:
         return self.feature("traffic").total()

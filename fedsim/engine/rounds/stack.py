@@ -146,7 +146,7 @@ def play_together(
 
     network.hooks = FeatureCalls()
     network.hooks.exchanged = (note_exchange,)
-    algorithm = merged(cells, n)
+    algorithm = merged([cell.in_round(0) for cell in cells], n)
     x0 = x0.repeat_interleave(len(cells), dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
     has_schedules = any(cell._changing for cell in cells)

@@ -66,6 +66,7 @@ def last_step(algorithm, **sections):
     return list(fedsim.steps(algorithm=algorithm, **SERVER | sections))[-1]
 
 
+@pytest.mark.slow
 def test_repeated_release():
     """Releases in a loop need different steps, because they would share their noise and count once."""
     with pytest.raises(fedsim.RunError, match="is repeated"):
@@ -134,6 +135,31 @@ def test_schedule_in_all_functions_of_events(tmp_path):
     assert len(np.unique(counts)) > 1
     for node in range(6):
         assert np.array_equal(result.model(node), counts[node])
+
+
+@dataclass(frozen=True)
+class Showing(fedsim.SyncAlgorithm):
+    eta: StepSize
+
+    async def start(self, x0, f, rng):
+        return State(torch.full_like(x0[:1], self.eta))
+
+    async def round(self, s, k, f, rng):
+        return s
+
+    def local_model(self, s, f):
+        return (s.x + self.eta).expand(len(f.nodes), -1)
+
+    def state_metrics(self, s, f):
+        return {"eta": torch.tensor([self.eta]), "wall_seconds": torch.tensor([7.0])}
+
+
+def test_schedule_outside_of_rounds(tmp_path):
+    """The start has the first step size of a schedule, and observations that of the latest round."""
+    result = fedsim.run(algorithm=Showing([1, 8, 2]), **SERVER | {"schedule": {"horizon": 3}}, folder=tmp_path)
+    assert result.metrics["eta"].tolist() == [1, 1, 8, 2]
+    assert result.model(0).tolist() == [1 + 2] * 4
+    assert result.last("reported_wall_seconds") == 7
 
 
 @dataclass
