@@ -232,6 +232,6 @@ class LTADMM(GradientMethod):
             x = x - self.step * g - (self.dual_step or self.step) * pull
         of_neighbours = own_weight * x - self.penalty * await Mix(x, "laplacian")
         a = self.relaxation
-        return EdgeState(
-            x, (1 - a) * s.s - a * s.t + 2 * a * of_neighbours, (1 - a) * s.t - a * s.s + 2 * a * own_weight * x, memory
-        )
+        new_s = (1 - a) * s.s - a * s.t + 2 * a * of_neighbours
+        new_t = (1 - a) * s.t - a * s.s + 2 * a * own_weight * x
+        return EdgeState(x, new_s, new_t, memory)

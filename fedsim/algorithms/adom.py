@@ -128,6 +128,7 @@ class ADOMPlus(SyncAlgorithm):
 
     async def round(self, s: ADOMState, k: int, f: Oracle, rng: Draws) -> ADOMState:
         """Run one iteration: one gradient per node, and T mixing steps with messages of 2 dim numbers."""
+        # The constants have the names of the paper.
         L = self._L
         mu = self._mu
         chi = self._chi
@@ -153,7 +154,8 @@ class ADOMPlus(SyncAlgorithm):
         y = y / (1 + theta * beta + theta * eta / h)
         x = (s.x + eta * alpha * xg - eta * (d - y)) / h
         p = gamma / nu * (yg + zg) + s.m
-        gp, gyz = (await self._mixed(torch.cat([p, yg + zg], dim=1))).split(p.shape[1], dim=1)
+        mixed = await self._mixed(torch.cat([p, yg + zg], dim=1))
+        gp, gyz = mixed.split(p.shape[1], dim=1)
         return ADOMState(
             x=x,
             x_f=xg + tau2 * (x - s.x),

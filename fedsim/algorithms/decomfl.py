@@ -94,7 +94,8 @@ class DeComFL(SyncAlgorithm):
         if owed.any():
             # Old slopes lead to the model that the state already has, so only their number matters.
             mask = torch.arange(int(owed.max())) < owed
-            await Serve(None, lambda *_: (Packed(lambda slopes: slopes, (mask.to(s.x.dtype), mask)), None))
+            slopes_owed = (mask.to(s.x.dtype), mask)
+            await Serve(None, lambda *_: (Packed(lambda slopes: slopes, slopes_owed), None))
         shape = self.local_steps, self.directions, s.x.shape[1]
         directions = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
         x = s.x.expand(len(f.nodes), -1)
@@ -102,6 +103,7 @@ class DeComFL(SyncAlgorithm):
         for z in directions:
             points = torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1)
             values = f.query(points, batch=f.sample(self.batch, rng))
+            # A failed evaluation gives no slope.
             slopes.append(((values[:, 1:] - values[:, :1]) / self.mu).nan_to_num(0.0).to(x))
             x = self.step(x, slopes[-1], z, f)
         # Only slopes are sent. Everybody repeats the steps with their means, from the common model.

@@ -92,28 +92,31 @@ class DIFF2BVRLSGD(DIFF2GD):
         """Return the last iterate of this round's worker, and a uniformly sampled one of its iterates."""
         eta = float(self.eta)
         shape = (len(f.nodes), x.shape[1])
-        turn = np.arange(f.n) == k % f.n
-        mine = torch.from_numpy(turn[f.nodes]).double()
-        before, u = x.expand(shape), v.expand(shape)
+        has_turn = np.arange(f.n) == k % f.n
+        weight = torch.from_numpy(has_turn[f.nodes]).double()
+        before = x.expand(shape)
+        u = v.expand(shape)
         y = before - eta * (u + f.regular_gradient(before))
-        drawn = 1 + int(rng.shared("local candidate").integers(self.local_steps))
+        candidate_step = 1 + int(rng.shared("local candidate").integers(self.local_steps))
         candidate = y
         for step, charge in enumerate(self.local_charges(k, f), start=2):
             weights = await Subsample(k, charge)
-            moved = torch.linalg.vector_norm(y - before, dim=1, keepdim=True)
+            distance = torch.linalg.vector_norm(y - before, dim=1, keepdim=True)
             if self.clip_local is None:
-                c3 = torch.full_like(moved, torch.inf)
+                radius = torch.full_like(distance, torch.inf)
             else:
-                c3 = self.clip_local * moved
-            e = f.clipped(y, self._clip(c3), before=before, weights=weights, rows=turn)
-            u = u + await Perturb(k, e, charge, c3)
+                radius = self.clip_local * distance
+            difference = f.clipped(y, self._clip(radius), before=before, weights=weights, rows=has_turn)
+            u = u + await Perturb(k, difference, charge, radius)
             before = y
             y = y - eta * (u + f.regular_gradient(y))
-            candidate = y if step == drawn else candidate
-        last = await Sum(y, weight=mine)
-        if self.returned == "last" or drawn == self.local_steps:
+            if step == candidate_step:
+                candidate = y
+        # Only the worker whose turn it is has the weight 1, so a sum sends its iterate to all.
+        last = await Sum(y, weight=weight)
+        if self.returned == "last" or candidate_step == self.local_steps:
             return last, last
-        return last, await Sum(candidate, weight=mine)
+        return last, await Sum(candidate, weight=weight)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the constants of `diff2_gd`, and the number of rounds in which one worker takes local steps."""

@@ -94,20 +94,23 @@ class FedNL(SyncAlgorithm):
         return State(x0, triangle.dense, mean)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        """Send gradients and low-rank corrections of the learned Hessians, and take a Newton step on the server."""
         d = s.x.shape[1]
-        values, vectors = torch.linalg.eigh((hessians(f, s.x) - s.learned.view(-1, d, d)).nan_to_num())
+        residual = hessians(f, s.x) - s.learned.view(-1, d, d)
+        values, vectors = torch.linalg.eigh(residual.nan_to_num())
         error = torch.linalg.vector_norm(values, torch.inf if self.spectral else 2, dim=1, keepdim=True)
-        error = error[:, : int(self.option == 2)]
+        if self.option != 2:  # Only option 2 sends the norm of the residual.
+            error = error[:, :0]
         top = values.abs().topk(self.rank).indices
-        message = Packed(
-            decoded, f.gradient(s.x), error, values.gather(1, top), vectors.take_along_dim(top[:, None], 2)
-        )
+        top_vectors = vectors.take_along_dim(top[:, None], 2)
+        message = Packed(decoded, f.gradient(s.x), error, values.gather(1, top), top_vectors)
 
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
             g, shift, correction = uploads.mean(dim=0).split([d, error.shape[1], d * d])
             if self.option == 1:
                 curvatures, axes = torch.linalg.eigh(s.mean.view(d, d).nan_to_num())
-                return (axes @ (g @ axes / curvatures.clamp(min=self._mu)))[None], s.mean + correction
+                step = axes @ (g @ axes / curvatures.clamp(min=self._mu))
+                return step[None], s.mean + correction
             # A singular matrix gives numbers that are not finite, which end the run with a message.
             step = torch.linalg.solve_ex(s.mean.view(d, d) + shift * torch.eye(d).to(g), g).result
             return step[None], s.mean + correction

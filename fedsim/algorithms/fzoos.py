@@ -220,20 +220,21 @@ class FZooS(Federated):
         x = await self.begin(x0, f)
         rows = len(f.nodes)
         dim = x0.shape[1]
-        empty = x0.new_zeros((rows, 0, dim), dtype=torch.float64), x0.new_zeros((rows, 0), dtype=torch.float64)
+        no_points = x0.new_zeros((rows, 0, dim), dtype=torch.float64)
+        no_values = x0.new_zeros((rows, 0), dtype=torch.float64)
         asks = self.initial if self.repeat_query else self.initial + 1  # The start itself is queried only once.
-        clients = Clients(f, *empty, np.zeros(f.n, np.int64), asks, None, self._history)
+        clients = Clients(f, no_points, no_values, np.zeros(f.n, np.int64), asks, None, self._history)
         centre = x.double().expand(rows, -1)
         design = self._around(centre, self.radius, rng.uniform("initial", self.initial * dim, dtype=torch.float64), f)
         clients.ask(design if self.repeat_query else torch.cat([centre[:, None], design], dim=1))
         scale = torch.ones(rows, dtype=torch.float64)
         if self.length_scale == "fit":
-            joint = await Mean(self._likelihoods(clients, centre), self.weight(f))
-            scale = torch.full_like(scale, best(joint[0], dim))
+            joint_likelihood = await Mean(self._likelihoods(clients, centre), self.weight(f))
+            scale = torch.full_like(scale, best(joint_likelihood[0], dim))
         elif not isinstance(self.length_scale, str):
             scale = torch.full_like(scale, self.length_scale)
         seed = torch.tensor([int(rng.shared("features").integers(2**62))])
-        nothing = torch.zeros((rows, self.features), dtype=torch.float64)
+        zero_weights = torch.zeros((rows, self.features), dtype=torch.float64)
         return FZooSState(
             x=x,
             seed=seed,
@@ -241,8 +242,8 @@ class FZooS(Federated):
             here=torch.ones((1, f.n), dtype=torch.bool),
             points=clients.points,
             values=clients.values,
-            delta=nothing,
-            own=nothing.clone() if self.gamma == "learned" else None,
+            delta=zero_weights,
+            own=zero_weights.clone() if self.gamma == "learned" else None,
             scale=scale,
             wide=torch.ones_like(scale) if self.feature_scale is None else torch.full_like(scale, self.feature_scale),
             raised=torch.zeros(rows, dtype=torch.int64),
@@ -257,25 +258,25 @@ class FZooS(Federated):
             history.kernel = Kernel(self.kernel, float(s.scale[row]))
         x = self._local_steps(s, k, clients, f, rng)
         if self.server_active:
-            new, scale, _ = await self._average(x, x[:, :0], s, clients, f)
-            self._ask_around(new, x, clients, f, rng)
-            weights, wide = self._weights(new.double().expand(len(x), -1), s, scale, clients)
-            mean = await self.mean(weights, f)
+            server_point, scale, _ = await self._average(x, x[:, :0], s, clients, f)
+            self._ask_around(server_point, x, clients, f, rng)
+            weights, wide = self._weights(server_point.double().expand(len(x), -1), s, scale, clients)
+            mean_weights = await self.mean(weights, f)
         else:
             weights, wide = self._weights(x, s, s.scale, clients)
-            new, scale, mean = await self._average(x, weights, s, clients, f)
-        here = torch.full((1, f.n), f.cohort is None)
+            server_point, scale, mean_weights = await self._average(x, weights, s, clients, f)
+        took_part = torch.full((1, f.n), f.cohort is None)
         if f.cohort is not None:
-            here[0, torch.from_numpy(f.cohort)] = True
+            took_part[0, torch.from_numpy(f.cohort)] = True
         raised = clients.per_row(lambda _, h: torch.tensor(h.raised), torch.zeros_like(s.raised))
         return FZooSState(
-            x=new,
+            x=server_point,
             seed=s.seed,
             counts=torch.from_numpy(clients.counts)[None],
-            here=here,
+            here=took_part,
             points=clients.points,
             values=clients.values,
-            delta=(mean - weights).double(),
+            delta=(mean_weights - weights).double(),
             own=None if s.own is None else weights.double(),
             scale=scale,
             wide=wide,
@@ -321,14 +322,14 @@ class FZooS(Federated):
         if phi is None:
             return g
         corrections = phi.gradients(x, s.wide, s.delta)
-        everybody = None
+        global_gradients = None
         if self.gamma == "learned":
             assert s.own is not None
-            everybody = corrections + phi.gradients(x, s.wide, s.own)
+            global_gradients = corrections + phi.gradients(x, s.wide, s.own)
         for row, history in enumerate(clients.histories):
-            c = corrections[row]
-            drift = None if everybody is None else everybody[row] - g[row]
-            g[row] += self._length(t, history, x[row], c, drift, s.counts.shape[1]) * c
+            correction = corrections[row]
+            drift = None if global_gradients is None else global_gradients[row] - g[row]
+            g[row] += self._length(t, history, x[row], correction, drift, s.counts.shape[1]) * correction
         return g
 
     def _length(

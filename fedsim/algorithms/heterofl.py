@@ -33,17 +33,18 @@ def weights_in_order(problem: Problem) -> list[str]:
 
     def trace(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
-        known: dict[Any, frozenset[str]] = {None: frozenset()}
+        weights_by_operation: dict[Any, frozenset[str]] = {None: frozenset()}
 
         def weights_of(operation: Any) -> frozenset[str]:
-            if operation not in known:
+            """Return the weights on which the result of an operation of the backward graph depends."""
+            if operation not in weights_by_operation:
                 name = names.get(id(getattr(operation, "variable", None)))
                 sources = [weights_of(source) for source, _ in operation.next_functions]
-                weights = known[operation] = frozenset([name] if name else []).union(*sources)
+                weights = weights_by_operation[operation] = frozenset([name] if name else []).union(*sources)
                 if len(sources) > 1:
                     for weight in weights:
                         needed[weight] = min(needed.get(weight, weights), weights, key=len)
-            return known[operation]
+            return weights_by_operation[operation]
 
         with torch.enable_grad():
             weights_of(model.loss(model(inputs), labels).grad_fn)
@@ -52,6 +53,7 @@ def weights_in_order(problem: Problem) -> list[str]:
     first = np.zeros(1, np.int64)
     problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first, (), records=1)
     order = sorted(needed, key=lambda weight: len(needed[weight]))
+    # In a chain, each weight needs exactly itself and all weights before it.
     if any(needed[weight] != set(order[: place + 1]) for place, weight in enumerate(order)):
         raise InputError(NO_CHAIN)
     return order
@@ -65,7 +67,7 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
     """
     parts = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
     unused = set(parts)
-    kept = units = 1
+    kept = units = 1  # outputs of the previous layer: those in the submodel, and all
     for weight in order:
         outputs, inputs, *_ = shapes[weight]
         # After a convolution, a layer may have several inputs for each channel.
@@ -74,8 +76,9 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
         kept_inputs = kept * inputs // units
         units = outputs
         # Without rounding, 0.55 * 100 would be above 55.
-        kept = units if weight == order[-1] else math.ceil(round(rate * units, 9))
-        factor = 1.0 if weight == order[-1] else 1 / rate
+        is_last = weight == order[-1]
+        kept = units if is_last else math.ceil(round(rate * units, 9))
+        factor = 1.0 if is_last else 1 / rate
         parts[weight][:kept, :kept_inputs] = factor
         bias = weight.removesuffix("weight") + "bias"
         if bias in parts:
@@ -178,7 +181,8 @@ class HeteroFL(WithEta):
             sizes = [int(part.sum()) for part in inside.split(self._sizes)]
             packet = compressed(self.compress, change[:, inside], f.rng, name, sizes)
             has_rate = f.nodes % len(self.rates) == place
-            values[torch.from_numpy(has_rate).to(change.device)[:, None] & inside] = packet.dense[has_rate].flatten()
+            entries = torch.from_numpy(has_rate).to(change.device)[:, None] & inside
+            values[entries] = packet.dense[has_rate].flatten()
             lengths[has_rate] = packet.lengths()[has_rate]
         return Decoded(values, lengths)
 

@@ -134,7 +134,8 @@ class HierarchicalFedAvg(WithEta):
         """Return the weighted sum of a group's models and their weight, in the row of its edge server."""
         rows = self._client_rows(f)
         sent = await self.sent(message[0], f)
-        at_edge = await Route(_weighted(sent, f, rows), (f.nodes - f.nodes % self.group)[rows], rows)
+        edge_servers = f.nodes - f.nodes % self.group  # the first node of each group
+        at_edge = await Route(_weighted(sent, f, rows), edge_servers[rows], rows)
         senders = np.split(at_edge.source, at_edge.offsets[1:-1])
         if self._is_client is None:
             weights = self._masses[f.nodes // self.group, None].to(s.x)
@@ -144,7 +145,9 @@ class HierarchicalFedAvg(WithEta):
             changes, last = self._robust_changes(at_edge, s, f)
             return (weights * (s.x + changes), weights), {"change": last}
         sums = totals(at_edge)
-        return (sums + weights * s.x if self._sends_changes else sums, weights), {}
+        if self._sends_changes:
+            sums = sums + weights * s.x
+        return (sums, weights), {}
 
     def _robust_changes(self, received: Routed, s: State, f: Oracle) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the result of the rule in the rows that have enough clients, and the last result of every row."""

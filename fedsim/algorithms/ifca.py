@@ -110,7 +110,7 @@ class IFCA(Personalised):
     async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Return the mean model of each cluster."""
         models = s.models[0]
-        last = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
+        last_change = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
 
         def means(parts: Parts) -> Parts:
             sent, statistics, clusters = parts
@@ -118,14 +118,16 @@ class IFCA(Personalised):
             for number, model in enumerate(new):
                 rows = torch.cat([sent, statistics], dim=1)[clusters == number]
                 if len(rows) >= self.min_clients:
-                    model[:] = self.of_cluster(rows, model[: f.dim], last[number].cpu(), f.rng)
+                    model[:] = self.of_cluster(rows, model[: f.dim], last_change[number].cpu(), f.rng)
             return (new,)
 
         (new,) = await Collect((await self.sent(message[0], f), *message[1:]), means)
         if not self.aggregates_robustly:
             return (new,), {}
         change = (new - s.models)[..., : f.dim]
-        return (new,), {"change": change.where(change.any(dim=2, keepdim=True), last)}
+        # A cluster that has not changed keeps its last change.
+        has_changed = change.any(dim=2, keepdim=True)
+        return (new,), {"change": change.where(has_changed, last_change)}
 
     def target(self, s: ClusterState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
         return received[0], {}

@@ -77,13 +77,13 @@ class _Rule(ABC):
             if moments is not None:
                 for part in self._moments_of(begin, end, x.shape[1]):
                     kept_moments.append((chosen, part, moments.expand(rows, -1, -1)[chosen, :, part]))
-        after, new = self._step(x, g, moments, k, step, reuse)
+        new_x, new_moments = self._step(x, g, moments, k, step, reuse)
         for chosen, columns, values in kept_values:
-            after[chosen, columns] = values
-        if new is not None:
+            new_x[chosen, columns] = values
+        if new_moments is not None:
             for chosen, part, values in kept_moments:
-                new[chosen, :, part] = values
-        return after, new
+                new_moments[chosen, :, part] = values
+        return new_x, new_moments
 
     @abstractmethod
     def _step(
@@ -127,13 +127,14 @@ class SGD(_Rule):
         assert step is not None
         if moments is None and not self.weight_decay:
             return descended(x, g, step, reuse), None
-        after = _rows_for(x, g, reuse)
+        new_x = _rows_for(x, g, reuse)
         if reuse or moments is None:
             buffers = moments
         else:
-            buffers = moments.new_empty(len(after), *moments.shape[1:])
-        for part in parts(after):
-            point, direction = x[:, part], g[:, part]
+            buffers = moments.new_empty(len(new_x), *moments.shape[1:])
+        for part in parts(new_x):
+            point = x[:, part]
+            direction = g[:, part]
             if self.weight_decay:
                 direction = direction + self.weight_decay * point
             if moments is not None and buffers is not None:
@@ -142,8 +143,8 @@ class SGD(_Rule):
                     direction = direction + self.momentum * buffer
                 else:
                     direction = buffer
-            torch.sub(point, step * direction, out=after[:, part])
-        return after, buffers
+            torch.sub(point, step * direction, out=new_x[:, part])
+        return new_x, buffers
 
 
 @dataclass(frozen=True)
@@ -397,18 +398,20 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
     Raises:
         InputError: the problem has no such tensors.
     """
-    places: dict[str, Any]
+    places: dict[str, Any] = {}
     if problem.skipped_tensors:
-        places = {"_skipped": problem.skipped_tensors}
-    else:
-        places = {}
+        places["_skipped"] = problem.skipped_tensors
     if isinstance(optimiser, Adam) and problem.skips_vary:
         places["_counts"] = True
     if isinstance(optimiser, Muon):
         places["_matrices"] = tuple(problem.hidden_matrices)
         begins = accumulate(problem.tensor_sizes, initial=0)
-        chosen = {begin for begin, _, _ in places["_matrices"]}
-        places["_names"] = tuple(name for name, at in zip(problem.tensor_names, begins, strict=False) if at in chosen)
+        matrix_begins = {begin for begin, _, _ in places["_matrices"]}
+        places["_names"] = tuple(
+            name
+            for name, tensor_begin in zip(problem.tensor_names, begins, strict=False)
+            if tensor_begin in matrix_begins
+        )
         if not places["_matrices"]:
             raise InputError(
                 f"algorithm.optimiser: muon trains the matrices inside a network, and problem {problem.kind!r} has "

@@ -134,12 +134,14 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
     """
     if hasattr(cls, "search_space"):
         return _checked(cls, cls.search_space(scales))
-    further = _further_keys(scales).get(name if name in PRESETS else _own_kind(cls), {})
+    kind = name if name in PRESETS else _own_kind(cls)
+    further = _further_keys(scales).get(kind, {})
     steps = [key for key in (step_key(cls), *_step_fields(cls)) if key and key not in further]
     space = {**dict.fromkeys(steps, Around(1 / scales.L)), **further}
-    for key, one in keys_of(cls).items():
-        is_required = one.default is MISSING and one.default_factory is MISSING
+    for key, field in keys_of(cls).items():
+        is_required = field.default is MISSING and field.default_factory is MISSING
         if is_required and is_real(cls, key) and key not in space:
+            # Without a known step size, the first number starts where a step size would.
             space[key] = Around(0.5 if space else 1 / scales.L)
     return space
 

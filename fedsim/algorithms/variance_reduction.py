@@ -97,17 +97,18 @@ class SAGA(_Estimator):
         assert memory is not None
         drawn = f.sample(batch or ONE, rng)
         assert drawn is not None
-        new = memory.clone()
-        v = memory[:, -1].clone()
+        # Each node has the last gradient of every record, followed by their mean.
+        table = memory.clone()
+        estimate = memory[:, -1].clone()
         rows = torch.arange(len(x), device=x.device)
         for place in range(drawn.indices.shape[1]):
-            one = drawn.indices[:, place : place + 1]
-            g = f.gradient(x, Minibatch(one, np.ones(one.shape)))
-            record = torch.from_numpy(one[:, 0]).to(x.device)
-            v += (g - memory[rows, record]) / drawn.indices.shape[1]
-            new[:, -1] += (g - new[rows, record]) / _column(f.records, x)
-            new[rows, record] = g
-        return v, new
+            indices = drawn.indices[:, place : place + 1]
+            g = f.gradient(x, Minibatch(indices, np.ones(indices.shape)))
+            record = torch.from_numpy(indices[:, 0]).to(x.device)
+            estimate += (g - memory[rows, record]) / drawn.indices.shape[1]
+            table[:, -1] += (g - table[rows, record]) / _column(f.records, x)
+            table[rows, record] = g
+        return estimate, table
 
 
 @dataclass(frozen=True)

@@ -87,9 +87,8 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
     for node in changes.nodes:
         records = parts[node]
         rng = generator(seed, f"records of node {node}")
-        features[records], labels[records] = _changed(
-            data, part(data, records), changes.attack, changes.base, rng, None
-        )
+        of_node = part(data, records)
+        features[records], labels[records] = _changed(data, of_node, changes.attack, changes.base, rng, None)
     return replace(data, features=features, labels=labels, room=[], further=further)
 
 
@@ -117,7 +116,8 @@ def _changed(
     """Return some records of the data, of which a share is changed. Only a test set can get another size."""
     key = test_key or "adversary.records"
     share = change.share or (0.5 if change.kind == "backdoor" else 1.0)
-    chosen = np.sort(rng.permutation(len(some))[: max(1, round(share * len(some)))])
+    count = max(1, round(share * len(some)))
+    chosen = np.sort(rng.permutation(len(some))[:count])
     inputs = some.features[chosen]
     labels = some.labels[chosen]
     if ":" in change.kind:
@@ -136,7 +136,8 @@ def _changed(
         raise InputError(f"{key}.target: got {change.target}. Use a class from 0 to {len(data.classes) - 1}")
     else:
         value = data.features.max() if change.value is None else change.value
-        new = np.where(_trigger(change, inputs.shape[1:], key), value, inputs), np.full_like(labels, change.target)
+        with_trigger = np.where(_trigger(change, inputs.shape[1:], key), value, inputs)
+        new = with_trigger, np.full_like(labels, change.target)
     features = some.features.copy()
     labels = some.labels.copy()
     features[chosen], labels[chosen] = new

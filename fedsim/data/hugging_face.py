@@ -73,6 +73,7 @@ def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
     longest: dict[str, tuple[str, ...]] = {}
     for dataset in datasets:
         for column, names in _named_columns(dataset).items():
+            # A split may lack the last classes, so the shorter list must be the beginning of the longer one.
             shorter, longest[column] = sorted((longest.get(column, ()), names), key=len)
             if shorter != longest[column][: len(shorter)]:
                 raise InputError(

@@ -56,6 +56,7 @@ class Bundled(KnownSource):
     constant: ClassVar[Constant] = "refuse"
 
     def read(self, around: LoadContext) -> Data:
+        """Return a data set from the files of scikit-learn, without importing this library."""
         spec = find_spec("sklearn")
         assert spec is not None
         assert spec.origin is not None

@@ -36,25 +36,26 @@ def refuse_missing(columns: Mapping[str, NDArray[Any]], name: str, label: str, r
     Raises:
         InputError: cells are missing. The message lists the number of missing values in each column and the remedies.
     """
-    gaps = {key: bad for key, values in columns.items() if (bad := missing_cells(values)).any()}
+    gaps = {key: is_missing for key, values in columns.items() if (is_missing := missing_cells(values)).any()}
     if not gaps:
         return
-    what = [
-        f"column {key!r} has {int(bad.sum())} missing or infinite value(s), the first in record {int(np.argmax(bad))}"
-        for key, bad in gaps.items()
+    findings = [
+        f"column {key!r} has {int(is_missing.sum())} missing or infinite value(s), the first in record"
+        f" {int(np.argmax(is_missing))}"
+        for key, is_missing in gaps.items()
     ]
     features = [key for key in gaps if key != label]
     if features:
         plural = "s" if len(features) > 1 else ""
-        dropped = f", or drop the column{plural} (drop: [{', '.join(features)}])"
+        or_drop = f", or drop the column{plural} (drop: [{', '.join(features)}])"
     else:
-        dropped = ""
+        or_drop = ""
     has_infinite = any(columns[key].dtype.kind == "f" and np.isinf(columns[key]).any() for key in gaps)
     if remedy and not has_infinite:
         advice = "set missing: drop (leave out these records) or missing: mean (fill them)"
     else:
         advice = "fill them, remove those records"
-    raise InputError(f"data {name!r}: {few(what)}; {advice}{dropped}")
+    raise InputError(f"data {name!r}: {few(findings)}; {advice}{or_drop}")
 
 
 def complete_records(
@@ -104,8 +105,8 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
     if not data.gaps:
         return data
     features = data.features.copy()
-    other = data.held_out
-    held_out = None if other is None else other.features.copy()
+    test = data.held_out
+    test_features = None if test is None else test.features.copy()
     counted = np.zeros(len(data), bool)
     counted[slice(None) if training is None else training] = True
     for place, gap in enumerate(data.gaps):
@@ -116,17 +117,16 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
                              f" (drop: [{gap.name}]).")  # fmt: skip
         values = data.features[present][:, gap.features]
         if gap.text:
-            value = np.eye(len(gap.features))[values.sum(axis=0).argmax()]
+            most_frequent = values.sum(axis=0).argmax()
+            value = np.eye(len(gap.features))[most_frequent]
         else:
             value = values.mean(axis=0)
         features[np.ix_(gap.records, gap.features)] = value
-        if held_out is not None and other is not None:
-            held_out[np.ix_(other.gaps[place].records, gap.features)] = value
-    if other is None or held_out is None:
-        rest = None
-    else:
-        rest = replace(other, features=held_out)
-    return replace(data, features=features, held_out=rest)
+        if test is not None and test_features is not None:
+            test_features[np.ix_(test.gaps[place].records, gap.features)] = value
+    if test is not None and test_features is not None:
+        test = replace(test, features=test_features)
+    return replace(data, features=features, held_out=test)
 
 
 def places_of(records: NDArray[np.int64], count: int) -> NDArray[np.int64]:

@@ -114,6 +114,7 @@ def with_labels(data: Data, partition: str | None) -> Data:
     if labels.dtype.kind == "f" and (labels != labels.round()).any():
         return replace(data, labels=labels)
     levels, numbers = np.unique(labels, return_inverse=True)
+    # Small whole numbers are class numbers already, even if some classes do not occur.
     if labels.dtype.kind == "i" and 0 <= levels[0] <= levels[-1] < len(data):
         levels = np.arange(levels[-1] + 1)
         numbers = labels

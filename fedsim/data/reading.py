@@ -135,12 +135,12 @@ def _batches(read: Callable[[list[int]], Any], count: int, first: Inputs, why: s
 def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
     """Return the records of a Dataset: in memory if they fit and never change, and else as a reader of batches."""
     count = len(dataset)
-    bytes_in = {name for source in hugging_face.sources(dataset) for name in hugging_face.byte_columns(source)}
+    byte_columns = {name for source in hugging_face.sources(dataset) for name in hugging_face.byte_columns(source)}
 
     def record(place: int) -> tuple[Any, Any]:
         item = dataset[place]
         if isinstance(item, Mapping):
-            restored = {name: np.asarray(item[name]).astype(np.uint8) for name in bytes_in if name in item}
+            restored = {name: np.asarray(item[name]).astype(np.uint8) for name in byte_columns if name in item}
             item = keys.pair({**item, **restored}, which)
         if not isinstance(item, Sequence) or len(item) != 2:
             raise InputError(f"{which}: its records are {type(item).__name__}. Use pairs of input and label, or step")
@@ -155,20 +155,20 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
     first_input = record(0)[0]
     first = as_inputs(first_input)
     notes = _notes_on(first_input)
-    every = list(range(count))
+    all_places = list(range(count))
     reason_to_read_again = watch and watch.reason()
     is_large = _is_too_large(first, count)
     if not reason_to_read_again and is_large:
         reason_to_read_again = TOO_LARGE
     if not reason_to_read_again:
-        inputs, labels = read(every)
+        inputs, labels = read(all_places)
         reason_to_read_again = watch and (watch.reason() or _why_different(read, inputs, labels))
         if not reason_to_read_again:
             return Pairs(_in_memory(inputs), labels, notes)
     notes += _repetition_notes(which, reason_to_read_again, watch)
     labels = _stored_labels(dataset, record, keys.label) if is_large else None
     if labels is None:
-        labels = as_labels([record(place)[1] for place in every])
+        labels = as_labels([record(place)[1] for place in all_places])
     elif not is_constant:
         notes += (f"{which} is large, so partitions use its stored labels, even if its transform changes some",)
     return Pairs(_batches(read, count, first, reason_to_read_again), labels, notes)

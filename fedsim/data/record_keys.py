@@ -62,30 +62,32 @@ class Keys:
     def _choose(self, item: Mapping[str, Any], which: str) -> None:
         """Find the keys of the label and of the inputs, and the arguments of the model that get them."""
         label_keys = LABELS if self.label is None else (self.label,)
-        answer = next((key for key in label_keys if key in item), None)
-        others = [key for key in item if key != answer and key not in self._drop]
+        label_key = next((key for key in label_keys if key in item), None)
+        others = [key for key in item if key != label_key and key not in self._drop]
         names = self._accepted.names if self._accepted else ()
         candidates = self._candidates(item, others, names)
-        if answer is None or not candidates:
+        if label_key is None or not candidates:
             raise InputError(
                 f"{which}: records with the keys {', '.join(map(str, item))}; an input (one of {', '.join(INPUTS)}, or"
                 " the only other one) and a label are needed: name it by label=, or use step"
             )
-        question = candidates[0]
-        further = self._further(item, others, question)
+        input_key = candidates[0]
+        further = self._further(item, others, input_key)
         # The first argument gets the input, whatever its name is.
-        first = question if question in names or not names or names[0] in further else names[0]
-        self._answer = answer
-        self._arguments = {question: first, **{key: key for key in further}}
+        first_argument = input_key if input_key in names or not names or names[0] in further else names[0]
+        self._answer = label_key
+        self._arguments = {input_key: first_argument, **{key: key for key in further}}
         self.left_out = tuple(key for key in others if key not in self._arguments)
 
     def _further(self, item: Mapping[str, Any], others: list[str], question: str) -> list[str]:
         """Return the keys that the network gets in addition to its main input, `question`."""
         names, is_open = self._accepted or ((), False)
-        tokens = TOKENS if question == "input_ids" and (is_open or not names) else ()
-        arrays = [key for key in others if is_open and _is_array(item[key])]
-        further = [key for key in dict.fromkeys((*TOKENS, *others)) if key in others and key != question]
-        return [key for key in further if key in (*tokens, *names, *arrays)]
+        takes_tokens = question == "input_ids" and (is_open or not names)
+        wanted = {*names, *(TOKENS if takes_tokens else ())}
+        if is_open:  # The model has `**kwargs`, and gets every array.
+            wanted.update(key for key in others if _is_array(item[key]))
+        in_order = dict.fromkeys((*TOKENS, *others))
+        return [key for key in in_order if key in others and key != question and key in wanted]
 
     def _candidates(self, item: Mapping[str, Any], others: list[str], names: tuple[str, ...]) -> list[str]:
         """Return the keys that could be the main input, the most likely one first."""

@@ -278,10 +278,12 @@ class SyntheticLasso(Source):
     def read(self, around: LoadContext) -> Data:
         if around.n is None:
             raise InputError("data.kind: 'synthetic_lasso' makes records for every node and needs the number of nodes")
-        i, r, c = np.ogrid[: around.n, :8, :6]
-        a = np.sin(1.0 + 7 * i + 3 * r + 2 * c * (r + 1))
-        target = np.where(c == 1, 0.5 * i, np.where(c % 3 == 0, 1.5, 0.0))
-        b = (a * target).sum(axis=2) + 0.1 * np.cos(r + i)[:, :, 0]
+        # Each node has 8 records with 6 features. Only the coefficient of feature 1 differs between nodes.
+        node, record, feature = np.ogrid[: around.n, :8, :6]
+        a = np.sin(1.0 + 7 * node + 3 * record + 2 * feature * (record + 1))
+        common = np.where(feature % 3 == 0, 1.5, 0.0)
+        coefficients = np.where(feature == 1, 0.5 * node, common)
+        b = (a * coefficients).sum(axis=2) + 0.1 * np.cos(record + node)[:, :, 0]
         data = Data(
             features=a.reshape(-1, 6) / np.sqrt(2.0),
             labels=b.ravel() / np.sqrt(2.0),

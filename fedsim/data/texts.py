@@ -63,16 +63,17 @@ def records(sections: Mapping[str, str], sequence: int, name: str) -> Data:
         raise InputError(f"data {name!r}: sequences of {sequence} characters need {sequence + 1} at least; the longest"
                          f" section has {longest}")  # fmt: skip
     vocabulary = tuple(sorted(set().union(*map(set, kept.values()))))
-    cut = []
-    code = np.zeros(max(map(ord, vocabulary)) + 1, np.int64)
-    code[[ord(c) for c in vocabulary]] = np.arange(len(vocabulary))
+    sequences = []
+    token_of_character = np.zeros(max(map(ord, vocabulary)) + 1, np.int64)
+    token_of_character[[ord(c) for c in vocabulary]] = np.arange(len(vocabulary))
     for text in kept.values():
-        points = code[np.frombuffer(text.encode("utf-32-le"), np.uint32)]
-        cut.append(np.lib.stride_tricks.sliding_window_view(points, sequence + 1)[::sequence])
-    titles = np.repeat(np.array(list(kept), dtype=object), [len(part) for part in cut])
-    labels = np.repeat(np.arange(len(kept)), [len(part) for part in cut])
+        tokens = token_of_character[np.frombuffer(text.encode("utf-32-le"), np.uint32)]
+        # Consecutive sequences share one character, which is the last label of one and the first input of the next.
+        sequences.append(np.lib.stride_tricks.sliding_window_view(tokens, sequence + 1)[::sequence])
+    titles = np.repeat(np.array(list(kept), dtype=object), [len(part) for part in sequences])
+    labels = np.repeat(np.arange(len(kept)), [len(part) for part in sequences])
     return Data(
-        features=np.concatenate(cut).astype(np.float64),
+        features=np.concatenate(sequences).astype(np.float64),
         labels=labels,
         columns={"section": titles},
         name=name,

@@ -71,12 +71,13 @@ def in_one_pass(
     import pyarrow.compute as pc
 
     columns: list[Any] = [[] for _ in names]
-    joint: dict[int, int] | None = None
+    joint: dict[int, int] | None = None  # for the place of each numeric column, its column in the matrix
     matrix = np.empty((0, 0))
     stop = 0
     for batch in batches:
         if joint is None:
             joint = _places_in_matrix(batch.schema, names, apart)
+            # `records` is an estimate, so there is some room to spare.
             matrix = np.empty((records + records // 8 + 1000, len(joint)))
         begin = stop
         stop = stop + len(batch)

@@ -84,7 +84,7 @@ def layout(
     separator = _separator(sample, quote)
     ends, rows = _rows(lines, separator, quote, whole)
     widths = Counter(len(row) for row in rows if any(row))
-    width = max(widths, key=widths.__getitem__, default=0)
+    width = max(widths, key=widths.__getitem__, default=0)  # the most frequent one
     # Lines above the first full row are a title.
     top = next((k for k, row in enumerate(rows) if len(row) == width and sum(map(bool, row)) > 1), 0)
     names, first = _names(file, rows, top, header, label)
@@ -102,7 +102,7 @@ def _quote(lines: Sequence[str]) -> str:
 
 def _separator(lines: Sequence[str], quote: str) -> str:
     """Return the separator: a character that occurs equally often in most lines, or a blank."""
-    outside = [re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines]
+    outside = [re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines]  # Quoted cells become one letter.
     mark = _most_regular_mark(outside)
     if mark == "\t":
         # Tabs may only separate groups of numbers, which have blanks between them.
@@ -115,7 +115,8 @@ def _separator(lines: Sequence[str], quote: str) -> str:
     words = Counter(len(line.split()) for line in outside)
     width = max(words, key=words.__getitem__)
     has_several_words = width > 1 and len(outside[0].split()) > 1
-    if has_several_words and 10 * words[width] >= 9 * (len(lines) - 1):
+    is_regular = 10 * words[width] >= 9 * (len(lines) - 1)
+    if has_several_words and is_regular:
         return " "
     return ","
 
@@ -127,7 +128,8 @@ def _most_regular_mark(lines: Sequence[str]) -> str:
     for mark in MARKS:
         lines_by_count = Counter(line.count(mark) for line in lines)
         lines_with_mark = len(lines) - lines_by_count.pop(0, 0)
-        regular_lines, usual_count = max(((number, count) for count, number in lines_by_count.items()), default=(0, 0))
+        frequencies = [(number, count) for count, number in lines_by_count.items()]
+        regular_lines, usual_count = max(frequencies, default=(0, 0))
         # The first line decides between equally good candidates, because column names rarely contain separators.
         if lines[0].count(mark) == usual_count:
             regular_lines += 1
@@ -288,10 +290,10 @@ def _point(
         with_comma = example(DECIMAL_COMMA)
         with_point = example(DECIMAL_POINT)
         if with_comma and with_point:
-            comma, first = with_comma
-            point, second = with_point
+            comma, comma_column = with_comma
+            point, point_column = with_point
             raise InputError(
-                f"{file}: {comma!r} in column {first!r} has a decimal comma, but {point!r} in column {second!r} has a"
-                " decimal point. Write all numbers in the same way, or drop one of the columns."
+                f"{file}: {comma!r} in column {comma_column!r} has a decimal comma, but {point!r} in column"
+                f" {point_column!r} has a decimal point. Write all numbers in the same way, or drop one of the columns."
             )
     return decimal_point(file, chain.from_iterable(columns.values()), separator)

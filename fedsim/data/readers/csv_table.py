@@ -149,6 +149,7 @@ def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDA
         return pyarrow.csv.read_csv(source, **options(types, only))
 
     if len(start) == TYPED:
+        # The types of a large file are taken from its beginning, which must not end inside of quotes.
         end = start.rfind(b"\n") + 1
         while end and start.count(form.quote.encode(), 0, end) % 2:
             end = start.rfind(b"\n", 0, end - 1) + 1
@@ -253,18 +254,18 @@ def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[st
                     continue
         kept.append(place)
     arrays = named_columns([names[place] for place in kept], [columns[place] for place in kept])
-    empty: NDArray[np.bool_] | None = None
+    is_empty_row: NDArray[np.bool_] | None = None
     for values in arrays.values():
         if values.dtype.kind == "f":
-            absent = np.isnan(values)
+            is_missing = np.isnan(values)
         else:
-            absent = missing_cells(values)
-        empty = absent if empty is None else empty & absent
-        if not empty.any():
+            is_missing = missing_cells(values)
+        is_empty_row = is_missing if is_empty_row is None else is_empty_row & is_missing
+        if not is_empty_row.any():
             return arrays if matrix is None else Columns(arrays, matrix)
-    if empty is None:
+    if is_empty_row is None:
         return arrays
-    return {name: values[~empty] for name, values in arrays.items()}
+    return {name: values[~is_empty_row] for name, values in arrays.items()}
 
 
 def _plain(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:

@@ -78,10 +78,9 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
     where = f"data.file: {path}"
     if ending in CONVERSIONS:
         # The name stands inside quotes of the shell and of another language, where no escaping suits all of them.
-        is_plain = re.fullmatch(r"\w[\w .,+()-]*", path.name)
-        if is_plain:
-            file, advice = path, "Convert it"
-        else:
+        file = path
+        advice = "Convert it"
+        if not re.fullmatch(r"\w[\w .,+()-]*", path.name):
             file = Path(f"table{ending}")
             advice = f"Name it table{ending}, and run"
         command = CONVERSIONS[ending].format(file=file.name, stem=file.stem)
@@ -223,15 +222,16 @@ def _of_arff(path: Path, where: str) -> Columns:
         raise InputError(f"{where}: the records are sparse. Save the table as LIBSVM or CSV.")
     if any(WEIGHT.search(row) for row in rows):
         raise InputError(f"{where}: the records have weights in braces, which fedsim does not use. Remove them.")
+    # The records are read as CSV, with neutral names for the columns.
     places = [f"column {place}" for place in range(len(attributes))]
     content = "\n".join([",".join(places), *rows]).encode()
-    read = csv_columns(content, name=where, header=True, quote="'" if '"' not in body else '"')
+    table = csv_columns(content, name=where, header=True, quote="'" if '"' not in body else '"')
     columns = Columns()
-    if any(place not in read for place in places):
+    if any(place not in table for place in places):
         raise InputError(f"{where}: it has {len(places)} attributes, but other numbers of values. Correct the file.")
     for place, (quoted_name, kind) in zip(places, attributes, strict=True):
         name = quoted_name.strip("'\"").replace("\\'", "'")
-        columns[name] = _as_levels(read[place], kind) if kind.startswith("{") else read[place]
+        columns[name] = _as_levels(table[place], kind) if kind.startswith("{") else table[place]
     return columns
 
 

@@ -59,7 +59,8 @@ def _graphml(file: str, root: Element) -> ListedGraph:
     nodes = dict[str, Node]()
     for node in root.iter("node"):
         nodes[_named(file, node, "id")] = {**defaults["node"], **_data(node, names)}
-    edges, two_way = list[Edge](), list[bool]()
+    edges = list[Edge]()
+    two_way = list[bool]()
     for graph in root.iter("graph"):
         for edge in graph.findall("edge"):
             ends = (_named(file, edge, "source"), _named(file, edge, "target"))
@@ -101,10 +102,10 @@ def _gexf(file: str, root: Element) -> ListedGraph:
     defaults = dict[str, dict[str, Any]]()
     for attributes in graph.iter("attributes"):
         kind = attributes.get("class", "node")
-        for one in attributes.findall("attribute"):
-            key = kind + (one.get("id") or "")
-            names[key] = one.get("title") or one.get("id") or ""
-            default = one.find("default")
+        for attribute in attributes.findall("attribute"):
+            key = kind + (attribute.get("id") or "")
+            names[key] = attribute.get("title") or attribute.get("id") or ""
+            default = attribute.find("default")
             if default is not None and _text(default) not in MISSING:
                 defaults.setdefault(kind, {})[names[key]] = _text(default)
     nodes = dict[str, Node]()
@@ -120,14 +121,16 @@ def _gexf(file: str, root: Element) -> ListedGraph:
         nodes[_named(file, node, "id")] = values
         if node.find("nodes") is not None:
             groups.add(node.get("id"))
-    edges, two_way = list[Edge](), list[bool]()
+    edges = list[Edge]()
+    two_way = list[bool]()
     for edge in graph.iter("edge"):
         ends = (_named(file, edge, "source"), _named(file, edge, "target"))
         values = defaults.get("edge", {}) | _values(edge, "edge", names)
         if edge.get("weight"):
             values["weight"] = edge.get("weight")
         edges.append((*ends, values))
-        two_way.append(edge.get("type", graph.get("defaultedgetype", "undirected")) in ("undirected", "mutual"))
+        edge_type = edge.get("type", graph.get("defaultedgetype", "undirected"))
+        two_way.append(edge_type in ("undirected", "mutual"))
     return _without_groups(file, nodes, edges, two_way, groups, "GEXF")
 
 
