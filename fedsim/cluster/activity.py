@@ -188,20 +188,19 @@ class Reader:
             self._arrays = [[] for _ in parts]
         by_rank = [self._unpacked(arrays, part) for arrays, part in zip(self._arrays, parts, strict=True)]
         for steps in zip(*by_rank, strict=True):
-            nodes, counts, sizes = [], [], []
+            nodes = []
+            counts = []
+            sizes = []
             # A step of a rank has the indices of its three arrays. Counts and sizes may be one number for all nodes.
             for arrays, (_, who, count, size) in zip(self._arrays, steps, strict=True):
                 length = len(arrays[who])
                 nodes.append(arrays[who])
                 counts.append(np.broadcast_to(arrays[count], length) if len(arrays[count]) else NOTHING)
                 sizes.append(np.broadcast_to(arrays[size], length) if len(arrays[size]) else NOTHING)
-            kind = steps[0][0]
+            kind = steps[0][0]  # `NO_SUM` is added to the kind of a step that is no part of a sum.
+            is_sum = kind < NO_SUM
             yield Step(
-                kind % NO_SUM,
-                np.concatenate(nodes),
-                np.concatenate(counts),
-                np.concatenate(sizes),
-                is_sum=kind < NO_SUM,
+                kind % NO_SUM, np.concatenate(nodes), np.concatenate(counts), np.concatenate(sizes), is_sum=is_sum
             )
 
     @staticmethod

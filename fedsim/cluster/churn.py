@@ -112,8 +112,9 @@ def back(p, node, t):  # pragma: no cover - compiled
         begin = p.first[node]
         count = p.first[node + 1] - p.first[node]
         if count > 0:
-            turn = p.changes[node] // count
-            p.until[node] = p.times[begin + p.changes[node] % count] + turn * p.period
+            # The node follows a trace, which repeats after its end.
+            repetitions = p.changes[node] // count
+            p.until[node] = p.times[begin + p.changes[node] % count] + repetitions * p.period
         else:
             p.until[node] += _stay(p, node)
     return p.until[node] if p.away[node] else t
@@ -169,6 +170,7 @@ def spells(file: Path, topology: Topology) -> Spells:
     missing = [name for name in names if not periods[name]]
     if missing:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
+    # Sorting starts and ends separately gives alternating times, unless periods overlap.
     times = [np.sort(np.array(periods[name]), axis=0).ravel() for name in names]
     for name, of_node in zip(names, times, strict=True):
         if (np.diff(of_node) < 0).any():

@@ -31,10 +31,10 @@ def devices(file: Path, topology: Topology, streams: Streams) -> dict[str, NDArr
     """
     rows = table(file, "cluster.devices", ("sample_ms", "upload_kbps"))
     columns = list(rows[0][1]) if rows else []
-    strange = [name for name in columns if name not in ("node", *COLUMNS)]
-    if strange or not {"sample_ms", "upload_kbps"} <= set(columns):
-        if strange:
-            hint = f"unknown column {strange[0]!r}{did_you_mean(str(strange[0]), COLUMNS)}; "
+    unknown = [name for name in columns if name not in ("node", *COLUMNS)]
+    if unknown or not {"sample_ms", "upload_kbps"} <= set(columns):
+        if unknown:
+            hint = f"unknown column {unknown[0]!r}{did_you_mean(str(unknown[0]), COLUMNS)}; "
         else:
             hint = ""
         raise InputError(

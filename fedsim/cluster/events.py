@@ -165,22 +165,24 @@ class ClusterEvents(Events):
         """Simulate this rank's entries, and exchange messages after each pass. Return the first bad entry, or -1."""
         messages = np.flatnonzero((entries.kind == OFFER) | (entries.kind == ACCEPT))
         edge = entries.edge[messages]
-        answers = entries.kind[messages] == ACCEPT
+        is_answer = entries.kind[messages] == ACCEPT
         sender = self._owner[entries.node[messages]]
-        receiver = self._owner[np.where(answers, self._starts[edge], self._others[edge])]
-        across = sender != receiver
-        messages, edge, answers, sender, receiver = (x[across] for x in (messages, edge, answers, sender, receiver))
+        receiver = self._owner[np.where(is_answer, self._starts[edge], self._others[edge])]
+        crosses_ranks = sender != receiver
+        messages, edge, is_answer, sender, receiver = (
+            x[crosses_ranks] for x in (messages, edge, is_answer, sender, receiver)
+        )
         moves = self._moves(entries.part(order))
         level_in_order = level[order]
-        bad = -1
+        first_bad = -1
         for number in range(int(level.max(initial=0)) + 1):
             begin, end = np.searchsorted(level_in_order, [number, number + 1])
             bad_in_pass = self._play_moves(MoveTable(*(column[begin:end] for column in moves)))  # pyright: ignore
-            if bad < 0 <= bad_in_pass:
-                bad = begin + bad_in_pass
-            now = level[messages] == number
-            self._trade(self._starts[edge[now]], answers[now], sender[now], receiver[now])  # pyright: ignore
-        return int(bad)
+            if first_bad < 0 <= bad_in_pass:
+                first_bad = begin + bad_in_pass
+            in_pass = level[messages] == number
+            self._trade(self._starts[edge[in_pass]], is_answer[in_pass], sender[in_pass], receiver[in_pass])  # pyright: ignore
+        return int(first_bad)
 
     def _trade(self, starts: Ints, answers: NDArray[np.bool_], sender: Ints, receiver: Ints) -> None:
         """Send messages of exchanges that `starts` have started. Every rank knows all transfers from the schedule."""
@@ -200,11 +202,11 @@ class ClusterEvents(Events):
         for peer in np.unique(receiver[sender == rank]):
             outgoing = pieces((sender == rank) & (receiver == peer))
             sends[int(peer)] = np.concatenate([as_bytes(array[places]) for array, places in outgoing])
-        width = 8 + dim * underway.offers.itemsize
+        message_bytes = 8 + dim * underway.offers.itemsize
         receives = {}
         for peer in np.unique(sender[receiver == rank]):
             count = np.count_nonzero((sender == peer) & (receiver == rank))
-            receives[int(peer)] = np.empty(count * width, np.uint8)
+            receives[int(peer)] = np.empty(count * message_bytes, np.uint8)
         if sends or receives:
             self._layout.transport.exchange(sends, receives)
         for peer, body in receives.items():

@@ -66,8 +66,8 @@ def _completed(section: Mapping[str, Any], base: Path) -> dict[str, Any]:
     content, _ = read_yaml(
         candidates[0], otherwise="this file describes no cluster. Write the sections compute: and links:"
     )
-    kept = {key: value for key, value in content.items() if key not in ABOUT}
-    return _merged(kept, {key: value for key, value in section.items() if key != "file"})
+    of_file = {key: value for key, value in content.items() if key not in ABOUT}
+    return _merged(of_file, {key: value for key, value in section.items() if key != "file"})
 
 
 def _merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:

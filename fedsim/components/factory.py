@@ -74,12 +74,11 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     meant = registry.in_full(section, str(kind))
     if meant:
         keys = registry.ALIASES[section][str(kind)].keys
-        if twice := [
-            ((*at, key), f"{kind} is {meant}, which already sets this key. Remove {key}")
-            for key in keys
-            if key in values
-        ]:
-            raise refusal(twice)
+        twice = [key for key in keys if key in values]
+        if twice:
+            raise refusal(
+                [((*at, key), f"{kind} is {meant}, which already sets this key. Remove {key}") for key in twice]
+            )
         values |= keys
     return make(chosen(section, kind, base, at), values, base, at)
 
@@ -113,9 +112,9 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
     keys = {}
     if kind := vars(type(value)).get("kind"):
         keys["kind"] = kind
-    for key, one in zip(_keys(type(value)), _arguments(value), strict=True):
-        given: Any = getattr(value, one.name)
-        if given is None and one.default is None:
+    for key, argument in zip(_keys(type(value)), _arguments(value), strict=True):
+        given: Any = getattr(value, argument.name)
+        if given is None and argument.default is None:
             continue
         is_array = given is not None and hasattr(given, "tolist")
         keys[key] = given.tolist() if is_array else as_data(given, mark)  # pyright: ignore[reportOptionalMemberAccess]
@@ -187,7 +186,7 @@ def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
     """
     if not is_dataclass(made):
         return {}
-    values = {one.name: getattr(made, one.name, None) for one in fields(made)}
+    values = {argument.name: getattr(made, argument.name, None) for argument in fields(made)}
     built = {}
     for name, value in values.items():
         is_component = is_dataclass(value) and not isinstance(value, type)
@@ -240,14 +239,17 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
     cls = type(component)
     if not is_dataclass(cls):
         raise refusal([(at, f"{cls.__name__} has no keys that a sweep can change. Sweep over a list of objects")])
-    names = {key: one.name for key, one in zip(_keys(cls), _arguments(cls), strict=True)}
+    names = {key: argument.name for key, argument in zip(_keys(cls), _arguments(cls), strict=True)}
     hints = _annotations(cls)
     values = {}
     for key in dict.fromkeys(dotted.partition(".")[0] for dotted in changes):
         if key not in names:
             raise refusal([((*at, key), f"unknown key{did_you_mean(key, names)}; known: {', '.join(names)}")])
         name = names[key]
-        inner = {dotted.partition(".")[2]: v for dotted, v in changes.items() if dotted.startswith(f"{key}.")}
+        inner = {}
+        for dotted, inner_value in changes.items():
+            if dotted.startswith(f"{key}."):
+                inner[dotted.removeprefix(f"{key}.")] = inner_value
         # A class with only this field lets `make` check and build its value.
         checked = make_dataclass("Keys", [(name, hints[name])], frozen=True)
         value = getattr(component, name)
@@ -395,7 +397,7 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
     if error_type == "unexpected_keyword_argument":
         return (), _of_unknown_key(path[-1], loc, cls)
     if error_type.startswith("union_tag"):
-        known = [kind for one in _dataclasses_at(cls, loc) for kind in kinds_of(one)]
+        known = [kind for section_class in _dataclasses_at(cls, loc) for kind in kinds_of(section_class)]
         if error_type == "union_tag_not_found":
             return ("kind",), f"{MISSING}; known: {', '.join(known)}"
         tag = str(item["ctx"]["tag"])

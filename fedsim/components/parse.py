@@ -125,18 +125,17 @@ def _refuse_long(text: str, name: str, most: Mapping[str, int]) -> None:
             if not isinstance(event, yaml.NodeEvent):
                 continue
             values += 1
+            # At depth 1, the names of sections alternate with their contents. Their entries are at depth 2.
             if depth == 1 and is_key:
-                if isinstance(event, yaml.ScalarEvent):
-                    section = event.value
-                else:
-                    section = ""
+                section = event.value if isinstance(event, yaml.ScalarEvent) else ""
                 entries = 0
             elif depth == 1:
                 nodes_per_entry = 2 if isinstance(event, yaml.MappingStartEvent) else 1
             elif depth == 2:
                 entries += 1
             is_key = depth != 1 or not is_key
-            depth += isinstance(event, yaml.CollectionStartEvent)
+            if isinstance(event, yaml.CollectionStartEvent):
+                depth += 1
             limit = most.get(section, MOST)
             if entries > limit * nodes_per_entry:
                 problem = f"more than {limit:,} entries. Use several scenarios"

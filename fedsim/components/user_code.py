@@ -165,11 +165,13 @@ def _forget_outdated(module: str, base: Path) -> None:
     files = files_of(module, base)
     specs: dict[str, ModuleSpec | None] = {}
     outdated = set()
+    # A module that fedsim has imported is outdated if it has changed, or if its name now means another file.
     for name, (file, known) in list(_imported.items()):
         spec = None if name.startswith(OF_FILE) else _spec(name, base, specs)
         is_elsewhere = spec is not None and spec.origin is not None and Path(spec.origin).resolve() != file
         if is_elsewhere or not _has_hash(file, known):
             outdated.add(name)
+    # A module that the script has imported is compared with its hash at the first sight.
     for name in (files.keys() & sys.modules.keys()) - _imported.keys():
         if _of_script.setdefault(name, hash_of(files[name])) != hash_of(files[name]):
             outdated.add(name)

@@ -122,6 +122,16 @@ def _has_object(plain: Any) -> bool:
     return plain is _OBJECT or any(map(_has_object, inner))
 
 
+def _restored_list(now: Any, saved: list[Any]) -> Any:
+    """Convert a saved list to the type of the current value, which may be a tuple or a named tuple."""
+    has_same_length = isinstance(now, list | tuple) and len(now) == len(saved)
+    before: Sequence[Any] = now if has_same_length else [None] * len(saved)
+    values = [_restored(current, value) for current, value in zip(before, saved, strict=True)]
+    if not isinstance(now, tuple):
+        return values
+    return type(now)(*values) if hasattr(now, "_fields") else tuple(values)
+
+
 def _restored(now: Any, saved: Any) -> Any:
     """Convert a saved value to the type of the current one. An object that was not saved stays unchanged."""
     if isinstance(saved, Mapping) and is_dataclass(now) and not isinstance(now, type):
@@ -132,24 +142,13 @@ def _restored(now: Any, saved: Any) -> Any:
         fresh = _of_class(None, saved[CLASS])
         return now if fresh is None else _restored(fresh, saved)
     if isinstance(saved, list):
-        before: Sequence[Any]
-        if isinstance(now, list | tuple) and len(now) == len(saved):
-            before = now
-        else:
-            before = [None] * len(saved)
-        values = [_restored(*pair) for pair in zip(before, saved, strict=True)]
-        if isinstance(now, tuple):
-            if not hasattr(now, "_fields"):
-                return tuple(values)
-            return type(now)(*values)
-        return values
+        return _restored_list(now, saved)
     if not isinstance(saved, Mapping):
         return saved
     # JSON turns every key into text, so take the keys of the current dictionary.
+    current = {}
     if isinstance(now, Mapping):
         current = {str(key): (key, value) for key, value in now.items()}
-    else:
-        current = {}
     restored = {}
     for name, value in saved.items():
         key, current_value = current.get(name, (name, None))

@@ -61,14 +61,17 @@ class GracefulShutdown:
         # As in `wall_seconds`, compilation does not count.
         begun = time.perf_counter() - COMPILATION.seconds
         live = runner.seconds_per_unit is not None
+        # The run advances in pieces, between which the ranks agree on signals and checkpoints.
         self._piece = self._piece or (1.0 if whole else (until - runner.now) / 64)
         while runner.now < until:
             if runner.seconds_per_unit is not None:
                 self._piece = LIVE / runner.seconds_per_unit
                 self._since = 0.0
             before = runner.now
-            room = self._piece - self._since
-            runner.advance(min(until, before + (max(1.0, math.floor(room)) if whole else room)))
+            step = self._piece - self._since
+            if whole:
+                step = max(1.0, math.floor(step))
+            runner.advance(min(until, before + step))
             self._since += runner.now - before
             # Observations may take much longer than the rounds between them. Ranks cannot decide by their own clocks.
             is_overdue = live or layout.size > 1 or self.asked or time.perf_counter() - self._clock > PIECE

@@ -77,6 +77,7 @@ def unused_noise(p: Prepared, totals: Mapping[str, int]) -> list[str]:
 
 
 def _with_reasons(p: Prepared) -> Iterator[tuple[str, str]]:
+    """Yield each key that has no effect in this run, with the reason."""
     algorithm = p.algorithm
     name = p.algorithm.called
     cluster = p.scenario.components.get("cluster")

@@ -66,17 +66,19 @@ class _Broadcasts(TorchFunctionMode):
         self.has_broadcast = self.has_left_torch = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Call a function of torch, and note if it compares outputs `[m, 1]` with labels `[m]`, or leaves torch."""
         result = func(*args, **(kwargs or {}))
-        m = self._count
+        records = self._count
         name = getattr(func, "__name__", "")
-        tensors = [one for one in tree_leaves((args, kwargs)) if isinstance(one, torch.Tensor)]
-        label_shapes = [one.shape for one in tensors if id(one) in self._of_labels]
-        has_column = any(one.shape == (m, 1) for one in tensors if id(one) not in self._of_labels)
+        tensors = [tensor for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, torch.Tensor)]
+        label_shapes = [tensor.shape for tensor in tensors if id(tensor) in self._of_labels]
+        has_column = any(tensor.shape == (records, 1) for tensor in tensors if id(tensor) not in self._of_labels)
         shape = result.shape if isinstance(result, torch.Tensor) else None
-        if has_column and (m,) in label_shapes and (shape == (m, m) or name.endswith("_loss")):
+        if has_column and (records,) in label_shapes and (shape == (records, records) or name.endswith("_loss")):
             self.has_broadcast = True
         if has_column and name in ("numpy", "__array__"):
             self.has_left_torch = True
-        if label_shapes and shape in ((m,), (m, 1)):
+        # Results that are computed from the labels count as labels, too.
+        if label_shapes and shape in ((records,), (records, 1)):
             self._of_labels[id(result)] = result
         return result

@@ -68,7 +68,11 @@ class Growth:
         if p.setting.privacy is not None or not p.kind.has_models or not math.isfinite(value):
             return f"{words}."
         dim = p.problem.dim
-        sizes = in_blocks(x).of_each_row(lambda rows: rows[:, :dim].abs().amax(dim=1).double().numpy(force=True))
+
+        def largest_magnitudes(rows: Any) -> Any:
+            return rows[:, :dim].abs().amax(dim=1).double().numpy(force=True)
+
+        sizes = in_blocks(x).of_each_row(largest_magnitudes)
         sizes[np.isnan(sizes)] = math.inf
         largest = np.flatnonzero(sizes == sizes.max())
         row = int(largest[p.layout.nodes[largest].argmin()])
@@ -109,12 +113,9 @@ def _hint_for_authors(p: Prepared) -> str:
 def _advice(p: Prepared) -> str:
     """Return a step size to try: the algorithm's default from theory, or else 1/L, or else a tenth."""
     chosen = p.scenario.provided.algorithm or p.scenario.make_algorithm()
-    if is_dataclass(chosen):
-        keys = {one.name: one.default for one in fields(chosen)}
-    else:
-        keys = {}
+    defaults = {field.name: field.default for field in fields(chosen)} if is_dataclass(chosen) else {}
     for key in ("eta", "gamma"):
-        if keys.get(key) != "auto" or vars(chosen)[key] == "auto":
+        if defaults.get(key) != "auto" or vars(chosen)[key] == "auto":
             continue
         with suppress(InputError):
             automatic = chosen.derived(**{key: "auto"})

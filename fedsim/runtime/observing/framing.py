@@ -71,7 +71,8 @@ class Framer:
         self._observer = observer
         self._runner = runner
         self._folder = folder
-        self._most = 0 if done and traffic is None else most_frames(p)
+        has_lost_traffic = done > 0 and traffic is None  # A checkpoint without the traffic cannot continue the frames.
+        self._most = 0 if has_lost_traffic else most_frames(p)
         every = float(p.scenario.record.get("every", 1.0))
         self._count = done
         self._clock = (done - 1) * every

@@ -112,6 +112,7 @@ class Observer:
         evaluation: Evaluation | None = None,
     ) -> None:
         self._models, scores, tuned_on, self._prediction = evaluation or Evaluation()
+        # `prediction(model, inputs, ...)` names further models by its other arguments.
         self._predicts_with = tuple(signature(self._prediction).parameters)[2:] if self._prediction else ()
         if unknown := [name for name in self._predicts_with if name not in self._models]:
             raise InputError(
@@ -146,13 +147,13 @@ class Observer:
         self._extra: Mapping[str, Callable[[torch.Tensor], float | None]] = extra
         self._local = {} if own is not None else dict(problem.local_metrics())
         self._notes += filter(None, map(direction_note, dict.fromkeys([*extra, *self._local])))
-        kept = {} if own is not None else problem.own_metrics()
-        self.client_metrics = kept
+        of_own_records = {} if own is not None else problem.own_metrics()
+        self.client_metrics = of_own_records
         # The scorer computes these metrics of the problem, together with all other scores of the same predictions.
         self._scored = {
-            name for name, metric in {**extra, **self._local, **kept}.items() if isinstance(metric, TestScore)
+            name for name, metric in {**extra, **self._local, **of_own_records}.items() if isinstance(metric, TestScore)
         }
-        self._local |= {name: partial(_of_nodes, metric, layout.nodes) for name, metric in kept.items()}
+        self._local |= {name: partial(_of_nodes, metric, layout.nodes) for name, metric in of_own_records.items()}
         if names is None:
             chosen = self._default_names()
         else:
@@ -310,7 +311,7 @@ class Observer:
             "loss": (self._objectives, means),
         }
         columns = {name: self.times.timed(name, *together[name]).tolist() for name in names if name in together}
-        rows = [{name: column[k] for name, column in columns.items()} for k in range(len(xs))]
+        rows = [{name: column[observation] for name, column in columns.items()} for observation in range(len(xs))]
         if others := [name for name in names if name not in columns]:
             rows = [row | self._values(others, x, mean[None]) for row, x, mean in zip(rows, xs, means, strict=True)]
         return rows
@@ -540,10 +541,8 @@ class Observer:
 
     def _refuse_unknown(self) -> None:
         """Raise an error for a metric that is unknown, or has no meaning for this problem."""
-        if {"test_loss", "test_accuracy"} <= self._extra.keys():
-            missing = ()
-        else:
-            missing = ("test_perplexity",)
+        has_test_scores = {"test_loss", "test_accuracy"} <= self._extra.keys()
+        missing = () if has_test_scores else ("test_perplexity",)
         meaningless = MEANINGLESS[self._goal]
         if self._private:
             meaningless += ("relative_error",)

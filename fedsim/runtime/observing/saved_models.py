@@ -100,18 +100,18 @@ class Keeper:
         if not p.topology.is_server or private_dim(p.problem):
             return False
         if named is None or "server" not in p.algorithm.models():
-            first = models[0].cpu()
+            reference = models[0].cpu()
         else:
-            first = named("server")[0].cpu()
+            reference = named("server")[0].cpu()
         distinct = (block[:1] if alike(block) else block for block in in_blocks(models).blocks)
-        is_equal = all(torch.equal(rows, first.to(rows.device).expand_as(rows)) for rows in distinct)
+        is_equal = all(torch.equal(rows, reference.to(rows.device).expand_as(rows)) for rows in distinct)
         # The ranks compare hashes of their models, which are much shorter than the models.
         if is_equal:
-            mark = hashlib.sha256(first.contiguous().numpy().data).digest()
+            digest = hashlib.sha256(reference.contiguous().numpy().data).digest()
         else:
-            mark = b"-"
-        marks = p.layout.transport.all_gather(np.frombuffer(mark, np.uint8).copy())
-        return is_equal and all(other.tobytes() == mark for other in marks)
+            digest = b"-"
+        digests = p.layout.transport.all_gather(np.frombuffer(digest, np.uint8).copy())
+        return is_equal and all(other.tobytes() == digest for other in digests)
 
     def _common(self, mean: NDArray[Any]) -> NDArray[Any]:
         """Return the mean model without the private variables of the nodes, whose mean has no meaning."""

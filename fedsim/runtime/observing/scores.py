@@ -84,13 +84,13 @@ def _auc(p: Predictions) -> float:
     scores = p.scores.nan_to_num()  # Masked classes have the score -inf.
     has_label = p.labels != IGNORED
     if _has_several_labels(p):
-        questions = [(p.labels[rows, k] == 1, scores[rows, k, 1]) for k, rows in enumerate(has_label.T)]
+        binary_tasks = [(p.labels[rows, k] == 1, scores[rows, k, 1]) for k, rows in enumerate(has_label.T)]
     else:
         labels = p.labels[has_label].long()
         labelled_scores = scores[has_label]
-        questions = [(labels == k, labelled_scores[:, k]) for k in labels.unique().tolist()]
+        binary_tasks = [(labels == k, labelled_scores[:, k]) for k in labels.unique().tolist()]
     values = []
-    for is_positive, score in questions:
+    for is_positive, score in binary_tasks:
         if is_positive.any() and not is_positive.all():
             values.append(_of_sklearn("roc_auc_score", is_positive, score))
     return float(np.mean(values)) if values else math.nan
@@ -220,6 +220,7 @@ class Scores:
         problem = self._problem
         if not match or not problem.answer_kinds():
             return False
+        # For example, `own_test_accuracy.worst` has these four parts.
         scope, records, score, over = self._parts(name)
         if records not in ("test", "validation") and scope in ("own_", "pooled_"):
             raise InputError(f"record.metrics: all nodes share the records of {name!r}. Remove {scope}")
@@ -244,7 +245,10 @@ class Scores:
         if over == "unseen" and not problem.unseen_clients:
             raise InputError(f"record.metrics: {name!r} has no clients. Set problem.partition.unseen")
         self._needs_outputs |= score not in WITHOUT_OUTPUTS
-        return not over or (scope in ("own_", "node_") and (not over.isdigit() or int(over) < problem.n))
+        if not over:
+            return True
+        is_of_nodes = scope in ("own_", "node_")
+        return is_of_nodes and (not over.isdigit() or int(over) < problem.n)
 
     def __call__(
         self, name: str, x: Models, common: torch.Tensor, left_out: NDArray[np.bool_], cache: Cache
@@ -280,11 +284,11 @@ class Scores:
         if self._layout.size > 1:
             values = np.concatenate(self._layout.transport.all_gather(as_bytes(values))).view(np.float64)
         ranked = np.sort(values[~np.isnan(values)])
-        counts_as = name.removesuffix(".worst").removesuffix(".spread")
-        self._undefined.pop(counts_as, None)
+        family = name.removesuffix(".worst").removesuffix(".spread")
+        self._undefined.pop(family, None)
         if len(ranked) < len(values) and not over.isdigit():
-            self._undefined[counts_as] = (
-                f"{counts_as} is undefined for {len(values) - len(ranked)} of {len(values)} clients, which its "
+            self._undefined[family] = (
+                f"{family} is undefined for {len(values) - len(ranked)} of {len(values)} clients, which its "
                 "summaries leave out"
             )
         if not len(ranked):
@@ -324,12 +328,12 @@ class Scores:
             for place, node in enumerate(nodes):
                 with states.viewing(node) if states else nullcontext():
                     owner = node if scope == "own_" else None
-                    arguments = x[place], records, owner, self._needs_outputs
                     if PREDICTION in cache:
                         function = cache[PREDICTION](place if scope else None)
-                        answers.append(self._problem.predictions_by(function, *arguments))
+                        answer = self._problem.predictions_by(function, x[place], records, owner, self._needs_outputs)
                     else:
-                        answers.append(self._problem.predictions(*arguments))
+                        answer = self._problem.predictions(x[place], records, owner, self._needs_outputs)
+                    answers.append(answer)
             cache[scope, records] = answers
         return cache[scope, records]
 

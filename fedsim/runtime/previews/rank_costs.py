@@ -31,23 +31,23 @@ def spread(p: Prepared, ranks: int) -> dict[str, Any]:
     layout = Layout(p.topology, 0, ranks)
     ends = p.topology.position[p.topology.edges]
     owner = layout.owner(ends)
-    cut = owner[:, 0] != owner[:, 1]
+    is_cut = owner[:, 0] != owner[:, 1]
     # Each row has a node, its rank, and another rank that needs its values.
-    from_first = np.c_[ends[cut, 0], owner[cut]]
-    from_second = np.c_[ends[cut, 1], owner[cut][:, ::-1]]
+    from_first = np.c_[ends[is_cut, 0], owner[is_cut]]
+    from_second = np.c_[ends[is_cut, 1], owner[is_cut][:, ::-1]]
     crossing = np.concatenate([from_first, from_second])
     if len(crossing):
-        once = np.unique(crossing, axis=0)
+        distinct = np.unique(crossing, axis=0)
     else:
-        once = np.empty((0, 3), np.int64)
-    pairs = np.unique(once[:, 1:], axis=0)
+        distinct = np.empty((0, 3), np.int64)
+    pairs = np.unique(distinct[:, 1:], axis=0)
     rows = np.diff(layout.ranges)
     in_rounds = p.rates is None
     if in_rounds:
-        sent = np.bincount(once[:, 1], minlength=ranks)
+        sent = np.bincount(distinct[:, 1], minlength=ranks)
         work = rows
     else:
-        sent, work = _exchanges(p, owner, cut, rows)
+        sent, work = _exchanges(p, owner, is_cut, rows)
     share = float(np.max(sent / np.maximum(work, 1e-300)))
     return {
         "ranks": ranks,
@@ -94,12 +94,13 @@ def as_lines(facts: dict[str, Any]) -> list[str]:
     columns = [facts["rows"], facts["neighbours"], facts["sent"]]
     names = [str(rank) for rank in range(facts["ranks"])]
     if facts["ranks"] > 16:
-        columns = [[min(c), max(c)] for c in columns]
+        columns = [[min(column), max(column)] for column in columns]
         names = ["least", "most"]
-    if facts["per"] == "mixing":
-        what = "models sent"
-    else:
-        what = "exchanges with others"
-    head = f"  {'process':<8}{'nodes':>8}{'neighbours':>12}  {what} per {'round' if what[0] == 'm' else facts['per']}"
-    table = [f"  {n:<8}{a:>8}{b:>12}  {c:>{len(what)}.6g}" for n, a, b, c in zip(names, *columns, strict=True)]
+    is_mixing = facts["per"] == "mixing"
+    what = "models sent" if is_mixing else "exchanges with others"
+    per = "round" if is_mixing else facts["per"]
+    head = f"  {'process':<8}{'nodes':>8}{'neighbours':>12}  {what} per {per}"
+    table = []
+    for name, nodes, neighbours, sent in zip(names, *columns, strict=True):
+        table.append(f"  {name:<8}{nodes:>8}{neighbours:>12}  {sent:>{len(what)}.6g}")
     return [head, *table, f"  {facts['ranks']} processes: {facts['verdict']}"]
