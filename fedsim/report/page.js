@@ -453,13 +453,14 @@ function drawClients() {
   const first = ticked().find((variant) => variant.clients);
   $("clients").hidden = !first;
   if (!first) return;
-  const { names, metrics, records, count, seed } = first.clients;
+  const { names, metrics, count } = first.clients;
   const keys = Object.keys(metrics).sort((a, b) => (b === data.metrics[0]) - (a === data.metrics[0]));
   const metric = menu("client-metric", keys, (name) => metrics[name].label);
   const variants = ticked().filter((one) => one.clients?.count === count && one.clients.metrics[metric]);
   const values = variants.map((variant) => listed(variant.clients.metrics[metric].values));
   const sign = metrics[metric].higher ? 1 : -1;
   const order = names.map((_, client) => client).sort((a, b) => sign * (values[0][a] - values[0][b]));
+  const described = (clients, client) => `client ${clients.names[client]} (${clients.records[client]} records)`;
   const points = variants.flatMap((variant, k) =>
     order.map((client, place) => ({
       ...lookOf(variant),
@@ -467,13 +468,14 @@ function drawClients() {
       x: place + (0.5 * (k + 0.5)) / variants.length - 0.25,
       y: values[k][client],
       size: names.length > 60 ? 4 : 9,
-      tip: `${variant.name}, client ${names[client]} (${records[client]} records): ${number(values[k][client])}`,
+      tip: `${variant.name}, ${described(variant.clients, client)}: ${number(values[k][client])}`,
     })),
   );
   const x = { title: "client, the worst first", type: "linear", range: [-0.7, names.length - 0.3] };
   if (names.length <= 40) Object.assign(x, { ticks: [...order.keys()], names: order.map((client) => names[client]) });
   plot("client-chart", x, axisOf(metrics[metric].label, values.flat(), false), [["scatter", points, POINTS]]);
   const some = names.length < count ? ` The figure shows ${names.length} of ${count} clients.` : "";
+  const seed = [...new Set(variants.map((variant) => variant.clients.seed))].join(" or ");
   $("client-note").replaceChildren(...legend(variants), `Seed ${seed}, in the order of ${first.name}.${some}`);
 }
 

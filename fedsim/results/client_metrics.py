@@ -41,6 +41,14 @@ def _in_source(records: NDArray[np.int64], places: NDArray[np.int64] | None) -> 
     return kept[np.argsort(places[kept])][records]
 
 
+def held_out_arrays(folder: Path) -> dict[str, NDArray[np.int64]]:
+    """Return the stored arrays with the numbers of the clients' held-out records, which a run may lack."""
+    if not (folder / CLIENTS).exists():
+        return {}
+    with np.load(folder / CLIENTS, allow_pickle=False) as saved:
+        return {name: saved[name] for name in saved.files if name.startswith(HELD_OUT)}
+
+
 def read_held_out(folder: Path, node: int, split: str) -> NDArray[np.int64]:
     """Return the numbers of the `test` or `validation` records of a node.
 
@@ -48,10 +56,7 @@ def read_held_out(folder: Path, node: int, split: str) -> NDArray[np.int64]:
         InputError: the run has no such records or node.
     """
     key = f"{HELD_OUT}{split}"
-    arrays = {}
-    if (folder / CLIENTS).exists():
-        with np.load(folder / CLIENTS, allow_pickle=False) as saved:
-            arrays = {name: saved[name] for name in saved.files if name.startswith(key)}
+    arrays = held_out_arrays(folder)
     if key not in arrays:
         raise InputError(
             f"{folder}: the run has stored no {split} records of its clients. Use test or validation, set held_out or "

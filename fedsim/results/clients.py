@@ -11,17 +11,19 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from fedsim.errors import InputError
+from fedsim.results.client_metrics import HELD_OUT, held_out_arrays
 from fedsim.results.comparison import tables
 from fedsim.results.comparison.choices import stated
-from fedsim.results.comparison.curves import is_maximised
-from fedsim.results.comparison.grouping import grouped
+from fedsim.results.comparison.curves import is_maximised, outcomes
+from fedsim.results.comparison.grouping import Lines, grouped
 from fedsim.results.comparison.latex import tabular
+from fedsim.results.comparison.question import LEVEL
 from fedsim.results.comparison.tables import Section, lines_of
-from fedsim.results.result import Folder, several
+from fedsim.results.result import Folder, Result, several
 
 Values = NDArray[np.float64]
 ALONE, CENTRAL = "local_only", "centralised"
-CERTAIN = 2.0  # number of standard errors above which a difference is considered significant
+CERTAIN = 2.0  # number of known standard errors above which a difference is considered significant
 SHOWN = 50  # clients in a printed table; CSV and JSON contain all of them
 
 
@@ -35,9 +37,10 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
 
     Returns:
         A frame by client: `records` for training, `tests`, and for each variant NAME its mean over seeds. `NAME_vs` is
-        the mean difference to the first variant that trains alone, on equal seeds, and `NAME_vs_error` its standard
-        error over seeds (NaN if there is one seed). For each federated variant, `attrs["benefits"]` counts the clients
-        that `gain`, that `lose`, and for which this is `open`; `attrs["notes"]` says so in words.
+        the mean difference to the first variant that trains alone with the same values of `report`, on equal seeds, and
+        `NAME_vs_error` its standard error over seeds (NaN if there is one seed). For each federated variant,
+        `attrs["benefits"]` counts the clients that `gain`, that `lose`, and for which this is `open`; `attrs["notes"]`
+        says so in words.
 
     Raises:
         InputError: no run trains every client alone, or runs have other clients.
@@ -55,23 +58,64 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     for name, tables_by_seed in by_seed.items():
         values[name] = {seed: table[chosen].to_numpy(float) for seed, table in tables_by_seed.items()}
     columns: dict[str, Any] = {"records": first["records"], "tests": first["tests"]}
+    baselines = _baselines(ended, kinds, alone)
+    sizes = _sample_sizes(ended[alone][0], chosen)
     benefits = {}
     for name, of_seeds in values.items():
         columns[name] = np.mean(list(of_seeds.values()), axis=0)
-        common = [seed for seed in of_seeds if seed in values[alone]]
-        if name == alone or not common:
+        baseline = values[baselines[name]]
+        common = [seed for seed in of_seeds if seed in baseline]
+        if name == baselines[name] or not common:
             continue
-        differences = np.stack([of_seeds[seed] - values[alone][seed] for seed in common])
+        differences = np.stack([of_seeds[seed] - baseline[seed] for seed in common])
         difference, error = _mean_with_error(differences)
         columns[f"{name}_vs"] = difference
         columns[f"{name}_vs_error"] = error
         if kinds[name] not in (ALONE, CENTRAL):
             lead = difference if is_maximised(ended[name], chosen) else -difference
-            benefits[name] = {**_count(chosen, lead, error, first["tests"].to_numpy()), "seeds": len(common)}
+            benefits[name] = _count(chosen, lead, error, sizes, len(common))
     frame = pd.DataFrame(columns, index=first.index)
-    frame.attrs = {"metric": chosen, "alone": alone, "benefits": benefits}
-    frame.attrs["notes"] = [_conclusion(name, count, len(frame), alone) for name, count in benefits.items()]
+    frame.attrs = {"metric": chosen, "alone": alone, "baselines": baselines, "benefits": benefits}
+    conclusions = [_conclusion(name, count, len(frame), baselines[name]) for name, count in benefits.items()]
+    frame.attrs["notes"] = [*_caveats(groups, chosen), *conclusions]
     return frame
+
+
+def _baselines(ended: Lines, kinds: Mapping[str, Any], default: str) -> dict[str, str]:
+    """Return for each variant the first one that trains alone with the same values of `report`, or else `default`."""
+    panels = {name: ended[name][0].facts.get("reported_as", {}).get("value") for name in kinds}
+    alone = {}
+    for name, kind in kinds.items():
+        if kind == ALONE:
+            alone.setdefault(panels[name], name)
+    return {name: alone.get(panel, default) for name, panel in panels.items()}
+
+
+def _sample_sizes(run: Result, metric: str) -> NDArray[np.int64]:
+    """Return the number of records on which each client has measured a metric."""
+    ends = held_out_arrays(run.folder).get(f"{HELD_OUT}validation ends")
+    if metric.startswith("own_validation_") and ends is not None:
+        return np.diff(ends)
+    return run.clients["tests"].to_numpy()
+
+
+def _caveats(groups: Lines, metric: str) -> list[str]:
+    """Return notes on runs that are left out, and on limits of the comparison."""
+    notes = []
+    finished = []
+    for name, runs in groups.items():
+        finished += [run for run in runs if run.status == "finished"]
+        if lost := [run for run in runs if run.status != "finished"]:
+            notes.append(f"{name}: runs that did not finish are left out ({outcomes(lost)} of {len(runs)})")
+    stored = filter(None, (held_out_arrays(run.folder) for run in finished))
+    if len({tuple(array.tobytes() for array in arrays.values()) for arrays in stored}) > 1:
+        notes.append(
+            "the held-out records of a client differ between the runs, so a row may mix different clients. Set"
+            " problem.partition.seed, so that a client has the same records in all runs"
+        )
+    if not metric.endswith("accuracy"):
+        notes.append(f"for {metric}, chance only covers the seeds, and not the choice of the held-out records")
+    return notes
 
 
 def _mean_with_error(pairs: Values) -> tuple[Values, Values]:
@@ -112,20 +156,24 @@ def _metric(metric: str | None, known: Sequence[str]) -> str:
     return metric
 
 
-def _count(metric: str, difference: Values, error: Values, tests: NDArray[np.int64]) -> dict[str, int]:
-    """Return how many clients gain, how many lose, and for how many chance explains the difference.
+def _count(metric: str, difference: Values, error: Values, sizes: NDArray[np.int64], seeds: int) -> dict[str, int]:
+    """Return the numbers of clients that gain, that lose, and whose difference may be chance, and that of the seeds.
 
     A positive `difference` is a gain.
     """
-    variance = np.nan_to_num(error) ** 2
+    from scipy.special import stdtrit
+
+    # The error is estimated from a few seeds, so it needs Student's factor. One seed leaves the margin unknown (NaN).
+    margin = stdtrit(seeds - 1, 1 - LEVEL / 2) * error
     if metric.endswith("accuracy"):
         # If d more of m test records are correct, chance alone explains a difference of about the square root of d.
-        variance += np.abs(difference) / np.maximum(tests, 1)
-    is_certain = np.abs(difference) > np.maximum(CERTAIN * np.sqrt(variance), 1e-12)
+        of_records = CERTAIN * np.sqrt(np.abs(difference) / np.maximum(sizes, 1))
+        margin = np.hypot(np.nan_to_num(margin), of_records)
+    is_certain = np.abs(difference) > np.maximum(margin, 1e-12)
     is_better = difference > 0
     gain = int((is_certain & is_better).sum())
     lose = int((is_certain & ~is_better).sum())
-    return {"gain": gain, "lose": lose, "open": len(difference) - gain - lose}
+    return {"gain": gain, "lose": lose, "open": len(difference) - gain - lose, "seeds": seeds}
 
 
 def _refuse_other_clients(first: pd.DataFrame, by_seed: Mapping[str, Mapping[int, pd.DataFrame]]) -> None:
@@ -154,12 +202,13 @@ def written(frame: pd.DataFrame, format: str = "markdown") -> str:
     """Return the table of `compare_clients` as Markdown, LaTeX or CSV."""
     if format == "csv":
         return tables.written(frame, "csv").rstrip()
-    variants = [name for name in frame.columns if f"{name}_vs" in frame.columns or name == frame.attrs["alone"]]
+    baselines = frame.attrs["baselines"]
+    variants = list(baselines)
     head = ["client", "records", "tests"]
     for name in variants:
         head.append(name)
         if f"{name}_vs" in frame.columns:
-            head.append(f"{name} - {frame.attrs['alone']}")
+            head.append(f"{name} - {baselines[name]}")
     rows = [_cells(client, row, variants) for client, row in frame.head(SHOWN).iterrows()]
     notes: Sequence[str] = frame.attrs["notes"]
     if len(frame) > SHOWN:

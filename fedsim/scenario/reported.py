@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
 from fedsim.scenario.grid import RANGES, axes_of, written
-from fedsim.scenario.learning_rate import own_name
+from fedsim.scenario.learning_rate import LR, own_name
 from fedsim.scenario.overrides import apply
 from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.selection import MOST_RUNS
@@ -67,18 +68,20 @@ def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) 
         errors.add(("variants",), "report is for all variants. Give it once, outside of the variants")
         return list(parts)
     with errors.at("report"):
-        axes = _axes(section, len(parts)) if section else {}
+        axes = _axes(section, parts, base) if section else {}
         if axes and _fits(parts, [*axes], errors, base):
             return [one for part in parts for one in _each(part, axes, replace(errors, origin=part.origin), base)]
     return list(parts)
 
 
-def _axes(section: Any, variants: int) -> dict[str, dict[str, Any]]:
+def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str, Any]]:
     """Return the values of each reported key by their titles."""
     if not isinstance(section, Mapping):
         raise InputError(f"got {quoted(section)}. Give keys with lists of values, such as topology.n: [8, 16]")
-    axes = {str(key): _labelled(str(key), given) for key, given in section.items()}
-    if (count := math.prod(map(len, axes.values())) * variants) > MOST_RUNS:
+    axes = {}
+    for key, given in section.items():
+        axes[str(key)] = _labelled(str(key), given, partial(_unswept, str(key), parts, base))
+    if (count := math.prod(map(len, axes.values())) * len(parts)) > MOST_RUNS:
         raise InputError(f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
     return axes
 
@@ -129,38 +132,75 @@ def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> No
                 errors.add(("report", key), "is in sweep as well. Tune over it, or report each value")
 
 
-def _labelled(key: str, given: Any) -> dict[str, Any]:
+def _unswept(key: str, parts: Sequence[Part], base: Path, value: Any) -> Any:
+    """Return a value of a reported section without the keys that the sweep of a variant replaces."""
+    for part in parts:
+        axes = part.merged.get("sweep")
+        if not isinstance(axes, Mapping):
+            continue
+        algorithm = value if key == "algorithm" else part.merged.get("algorithm")
+        names = [*map(str, axes)]
+        step = own_name(LR, algorithm, base) or LR
+        if LR in names or step in names:
+            names += [LR, step]
+        for name in names:
+            # A new kind removes the other keys of its section.
+            replaced = name.removesuffix(".kind")
+            if name == f"{key}.kind":
+                return None
+            if replaced.startswith(f"{key}."):
+                value = _without(value, replaced.removeprefix(f"{key}."))
+    return value
+
+
+def _without(section: Any, key: str) -> Any:
+    """Return a copy of a section without a dotted key."""
+    outer, _, inner = key.partition(".")
+    if not isinstance(section, Mapping) or outer not in section:
+        return section
+    if inner:
+        return {**section, outer: _without(section[outer], inner)}
+    return {name: value for name, value in section.items() if name != outer}
+
+
+def _labelled(key: str, given: Any, unswept: Callable[[Any], Any]) -> dict[str, Any]:
     """Return the values of a reported key by their titles in figures and tables.
 
-    They are a list, `{log: [a, b, n]}`, or a mapping that names them: `{small: {kind: ring, n: 8}, ...}`.
+    They are a list, `{log: [a, b, n]}`, or a mapping that names them: `{small: {kind: ring, n: 8}, ...}`. Titles only
+    describe the `unswept` part of a value.
 
     Raises:
-        InputError: it is none of these.
+        InputError: it is none of these, or a sweep makes two values equal.
     """
     if isinstance(given, Mapping) and any(isinstance(given.get(kind), list) for kind in RANGES):
         raise InputError(f"{key}: got {quoted(given)}, a range for a search. List the values, or move it to sweep")
     if isinstance(given, Mapping) and "log" not in given:
         if not given:
             raise InputError(f"{key}: got no values. Give at least one")
-        return {printable(str(name)): value for name, value in given.items()}
-    (values,) = axes_of({key: given}).values()
-    assert isinstance(values, tuple)
-    return _by_differences(key.rpartition(".")[2], values)
+        values = list(given.values())
+        titles = [printable(str(name)) for name in given]
+    else:
+        (values,) = axes_of({key: given}).values()
+        assert isinstance(values, tuple)
+        titles = _differences(key.rpartition(".")[2], [*map(unswept, values)])
+    if len({repr(unswept(value)) for value in values}) < len(set(map(repr, values))):
+        raise InputError(f"{key}: its values only differ in keys that sweep replaces. Remove these keys from sweep")
+    return dict(zip(titles, values, strict=True))
 
 
-def _by_differences(key: str, values: Sequence[Any]) -> dict[str, Any]:
-    """Return values by titles that name the keys in which they differ."""
+def _differences(key: str, values: Sequence[Any]) -> list[str]:
+    """Return a title for each value, which names the keys in which the values differ."""
     leaves = [dict(_leaves(key, value)) for value in values]
     names = dict.fromkeys(name for own in leaves for name in own)
     differing = [name for name in names if len({repr(own.get(name)) for own in leaves}) > 1] or [*names]
-    labels: dict[str, Any] = {}
-    for value, own in zip(values, leaves, strict=True):
+    labels: list[str] = []
+    for own in leaves:
         shown = {name: own[name] for name in differing if own.get(name) is not None}
         text = ", ".join(v if isinstance(v, str) else f"{name} = {written(v)}" for name, v in shown.items())
         text = printable(text or next((v for v in own.values() if isinstance(v, str)), key))
         if text in labels:
             text = f"{text} ({len(labels) + 1})"
-        labels[text] = value
+        labels.append(text)
     return labels
 
 

@@ -111,3 +111,20 @@ def test_a_swept_kind_keeps_the_reported_value():
     axes = {"algorithm.kind": ["fedavg", "scaffold"], "algorithm.optimiser": [{"kind": "sgd", "step": 0.1}]}
     runs = load_study(SMALL | server | {"report": {"algorithm.local_steps": [3, 5]}, "sweep": axes}).runs
     assert [run.algorithm["local_steps"] for run in runs] == [3, 3, 5, 5]
+
+
+def test_titles_leave_out_the_keys_that_a_sweep_replaces():
+    """No title shows a step size that its runs do not have, under any name of the key."""
+    methods = [{"kind": "extra", "eta": 0.1}, {"kind": "nids", "lr": 0.2}]
+    for key in ("algorithm.lr", "algorithm.eta"):
+        runs = load_study(SMALL | {"variants": None, "report": {"algorithm": methods}, "sweep": {key: [0.03]}}).runs
+        assert [(run.reported_as["value"], run.algorithm["eta"]) for run in runs] == [("extra", 0.03), ("nids", 0.03)]
+
+
+@pytest.mark.parametrize("sweep", [{"topology.n": [4, 5]}, {"topology.kind": ["path"], "topology.n": [4]}])
+def test_a_sweep_must_not_make_reported_values_equal(sweep):
+    """Panels with different titles would show the same runs, whether the values have names or not."""
+    rings = {"small": {"kind": "ring", "n": 6}, "large": {"kind": "ring", "n": 8}}
+    for values in (rings, [*rings.values()]):
+        with pytest.raises(InputError, match="only differ in keys that sweep replaces"):
+            names(report={"topology": values}, sweep=sweep)

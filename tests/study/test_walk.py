@@ -73,3 +73,9 @@ def test_an_impossible_start_is_an_error(keys):
     """No search begins outside of its limits."""
     with pytest.raises(InputError, match="start"):
         Around(**keys)
+
+
+@pytest.mark.parametrize("best", [3, 13, 19, 23])
+def test_a_whole_number_is_searched_on_both_sides(best):
+    """Places that round to the same number do not hide the gap below it."""
+    assert searched({"steps": Around(4, high=50)}, lambda steps: abs(steps - best - 0.2))[0] == {"steps": best}

@@ -157,7 +157,7 @@ def _panel(
         dots.set_array(10 ** np.clip(errors, np.log10(scale.vmin), np.log10(scale.vmax)))
         lines.set_linewidth(list(0.08 + 0.45 * size * frames.bytes[k] / max(most, 1)))
         sent = EngFormatter("B", places=1)(float(frames.bytes[k].sum(dtype=float)))
-        axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[k]:g}, {sent} sent")
+        axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[k]:g}, {sent} on edges")
 
     return show
 

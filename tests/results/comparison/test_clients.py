@@ -4,10 +4,13 @@ import json
 
 import numpy as np
 import pytest
+import written_results
 
 import fedsim
 from fedsim.cli.presenting import compare as command
 from fedsim.errors import InputError
+from fedsim.results.client_metrics import HELD_OUT, write_clients
+from fedsim.results.result import Subset
 
 LOCAL = {"epochs": 2, "batch": {"size": 10}, "optimiser": {"kind": "sgd", "step": 0.05}}
 STUDY = {
@@ -82,3 +85,54 @@ def test_errors_say_what_is_missing(study, tmp_path):
     without = fedsim.run(other, folder=tmp_path / "out")
     with pytest.raises(InputError, match=r"set problem.partition.held_out to 0.2"):
         fedsim.compare_clients(without)
+
+
+def made(folder, variant, values, metric="own_test_loss", arrays=(), first_seed=0, **facts):
+    """Return a written run for each row of `values [seeds, clients]`. Clients have 400 test records."""
+    kind = "local_only" if variant.startswith("alone") else "fedavg"
+    runs = []
+    for seed, row in enumerate(values, first_seed):
+        place = folder / f"{variant}-{seed}"
+        written_results.run(place, variant, seed, [1, 0.5], algorithm=kind, **facts)
+        write_clients(place, {"records": [9] * len(row), "tests": [400] * len(row), metric: row, **dict(arrays)})
+        runs.append(fedsim.load(place))
+    return runs
+
+
+def compared(runs):
+    """Return the table of runs as one study."""
+    return fedsim.compare_clients(Subset(runs[0].folder.parent, tuple(runs), runs[0]))
+
+
+def test_each_reported_value_has_its_own_baseline(tmp_path):
+    """A method is compared with training alone on the same problem."""
+    runs = []
+    for name, loss in {"F a": 0.25, "F b": 2.5, "alone a": 0.5, "alone b": 3.0}.items():
+        runs += made(tmp_path, name, [[loss]] * 2, reported_as={"method": name[:-2], "value": name[-1]})
+    table = compared(runs)
+    assert [table["F a_vs"][0], table["F b_vs"][0]] == [-0.25, -0.5]
+    assert table.attrs["notes"][-1].startswith("F b: 1 of 1 clients benefit, compared with alone b;")
+
+
+def test_few_seeds_need_a_larger_lead(tmp_path):
+    """With three seeds, 3.5 standard errors are below Student's 4.3, and 5.2 are above. One seed proves nothing."""
+    runs = made(tmp_path, "F", [[0.9, 0.8], [0.8, 0.7], [0.7, 0.6]]) + made(tmp_path, "alone", [[1.0, 1.0]] * 3)
+    assert compared(runs).attrs["benefits"]["F"] == {"gain": 1, "lose": 0, "open": 1, "seeds": 3}
+    assert compared(runs[::3]).attrs["benefits"]["F"]["open"] == 2
+
+
+def test_a_validation_score_has_the_chance_of_its_own_records(tmp_path):
+    """One more correct record of ten is no evidence, but 40 of 400 are."""
+    options = {"metric": "own_validation_accuracy", "arrays": {f"{HELD_OUT}validation ends": [0, 10, 410]}}
+    runs = made(tmp_path, "F", [[0.8, 0.8]], **options) + made(tmp_path, "alone", [[0.7, 0.7]], **options)
+    assert compared(runs).attrs["benefits"]["F"] == {"gain": 1, "lose": 0, "open": 1, "seeds": 1}
+
+
+def test_notes_name_lost_runs_and_other_records(tmp_path):
+    """A diverged seed is not dropped silently, and equal numbers of records do not prove equal clients."""
+    runs = made(tmp_path, "F", [[0.5]], arrays={f"{HELD_OUT}test": [3]})
+    runs += made(tmp_path, "F", [[9.0]], first_seed=1, status="diverged")
+    runs += made(tmp_path, "alone", [[1.0]], arrays={f"{HELD_OUT}test": [4]})
+    lost, mixed, *_ = compared(runs).attrs["notes"]
+    assert lost == "F: runs that did not finish are left out (1 diverged of 2)"
+    assert "a row may mix different clients" in mixed
