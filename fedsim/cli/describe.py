@@ -99,7 +99,7 @@ def describe(section: str, kind: str) -> str:
         from fedsim.topology.generators import keys_of_kind, maker
 
         documented = maker(kind)
-        cls = keys_of_kind(kind)
+        keys_class = keys_of_kind(kind)
     else:
         if section in PLAIN and kind not in (known := names_of()[section]):
             raise InputError(
@@ -109,9 +109,10 @@ def describe(section: str, kind: str) -> str:
             component = apps.KEYS
         else:
             component = PLAIN.get(section, kind)
-        documented = cls = registry.find(section, component, Path.cwd())
+        documented = keys_class = registry.find(section, component, Path.cwd())
     lines = []
-    for key in keys_of_section(cls):
+    for key in keys_of_section(keys_class):
+        # `key.default` is a text, which is empty for a key without a default.
         default = {"": "required", "null": "optional"}.get(key.default, f"default {key.default}")
         lines.append(f"  {key.name}: {key.values}; {default}")
         if key.meaning:

@@ -39,12 +39,14 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
 
     if not is_study:
         terminal.print_last(result)
-    _print_notes(result, filter(None, map(tie_note, result.facts.get("select", {}).get("choices", ()))))
+    choices = result.facts.get("select", {}).get("choices", ())
+    _print_notes(result, filter(None, map(tie_note, choices)))
     if is_sweep:
         print(counts(result))
     print(f"results  {result.folder}")
     # Figures come in several formats, which have the same name.
-    for label, file in {LABELS.get(file.suffix, "figure"): file for file in reversed(files)}.items():
+    one_of_each_kind = {LABELS.get(file.suffix, "figure"): file for file in reversed(files)}
+    for label, file in one_of_each_kind.items():
         print(f"{label:<8} {file}")
     if not any(file.suffix == ".html" for file in files):
         print(f"report   fedsim report {shell_word(result.folder)}")

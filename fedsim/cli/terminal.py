@@ -85,21 +85,23 @@ def print_answer(result: Result | StudyResult) -> None:
 def _ending(said: Answer, count: int, width: int) -> Group:
     """Return the end of a study with the `count` best variants."""
     parts: list[Text | Table] = [Text()]
-    notes = [*said.notes[:1], *said.caveats]
     sentences = said.sentences
+    shown = 0
     if len(said.views) > 1:
         # The question is the title of the table.
         sentences = [sentence.replace(f"{said.question}: ", "", 1) for sentence in sentences]
         heads, rows = said.overview(count)
         parts += [Text(str(said.question)), *_side_by_side(heads, rows, width)]
+        shown = len(rows)
     elif said.views:
         heads, rows = said.table(said.views[0], count)
         parts.append(_with_selection(said, heads, rows, width))
-    else:
-        rows = []
+        shown = len(rows)
+    notes = [*said.notes[:1], *said.caveats]
     variants = max((len(view.lines) for view in said.views), default=0)
-    if variants > len(rows):
-        notes[0] += f" {len(rows)} of {variants} variants; `fedsim compare` shows all."
+    if variants > shown:
+        # If there are variants, the first note counts their seeds.
+        notes[0] += f" {shown} of {variants} variants; `fedsim compare` shows all."
     parts += [Text(printable(note), "dim") for note in notes]
     parts.append(Text())
     parts += [Text(printable(sentence), "bold") for sentence in sentences]
@@ -131,8 +133,8 @@ def _with_selection(said: Answer, heads: list[str], rows: Rows, width: int) -> T
     selected = {choice["variant"]: cell_text(choice["cell"]) for choice in choices}
     lines = said.views[0].lines
     numbers: list[list[Cell]] = [[" ".join(texts(spread)).strip() for spread in row] for _, row in rows]
-    needed = sum(max(map(len, column)) for column in zip(*numbers, strict=True))
-    if needed > width - NAME - 2 * GAP * len(heads):
+    needed_width = sum(max(map(len, column)) for column in zip(*numbers, strict=True))
+    if needed_width > width - NAME - 2 * GAP * len(heads):
         # The quartiles move below the median.
         numbers = [[texts(spread) for spread in row] for _, row in rows]
     cells = [[name, *of_variant] for (name, _), of_variant in zip(rows, numbers, strict=True)]
@@ -165,9 +167,9 @@ def print_comparison(frame: pd.DataFrame) -> None:
         heads = section.heads
         longest_name = max(len(row[0]) for row in (heads, *rows))
         widths = [min(longest_name, NAME)]
-        for k in range(1, len(heads)):
-            lines = [line for row in rows for line in row[k]]
-            widths.append(GAP + max(map(len, [heads[k], *lines])))
+        for column in range(1, len(heads)):
+            lines = [line for row in rows for line in row[column]]
+            widths.append(GAP + max(map(len, [heads[column], *lines])))
         for columns in split_columns(widths, console.width):
             console.print(_table_of_columns(heads, rows, columns), "")
     _say(console, frame.attrs.get("notes", []), "dim")

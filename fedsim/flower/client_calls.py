@@ -114,22 +114,23 @@ class FirstCalls:
             openers: see `Caller.replies`.
             silent: clients and kinds of messages that have no reply.
         """
+        # A call begins with its client, its kind, and the number of the client's earlier messages.
         answering = [opener for opener in openers if opener[:2] not in silent]
         # Keep the first opener of each kind.
         openers = list({opener.kind: opener for opener in reversed(answering)}.values())[::-1]
         repeated = [opener for opener in openers if opener[:3] != call[:3] and opener[:2] not in self._made]
         self._made |= {opener[:2] for opener in openers}
-        messages = {opener.kind: opener for opener in openers}
+        by_kind = {opener.kind: opener for opener in openers}
         for kind, earlier in call.firsts.items():
             is_new = (call.client, kind) not in self._made and (call.client, kind) not in silent
-            if earlier < call.earlier and kind in messages and is_new:
+            if earlier < call.earlier and kind in by_kind and is_new:
                 # The records of the client before its first message are known, and those before others are not saved.
                 if earlier:
                     state = call.state
                 else:
                     state = internals.packed(internals.RecordDict())
                 changes = {"client": call.client, "earlier": earlier, "state": state, "rehearsal": True}
-                repeated.append(messages[kind]._replace(**changes))
+                repeated.append(by_kind[kind]._replace(**changes))
             self._made.add((call.client, kind))
         return [call._replace(repeated=True) for call in repeated]
 

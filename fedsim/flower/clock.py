@@ -46,9 +46,13 @@ class AppClock:
         order = np.argsort(clients)
         who = clients[order]
         nothing = np.zeros(0, np.int64)
-        steps, samples, sizes = np.array([(r.steps, r.samples, r.size) for r in replies], np.int64)[order].T.copy()
+        costs = np.array([(reply.steps, reply.samples, reply.size) for reply in replies], np.int64)
+        steps, samples, sizes = costs[order].T.copy()
         before = self._clocks.server
-        begun = self._begun = self._clocks.server = self._begun if exchange.follows else before
+        # An exchange that follows another one of the same request begins at the same time as that one.
+        if not exchange.follows:
+            self._begun = before
+        begun = self._clocks.server = self._begun
         self._clocks.play(Step(ROUND, nothing, nothing, nothing))
         self._clocks.play(Step(DOWN, who, nothing, np.array(exchange.sizes, np.int64)[order]))
         works = samples > 0 if self._by_samples else steps > 0
@@ -56,10 +60,7 @@ class AppClock:
         if works.any():
             self._clocks.play(Step(COMPUTE, who[works], np.maximum(steps, 1)[works], samples[works]))
         self._clocks.play(Step(UP, who, nothing, sizes))
-        if exchange.timeout is None:
-            limit = math.inf
-        else:
-            limit = exchange.timeout
+        limit = math.inf if exchange.timeout is None else exchange.timeout
         is_late = np.empty(len(who), bool)
         is_late[order] = self._clocks.now[who] - begun > limit
         if is_late.any():

@@ -170,7 +170,8 @@ class SimulatedGrid(internals.Grid):
 
     def _wave(self, messages: list[Any], timeout: float | None, follows: bool, is_polled: bool) -> dict[str, Any]:
         """Send messages to different clients, and return the replies that come in time, by the id of the message."""
-        calls, sizes = [], []
+        calls = []
+        sizes = []
         for number, message in enumerate(messages):
             internals.address(message, f"{self._exchanges}.{number}")
             client = self._client(message)
@@ -183,10 +184,7 @@ class SimulatedGrid(internals.Grid):
             calls.append(Call(client, kind, earlier, firsts, internals.encoded(message), self._states[client]))
             sizes.append(len(content))
             self._received[client] += 1
-        if self._label.isdigit():
-            label = int(self._label)
-        else:
-            label = self._round
+        label = int(self._label) if self._label.isdigit() else self._round
         trains = messages[0].metadata.message_type.startswith("train")
         request_hash = self._hash.hexdigest()
         exchange = Exchange(

@@ -44,6 +44,7 @@ class Ranks(Caller):
             return self._local.replies(calls, openers)
         shares = [[call for call in calls if call.client % size == rank] for rank in range(size)]
         parts = {rank: pickled(shares[rank]) for rank in range(1, size)}
+        # The other ranks remember the openers, so these are only sent if they have changed.
         has_changed = [*map(id, openers)] != [*map(id, self._openers)]
         self._openers = list(openers)
         self.tell(_Share([0, *map(len, parts.values())], self._openers if has_changed else None))
@@ -57,8 +58,8 @@ class Ranks(Caller):
             if isinstance(answer, FedsimError):
                 raise answer
         # Each rank has answered its calls in their order.
-        of_ranks = [*map(iter, answers)]
-        return [next(of_ranks[call.client % size]) for call in calls]
+        remaining_answers = [*map(iter, answers)]
+        return [next(remaining_answers[call.client % size]) for call in calls]
 
     def tell(self, content: object) -> None:
         """Send an object from rank 0 to all other ranks."""

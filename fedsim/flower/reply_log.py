@@ -89,6 +89,7 @@ class ReplyLog:
 
 def _entries(data: bytes) -> tuple[list[tuple[str, list[Reply]]], int]:
     """Return all complete entries, and their length in bytes."""
+    # An entry has the length of its head, the head as JSON, and then the message and the state of each reply.
     entries = []
     end = 0
     while end + LENGTH <= len(data):

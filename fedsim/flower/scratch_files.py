@@ -31,6 +31,7 @@ def writing_to_copies() -> Iterator[None]:
     written: list[tuple[IO[Any], Path]] = []
 
     def place(file: Any, writes: bool) -> Any:
+        """Return the copy of a file, which its first writing creates, or else the file itself."""
         if not isinstance(file, str | os.PathLike):
             return file
         path = Path(file).resolve()

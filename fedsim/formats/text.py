@@ -72,7 +72,8 @@ def rows(file: str, text: str, other: str = "", keep_empty: bool = False) -> lis
         InputError: a quote is not closed, or the number format is ambiguous.
     """
     text = unicodedata.normalize("NFC", text).replace("\xa0", " ").replace("\u202f", " ")
-    lines = [(number, bare) for number, line in enumerate(text.split("\n"), start=1) if (bare := _bare(line))]
+    lines = [(number, _bare(line)) for number, line in enumerate(text.split("\n"), start=1)]
+    lines = [(number, line) for number, line in lines if line]
     if lines and SEPARATOR_LINE.fullmatch(lines[0][1]):
         del lines[0]
     between = separator([line for _, line in lines[:1000]], other)
@@ -170,16 +171,16 @@ def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
     Raises:
         InputError: a number such as 1,250 may be 1250 or 1.25, and the other numbers do not decide.
     """
-    certain = set[str]()
-    doubtful = dict[str, str]()
+    certain = set[str]()  # decimal separators that some number proves
+    doubtful = dict[str, str]()  # a number such as 1,234 for each separator, which may also separate thousands
     for cell in cells:
         if ("," in cell or "." in cell) and NUMBER.fullmatch(cell):
-            last = max(",.", key=cell.rfind)
+            last_mark = max(",.", key=cell.rfind)
             if re.fullmatch(r"[-+]?[1-9]\d{0,2}[.,]\d{3}", cell):
-                doubtful[last] = cell
-            elif cell.count(last) == 1:
-                certain.add(last)
-            elif last == ",":
+                doubtful[last_mark] = cell
+            elif cell.count(last_mark) == 1:
+                certain.add(last_mark)
+            elif last_mark == ",":
                 certain.add(".")
     if certain == {","} or (not certain and "," in doubtful and between == ";"):  # as in countries of decimal commas
         return ","

@@ -158,20 +158,20 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
     if not p.kind.has_models:
         raise InputError("testing.check: a Flower app has no rules to check. Use fedsim.check")
     with generators(1):
-        whole = trials.first_states(starts, length)
+        reference = trials.first_states(starts, length)
     report = Report(f"algorithm {p.algorithm.called} on {p.problem.kind}", notes=list(trials.notes))
     unit = "rounds" if p.kind.in_rounds else "units of time"
-    if len(whole) <= length:
+    if len(reference) <= length:
         report.notes.append(
-            f"the run diverges after {max(len(whole) - 1, 0)} {unit}. Reduce the step size, or look for a wrong sign"
-            " with fedsim.steps"
+            f"the run diverges after {max(len(reference) - 1, 0)} {unit}. Reduce the step size, or look for a wrong"
+            " sign with fedsim.steps"
         )
-        length = len(whole) - 1
+        length = len(reference) - 1
     if length < 1:
         raise Diverged(f"testing.check: {report.notes[-1]}")
     report.subject += f", {length} {unit}"
     if isinstance(p.algorithm, SyncAlgorithm):
-        _check_blocks(trials, whole, report, length, starts[-1])
+        _check_blocks(trials, reference, report, length, starts[-1])
     elif isinstance(p.algorithm, EventAlgorithm):
         for seed in range(p.scenario.seed, p.scenario.seed + SEEDS):
             check_functions(p.algorithm, p.problem, seed, p.problem.n)
@@ -180,15 +180,15 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
             f"{functions} give identical results in any block of rows, and do not change their arguments"
         )
     elif p.kind.gossips and p.platform is None:
-        _check_players(trials, whole, report, length, starts[-1])
+        _check_players(trials, reference, report, length, starts[-1])
     with generators(2):
-        _same(trials, whole, trials.states(length), "if the global random generators are in another state")
+        _same(trials, reference, trials.states(length), "if the global random generators are in another state")
     report.held.append("the global random generators are not used")
-    straight = trials.runner()
-    straight.advance(length)
-    straight.finish()
-    _same(trials, whole[-1:], [_state(straight)], "if the run is not observed")
-    _same(trials, whole[-1:], [_state(_resumed(trials, length))], "if the run is saved and resumed")
+    unobserved = trials.runner()
+    unobserved.advance(length)
+    unobserved.finish()
+    _same(trials, reference[-1:], [_state(unobserved)], "if the run is not observed")
+    _same(trials, reference[-1:], [_state(_resumed(trials, length))], "if the run is saved and resumed")
     report.held.append("observing, saving and resuming do not change the result")
     proved = at_once(trials.prepared)
     report.certificate = "" if proved is None else proved.text()
@@ -250,8 +250,9 @@ def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows
     mean = drawn("mean")[:1]
     time = draws.uniform("elapsed", 1)
     count = draws.integers("count", 1, 100)
+    gradients = {"gradient": g, "mean_gradient": mean}
     calls: dict[str, tuple[Argument, ...]] = {
-        "start": (x0, *({"gradient": g, "mean_gradient": mean}[taken] for taken in gradients_taken(algorithm))),
+        "start": (x0, *(gradients[name] for name in gradients_taken(algorithm))),
         "flow": (v, time),
         "point": (v,),
         "gradient": (v, g, count),

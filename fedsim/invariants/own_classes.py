@@ -121,7 +121,8 @@ def _of_late_rounds(p: Prepared) -> str | None:
         return None
     block = p.scenario.engine["block"]
     is_large = p.problem.n * p.problem.dim * p.problem.dtype.itemsize > p.problem.block_bytes
-    if not (p.layout.size > 1 or (is_large if block == "auto" else block < p.problem.n)):
+    has_several_blocks = is_large if block == "auto" else block < p.problem.n
+    if p.layout.size == 1 and not has_several_blocks:
         return None
     horizon = math.ceil(p.scenario.schedule["horizon"])
     seconds_per_round = 0.0
@@ -129,7 +130,9 @@ def _of_late_rounds(p: Prepared) -> str | None:
         if rounds * seconds_per_round > LATE_SECONDS:
             break
         begun = time.perf_counter()
-        if finding := _words(partial(check_rounds, _separate(p.algorithm), default_problem(), rounds, blocks=(7,))):
+        # Seven rows do not divide the nodes of the trial evenly.
+        trial = partial(check_rounds, _separate(p.algorithm), default_problem(), rounds, blocks=(7,))
+        if finding := _words(trial):
             return finding
         seconds_per_round = (time.perf_counter() - begun) / max(rounds, 1)
     return None

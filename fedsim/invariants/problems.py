@@ -303,19 +303,18 @@ def _constants(s: _Subject) -> str | None:
     if s.problem.L is None:
         return None
     L = torch.from_numpy(np.asarray(s.problem.L, dtype=np.float64))
-    if s.problem.mu is None:
-        mu = None
-    else:
-        mu = torch.from_numpy(np.asarray(s.problem.mu, dtype=np.float64))
-    size = (s.x - s.y).norm(dim=1, keepdim=True)
-    for towards_least in (False, True) if mu is not None else (False,):
+    mu = None if s.problem.mu is None else torch.from_numpy(np.asarray(s.problem.mu, dtype=np.float64))
+    length = (s.x - s.y).norm(dim=1, keepdim=True)
+    directions = (False,) if mu is None else (False, True)
+    for towards_least in directions:
         step = s.x - s.y
         for _ in range(POWER_STEPS):
             change = s.gradients - s.gradient(s.all, s.x - step)
             _refuse_change(step, change, L, mu)
-            ahead = L[:, None] * step - change if towards_least else change
-            norm = ahead.norm(dim=1, keepdim=True)
-            step = torch.where(norm > 0, ahead * (size / norm), step)
+            # The largest eigenvalue of `L - Hessian` belongs to the flattest direction.
+            product = L[:, None] * step - change if towards_least else change
+            norm = product.norm(dim=1, keepdim=True)
+            step = torch.where(norm > 0, product * (length / norm), step)
     return "L and mu bound the change of the gradient, along the steepest and flattest directions found"
 
 

@@ -85,35 +85,33 @@ class Gossip:
             unit: seconds of one unit.
         """
         self._now = now
-        quiet = set()
-        place = 0
-        ended = False
+        quiet_peers = set()
+        next_tick = 0
+        is_quiet = False
         while not self.given_up:
             t = now()
-            while place < len(ticks.time) and ticks.time[place] <= t < until:  # not those of meanwhile: others wait
-                self._tick(int(ticks.edge[place]))
-                place += 1
+            # Ticks that become due during this loop come later, because other ranks wait for answers.
+            while next_tick < len(ticks.time) and ticks.time[next_tick] <= t < until:
+                self._tick(int(ticks.edge[next_tick]))
+                next_tick += 1
             t = now()
-            if not ended and t >= until:
+            if not is_quiet and t >= until:
                 for queue in self._due:
                     queue.clear()  # no new offers
                 if not self._closed.any() and not any(self._offers):
-                    ended = True
+                    is_quiet = True
                     for rank in self._mesh.peers:
                         self._mesh.send(rank, Frame(mesh.QUIET, 0, 0, 0, np.empty(0)))
-            if ended and quiet >= set(self._mesh.peers):
+            if is_quiet and quiet_peers >= set(self._mesh.peers):
                 return
-            if place < len(ticks.time) and t < until:
-                following = ticks.time[place]
-            else:
-                following = until
             if t >= until:
                 wait = 0.05
             else:
-                wait = (min(following, until) - t) * unit
+                next_time = ticks.time[next_tick] if next_tick < len(ticks.time) else until
+                wait = (min(next_time, until) - t) * unit
             for rank, frame in self._mesh.arrived(min(wait, LOOK)):
                 if frame.kind == mesh.QUIET:
-                    quiet.add(rank)
+                    quiet_peers.add(rank)
                 elif frame.kind == mesh.OFFER:
                     self._offered(frame)
                 else:
@@ -171,14 +169,15 @@ class Gossip:
             self._mesh.send(int(self._owner[edge, self._side[edge]]), answer)
 
     def _answered(self, frame: Frame) -> None:
+        """Complete an exchange that a node has offered, and let the node go on with waiting offers."""
         edge = frame.edge
-        first = bool(self._side[frame.edge] == 0)
+        is_first = bool(self._side[frame.edge] == 0)
         row = int(self._row[self._ends[edge, self._side[edge]]])
         with self._lock:
             t = self._now()
-            self.finite &= self._moves.end(row, t, edge, first, self._own(row, edge), frame.m, frame.depth)
+            self.finite &= self._moves.end(row, t, edge, is_first, self._own(row, edge), frame.m, frame.depth)
             self._log.add(int(self._nodes[row]), ANSWER, t, edge, frame.number)
-        if first:
+        if is_first:
             self.done[edge] += 1
         self._closed[row] = False
         while self._offers[row] and not self._closed[row]:

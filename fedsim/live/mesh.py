@@ -163,10 +163,12 @@ class Mesh:
             size = FRAME.size if self._bare(kind, edge) else self._size
             if filled < size:
                 return
+            # The frame keeps the buffer, so the remaining bytes move to a new one.
             rest = np.empty(self._size, np.uint8)
             rest[: filled - size] = buffer[size:filled]
             self._inbox[rank] = rest, filled - size
             if edge in self.slots:
+                # The message is in shared memory.
                 m = self.slots[edge][1]
             else:
                 m = buffer[FRAME.size : size].view(self._dtype)

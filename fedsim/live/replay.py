@@ -111,23 +111,25 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     kind = trace.kind[order]
     time = trace.time[order]
     edge = np.maximum(trace.edge[order], 0).astype(np.int64)
-    first = ends[edge, 0] == node
-    starter = np.where(kind == ACCEPT, np.where(first, ends[edge, 1], ends[edge, 0]), node)
-    table = MoveTable(time, kind.astype(np.int64), row[node], edge, row[starter], first)
+    is_first = ends[edge, 0] == node
+    other_end = np.where(is_first, ends[edge, 1], ends[edge, 0])
+    starter = np.where(kind == ACCEPT, other_end, node)
+    table = MoveTable(time, kind.astype(np.int64), row[node], edge, row[starter], is_first)
     dim = len(moves.room.x)
     underway = Underway.empty(len(row), len(row), dim, moves.state.v.dtype)
     points = underway.gradients.reshape(-1, dim)
-    m = 0
-    while m < len(time):
-        m, is_finite = play_on(moves.state, moves.table, moves.room, underway, table, m)
+    move = 0
+    while move < len(time):
+        move, is_finite = play_on(moves.state, moves.table, moves.room, underway, table, move)
         if not is_finite:
-            m += 1  # The recorded run went on, too, up to its next observation.
-        elif m < len(time):
+            move += 1  # The recorded run went on, too, up to its next observation.
+        elif move < len(time):
             # The live run computed this gradient alone, and several at once may differ in their last bits.
-            i = int(table.row[m])
+            i = int(table.row[move])
             points[i] = gradient_of(gradients, i, points[i].copy(), moves)
             underway.known[i] = True
-    return np.bincount(edge[first & ((kind == ACCEPT) | (kind == ANSWER))], minlength=len(ends))
+    completes = (kind == ACCEPT) | (kind == ANSWER)
+    return np.bincount(edge[is_first & completes], minlength=len(ends))  # Each exchange counts at its first node.
 
 
 @njit(cache=True)
@@ -155,25 +157,26 @@ def _messages_first(kind, edge, number, by_node, begins, edges):  # pragma: no c
     waiting = np.full(edges, -1)
     while count > 0:
         count -= 1
-        i = ready[count]
-        while place[i] < begins[i + 1]:
-            x = by_node[place[i]]
-            e = edge[x]
-            if kind[x] == ACCEPT or kind[x] == ANSWER:
-                if sent[e] != (OFFER if kind[x] == ACCEPT else ACCEPT) or sent_number[e] != number[x]:
-                    waiting[e] = i
+        node = ready[count]
+        while place[node] < begins[node + 1]:
+            entry = by_node[place[node]]
+            e = edge[entry]
+            if kind[entry] == ACCEPT or kind[entry] == ANSWER:
+                awaited = OFFER if kind[entry] == ACCEPT else ACCEPT
+                if sent[e] != awaited or sent_number[e] != number[entry]:
+                    waiting[e] = node
                     break
                 sent[e] = -1
-            if kind[x] == OFFER or kind[x] == ACCEPT:
-                sent[e] = kind[x]
-                sent_number[e] = number[x]
+            if kind[entry] == OFFER or kind[entry] == ACCEPT:
+                sent[e] = kind[entry]
+                sent_number[e] = number[entry]
                 if waiting[e] >= 0:
                     ready[count] = waiting[e]
                     count += 1
                     waiting[e] = -1
-            result[done] = x
+            result[done] = entry
             done += 1
-            place[i] += 1
+            place[node] += 1
     return result[:done]
 
 
@@ -240,6 +243,7 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
         return finish_remote_exchange(
             state, table, room, i, edge, sign, underway.answers, at, underway.offers, at, underway.offered[place]
         )
+    # The answer to this node's offer has arrived.
     to_time(state, table, room, i, t)
     return finish_remote_exchange(
         state, table, room, i, edge, sign, underway.offers, at, underway.answers, at, underway.answered[place]
@@ -259,14 +263,15 @@ def passes(node, kind, edge, start, other, owner, level, told):  # pragma: no co
         told: int64 `[m]` of zeros. The function stores here in which pass the last message over an edge can be read.
     """
     pass_of = np.empty(len(node), np.int64)
-    for x in range(len(node)):
-        i, e = node[x], edge[x]
-        if kind[x] == READ or kind[x] == APPLY:
-            pass_of[x] = level[i]
+    for entry in range(len(node)):
+        i = node[entry]
+        e = edge[entry]
+        if kind[entry] == READ or kind[entry] == APPLY:
+            pass_of[entry] = level[i]
             continue
-        if kind[x] != OFFER:
+        if kind[entry] != OFFER:
             level[i] = max(level[i], told[e])
-        pass_of[x] = level[i]
+        pass_of[entry] = level[i]
         # A message to another rank arrives in the next pass.
         told[e] = level[i] + (owner[start[e]] != owner[other[e]])
     return pass_of

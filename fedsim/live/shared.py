@@ -8,6 +8,7 @@ the buffers need no lock.
 from __future__ import annotations
 
 import contextlib
+import math
 import mmap
 import os
 import secrets
@@ -39,10 +40,11 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
         edges: the edges to each rank on this host, in ascending order.
     """
     # Each message starts at a new cache line.
-    width = -(-dim * dtype.itemsize // LINE) * LINE
-    sizes = {rank: LINE + 2 * width * len(own) for rank, own in edges.items()}
+    width = math.ceil(dim * dtype.itemsize / LINE) * LINE
+    sizes = {rank: LINE + 2 * width * len(of_pair) for rank, of_pair in edges.items()}
     wanted = {rank for rank in edges if dim * dtype.itemsize > SHORT and sizes[rank] <= ROOM}
-    memory, files = {}, {}
+    memory = {}
+    files = {}
     try:
         # In each pair, the lower rank creates the file.
         for rank in sorted(rank for rank in wanted if rank > transport.rank):

@@ -41,16 +41,17 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     is_local = len(set(transport.gather_objects(_network(host)))) == 1
     with socket.create_server(("127.0.0.1" if is_local else "", 0), backlog=transport.size) as server:
         addresses = [] if is_local else _addresses(host)
-        notes = transport.gather_objects((os.getpid(), host, server.getsockname()[1], addresses))
+        port = server.getsockname()[1]
+        contacts = transport.gather_objects((os.getpid(), host, port, addresses))
         hello = HELLO.pack(token, transport.rank)
-        called = {rank: _call(hello, *notes[rank][1:]) for rank in peers if rank < transport.rank}
+        called = {rank: _call(hello, *contacts[rank][1:]) for rank in peers if rank < transport.rank}
         called |= _callers(server, {rank for rank in peers if rank > transport.rank}, token)
     # No process continues, and becomes silent, while another one still listens.
     transport.barrier()
     reached = {rank: connection for rank, connection in called.items() if connection is not None}
     for connection in reached.values():
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return {rank: Peer(connection, *notes[rank][:2]) for rank, connection in reached.items()}
+    return {rank: Peer(connection, *contacts[rank][:2]) for rank, connection in reached.items()}
 
 
 def _network(host: str) -> bytes:

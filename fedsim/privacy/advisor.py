@@ -60,6 +60,7 @@ def advise(
     step = eta * privacy.factor * clip_diff * unit_weight
 
     def stable(share: float) -> float:
+        """Return the period at which the noise of differences begins to amplify itself."""
         return (1 - share) * mu**2 / (dim * rounds * step**2)
 
     def balanced(share: float, period: int) -> float:
@@ -69,9 +70,9 @@ def advise(
         if not differences:
             return 0.8
         noise = dim * refreshes / (share * mu**2) * (privacy.factor * unit_weight * clip_grad) ** 2
-        a = refreshes * clip_grad**2
-        b = period / 2 * differences * clip_diff**2 * eta**2 * noise
-        return min(0.95, max(0.5, math.sqrt(a) / (math.sqrt(a) + math.sqrt(b))))
+        of_refreshes = refreshes * clip_grad**2
+        of_differences = period / 2 * differences * clip_diff**2 * eta**2 * noise
+        return min(0.95, max(0.5, math.sqrt(of_refreshes) / (math.sqrt(of_refreshes) + math.sqrt(of_differences))))
 
     def recommended(share: float) -> int:
         return max(1, min(math.floor(stable(share) / 2), rounds // 10))
@@ -82,16 +83,16 @@ def advise(
         for _ in range(20):
             share = balanced(share, recommended(share))
     period = recommended(share)
-    limit = stable(share if period > 1 or refresh_share else 0.8)
-    if limit < 2:
+    stable_period = stable(share if period > 1 or refresh_share else 0.8)
+    if stable_period < 2:
         why = (
-            f"DIFF2 does not help here, because the noise of its differences grows after {limit:.3g} rounds. Set"
-            " restart_period: 1, which is DP-GD, or use more records, fewer rounds or parameters, or a smaller"
+            f"DIFF2 does not help here, because the noise of its differences grows after {stable_period:.3g} rounds."
+            " Set restart_period: 1, which is DP-GD, or use more records, fewer rounds or parameters, or a smaller"
             " eta * clip_diff"
         )
-        return Advice(limit, 1, 1.0, why)
+        return Advice(stable_period, 1, 1.0, why)
     why = (
-        f"the recommended restart_period is {period}: half of the stable period {limit:.3g}, and at most a tenth of"
-        f" {rounds} rounds. Full gradients use {share:.0%} of the privacy budget"
+        f"the recommended restart_period is {period}: half of the stable period {stable_period:.3g}, and at most a"
+        f" tenth of {rounds} rounds. Full gradients use {share:.0%} of the privacy budget"
     )
-    return Advice(limit, period, share, why)
+    return Advice(stable_period, period, share, why)

@@ -21,19 +21,18 @@ def certified_epsilon(statistic: NDArray[np.float64], upper: NDArray[np.bool_], 
     Half of the trials determine the threshold, and the other half gives bounds for both error rates at this threshold
     (Clopper & Pearson, *Biometrika* 26, 1934): `eps >= log((true - delta) / false)`, for both orders of the data sets.
     """
-    learn = np.arange(len(statistic)) % 2 == 0
-    one = (statistic[learn], upper[learn])
-    other = (statistic[~learn], upper[~learn])
+    is_for_threshold = np.arange(len(statistic)) % 2 == 0
     best = 0.0
+    # The error is divided among two orders of the data sets, with two rates each.
     for sign in (1.0, -1.0):
-        s = sign * one[0]
-        u = one[1] == (sign > 0)
-        grid = np.quantile(s, np.linspace(0.02, 0.999, 200))
-        guesses = [_epsilon(*_counts(s, u, t), delta, error / 4) for t in grid]
-        threshold = grid[int(np.argmax(guesses))]
-        s = sign * other[0]
-        u = other[1] == (sign > 0)
-        best = max(best, _epsilon(*_counts(s, u, threshold), delta, error / 4))
+        signed = sign * statistic
+        is_positive = upper == (sign > 0)
+        first_half = signed[is_for_threshold], is_positive[is_for_threshold]
+        second_half = signed[~is_for_threshold], is_positive[~is_for_threshold]
+        thresholds = np.quantile(signed[is_for_threshold], np.linspace(0.02, 0.999, 200))
+        guesses = [_epsilon(*_counts(*first_half, threshold), delta, error / 4) for threshold in thresholds]
+        threshold = thresholds[int(np.argmax(guesses))]
+        best = max(best, _epsilon(*_counts(*second_half, threshold), delta, error / 4))
     return best
 
 

@@ -230,11 +230,13 @@ class Ledger:
             if only is not None:
                 individual.setdefault(only, []).append((z, rate, count))
         # Of the workers with the same individual releases, the most exposed one has the largest epsilon.
-        worst: dict[tuple[tuple[float, float, int], ...], int] = {}
+        most_exposed: dict[tuple[tuple[float, float, int], ...], int] = {}
         for worker in np.argsort(self.exposure).tolist():
-            worst[tuple(sorted(individual.get(worker, ())))] = worker
-        candidates = {self._events(costs, worker) for worker in worst.values()}
-        return {a for a in candidates if not any(a != b and _less(a, b) for b in candidates)}
+            most_exposed[tuple(sorted(individual.get(worker, ())))] = worker
+        candidates = {self._events(costs, worker) for worker in most_exposed.values()}
+        return {
+            events for events in candidates if not any(events != other and _less(events, other) for other in candidates)
+        }
 
     def bound(self) -> list[tuple[float, float, int]]:
         """Return an upper bound for the events (z, rate, count) of any worker.
@@ -259,16 +261,17 @@ class Ledger:
         """Return the events of a worker. Those without sampling are combined into one Gaussian release."""
         square = 0.0
         sampled = Counter[tuple[float, float]]()
-        for (z, rate, only), count in costs.items():
-            if only is not None and only != worker:
+        for (z, rate, of_worker), count in costs.items():
+            if of_worker is not None and of_worker != worker:
                 continue
-            multiplier = z / float(self.exposure[worker]) if only is None else z
+            multiplier = z / float(self.exposure[worker]) if of_worker is None else z
             if rate == 1:
                 square += count / multiplier**2
             else:
                 sampled[multiplier, rate] += count
-        merged = [(square**-0.5, 1.0, 1)] if square else []
-        return (*merged, *((z, rate, count) for (z, rate), count in sorted(sampled.items())))
+        events = [(square**-0.5, 1.0, 1)] if square else []
+        events += [(z, rate, count) for (z, rate), count in sorted(sampled.items())]
+        return tuple(events)
 
     @property
     def reached(self) -> int:

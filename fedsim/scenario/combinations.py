@@ -36,27 +36,27 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
     cls = _algorithm_class(sections, base, provided)
     if schedule is None or cls is None:
         return
-    sync = issubclass(cls, SyncAlgorithm) or cls._is_app
+    has_rounds = issubclass(cls, SyncAlgorithm) or cls._is_app
     meets_server = issubclass(cls, ServerAlgorithm)
     name = getattr(cls, "kind", cls.__name__)
     if meets_server and not sections.get("cluster"):
         errors.add(("cluster",), f"this section is missing. {name} needs the speeds of its clients")
         return
-    needed = schedule.get("kind") == "cluster" or "cluster_seconds" in (sections.get("stop") or {})
-    if needed and not sections.get("cluster"):
+    needs_cluster = schedule.get("kind") == "cluster" or "cluster_seconds" in (sections.get("stop") or {})
+    if needs_cluster and not sections.get("cluster"):
         errors.add(("cluster",), "this section is missing. It describes the speeds of nodes and links")
         return
-    kind = _set_kind(schedule, name, sync, bool(sections.get("cluster")), errors)
+    kind = _set_kind(schedule, name, has_rounds, bool(sections.get("cluster")), errors)
     _refuse_keys_of_other_clocks(sections, kind, errors)
-    if sync:
+    if has_rounds:
         _refuse_parts_of_rounds(sections, errors)
     unused = {}
-    if sync or meets_server:
+    if has_rounds or meets_server:
         unused["rates"] = "has no gossip rates"
         if sections["record"].get("output") == "lazy":
             why = f"lazy needs asynchronous gossip, which {name} does not use. Remove this key"
             errors.add(("record", "output"), why)
-    if not sync:
+    if not has_rounds:
         unused["mixing"] = "is asynchronous and has no mixing matrix"
     elif why := instead_of_mixing(cls):
         unused["mixing"] = why
@@ -163,18 +163,16 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
         _refuse_no_prox(problem, algorithm, scenario.base)
         selects_clients = isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts
         if problem.unseen_clients and (not selects_clients or algorithm.pools_records or "privacy" in sections):
-            if "privacy" in sections:
-                who = "a private run"
-            else:
-                who = algorithm.called
+            who = "a private run" if "privacy" in sections else algorithm.called
             raise InputError(f"problem.partition.unseen: {who} trains on all nodes. Remove it, or use fedavg")
         virtual = scenario.schedule.get("kind") not in ("live", "cluster")
         _refuse_what_stays(problem, algorithm, sections.get("privacy"), virtual)
-        for name in () if isinstance(algorithm, SyncAlgorithm) else order.sections():
-            if scenario.sections.get(name) is not None:
-                raise InputError(
-                    f"{name}: {algorithm.called} is asynchronous, but this section needs rounds. Remove it"
-                )
+        if not isinstance(algorithm, SyncAlgorithm):
+            for name in order.sections():
+                if scenario.sections.get(name) is not None:
+                    raise InputError(
+                        f"{name}: {algorithm.called} is asynchronous, but this section needs rounds. Remove it"
+                    )
 
 
 def _refuse_parts_of_methods(scenario: Scenario, topology: Topology, problem: Problem) -> None:
