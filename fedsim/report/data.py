@@ -76,26 +76,27 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
     looks = _looks(said)
     points = max(20, min(POINTS, ALL_POINTS // max(len(names), 1)))
     views = []
-    graphs = GRAPHS
+    graphs_left = GRAPHS
     for view in said.views:
         variants = []
-        for k, (name, its_runs) in enumerate(view.lines.items()):
-            if k < DETAILED or looks[_look_key(name, its_runs)] < COLOURED:
-                shown = (metrics, costs)
-            else:
-                shown = (metrics[:1], costs[:1])
-            variant = {"name": name, "look": looks[_look_key(name, its_runs)], **_numbers(said, view, its_runs, *shown)}
-            variant["method"] = _look_key(name, its_runs)
+        for place, (name, its_runs) in enumerate(view.lines.items()):
+            method = _look_key(name, its_runs)
+            # To keep the page small, later variants only get the curve of the question.
+            is_detailed = place < DETAILED or looks[method] < COLOURED
+            its_metrics = metrics if is_detailed else metrics[:1]
+            its_costs = costs if is_detailed else costs[:1]
+            variant = {"name": name, "look": looks[method], **_numbers(said, view, its_runs, its_metrics, its_costs)}
+            variant["method"] = method
             variant["curves"] = {
-                m: dict(_curves(its_runs, m, shown[1], columns[m]["log"], points, pool)) for m in shown[0]
+                metric: dict(_curves(its_runs, metric, its_costs, columns[metric]["log"], points, pool))
+                for metric in its_metrics
             }
-            variant["clients"] = _clients(its_runs, pool) if k < COLOURED else None
-            if graphs and k < max(3, GRAPHS // len(said.views) // 2):
+            variant["clients"] = _clients(its_runs, pool) if place < COLOURED else None
+            variant["graph"] = None
+            if graphs_left and place < max(3, GRAPHS // len(said.views) // 2):
                 variant["graph"] = _graph(its_runs, said.cost)
-            else:
-                variant["graph"] = None
             if variant["graph"]:
-                graphs -= 1
+                graphs_left -= 1
             variants.append(variant)
         views.append({"title": view.title, "level": view.level, "variants": variants})
     data: dict[str, Any] = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
@@ -175,6 +176,7 @@ def _curves(
     """Yield for each cost the line with its band, and the lines of runs that broke off."""
 
     def stored(*arrays: NDArray[np.float64]) -> list[int]:
+        """Add evenly spaced points of these arrays to the pool, and return their numbers in it."""
         count = len(arrays[0])
         if count <= points:
             kept = slice(None)

@@ -104,11 +104,11 @@ def live_data(said: Answer, details: str) -> dict[str, Any]:
     fragments: Any = _templates().get_template("answer.html").module
     result = said.result
     tuning = said.result.tuning
-    everything = [*(tuning.runs if tuning else []), *result.runs]
+    all_runs = [*(tuning.runs if tuning else []), *result.runs]
     name = result.facts.get("name") or result.folder.name
-    has_ended = bool(result.runs) and all(run.status in ENDED for run in everything)
+    has_ended = bool(result.runs) and all(run.status in ENDED for run in all_runs)
     standing = _standing(result)
-    fine = runs.standing(result.runs)[1]
+    is_fine = runs.standing(result.runs)[1]
     shown = said
     notes = [*said.notes[:1], *said.caveats]
     if tuning and not said.views and "select" in result.facts:
@@ -118,16 +118,16 @@ def live_data(said: Answer, details: str) -> dict[str, Any]:
     notes += [*notes_of(result), *overlap_notes(result)]
     swept = _swept(result)
     data = page_data(shown, swept, result.facts.get("select") or {})
-    if len(everything) != 1:
-        status = f"{len(everything)} runs: {outcomes(everything)}"
+    if len(all_runs) != 1:
+        status = f"{len(all_runs)} runs: {outcomes(all_runs)}"
     else:
-        status = everything[0].outcome
+        status = all_runs[0].outcome
     headlines = _headlines(said, has_ended, standing)
     broken = runs.not_finished([run for run in result.runs if run.status not in ("waiting", "running")])
     progress = "" if has_ended else standing
     has_panels = len(said.views) > 1
     parts = {
-        "top": fragments.top(name, status, fine, headlines, _claim(result), progress, runs.subject(everything)),
+        "top": fragments.top(name, status, is_fine, headlines, _claim(result), progress, runs.subject(all_runs)),
         "overview": fragments.overview(_overview(said), map(_with_signs, said.sentences)) if has_panels else "",
         "notes": fragments.notes(notes),
         "warnings": fragments.warnings(broken, *sources.privacy(result)),
@@ -144,6 +144,20 @@ def _overview(said: Answer) -> Table:
     return Table(_with_signs(str(said.question)), heads, cells)
 
 
+def _single_answer(said: Answer, name: str, its_runs: list[Result]) -> str:
+    """Return the result of a variant that has nothing to be compared with."""
+    question = said.question
+    if not question.is_final:
+        median, *_ = texts(question.spread(its_runs))
+        return f"{_with_signs(str(question))}: {median}"
+    final = final_value(its_runs, said.metric)
+    if not isinstance(final, tuple):
+        return f"{name}: {final}"
+    median, *_ = texts(final)
+    spent, *_ = texts(final_value(its_runs, said.cost))
+    return f"Final {column_of(said.metric).label}: {median}, after {spent} {column_of(said.cost).label}"
+
+
 def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, str, str]]:
     """Return the title, the headline and a second sentence of each view. If final values are equal, costs decide."""
     lines = []
@@ -156,15 +170,8 @@ def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, 
                 first, second = second, first
             second = "; ".join(filter(None, (second, verdict.others.removeprefix("; "))))
             lines.append((view.title, f"{first}.", second and f"{second}."))
-        elif has_ended and not said.question.is_final:
-            lines.append(
-                (view.title, f"{_with_signs(str(said.question))}: {texts(said.question.spread(its_runs))[0]}.", "")
-            )
-        elif has_ended and isinstance(final := final_value(its_runs, said.metric), tuple):
-            spent = f"{texts(final_value(its_runs, said.cost))[0]} {column_of(said.cost).label}"
-            lines.append((view.title, f"Final {column_of(said.metric).label}: {texts(final)[0]}, after {spent}.", ""))
         elif has_ended:
-            lines.append((view.title, f"{name}: {final_value(its_runs, said.metric)}.", ""))
+            lines.append((view.title, f"{_single_answer(said, name, its_runs)}.", ""))
     return lines or [("", standing if has_ended else "There is no answer until all runs have ended.", "")]
 
 

@@ -56,21 +56,22 @@ def partitions(runs: dict[str, Result]) -> list[dict[str, Any]]:
 
 
 def _partition(facts: dict[str, Any]) -> dict[str, Any]:
+    """Return the caption and bars of a partition. Its columns are the node, its records, and those of each class."""
     # The page draws these bars itself, since importing matplotlib takes as long as reading a thousand runs.
     table = np.array(facts["counts"], dtype=np.int64)
     classes = facts["header"][2:]
-    low, middle, high = (number(float(v)) for v in np.quantile(table[:, 1], [0, 0.5, 1]))
-    caption = f"{len(table)} nodes hold {table[:, 1].sum():,} records: from {low} to {high} each"
+    records = table[:, 1]
+    low, middle, high = (number(float(value)) for value in np.quantile(records, [0, 0.5, 1]))
+    caption = f"{len(table)} nodes hold {records.sum():,} records: from {low} to {high} each"
     caption += f", with a median of {middle}"
     if classes:
         caption += f"; {len(classes)} classes"
     names = facts.get("names") or range(len(table))
     counts = table[:, 2:] if classes else table[:, 1:]
+    bars = []
     if len(table) <= MANY:
-        bars = [*zip(names, table[:, 1].tolist(), counts.tolist(), strict=True)]
-    else:
-        bars = []
-    return {"caption": caption, "bars": bars, "most": table[:, 1].max(), "classes": classes, "colours": CLASS_COLOURS}
+        bars = [*zip(names, records.tolist(), counts.tolist(), strict=True)]
+    return {"caption": caption, "bars": bars, "most": records.max(), "classes": classes, "colours": CLASS_COLOURS}
 
 
 def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:

@@ -36,9 +36,9 @@ def subject(runs: list[Result]) -> str:
     facts = [run.facts for run in runs if {"algorithm", "problem", "topology"} <= run.facts.keys()]
     if not facts:
         return ""
-    methods = dict.fromkeys(one["algorithm"] for one in facts)
-    problems = dict.fromkeys(_problem_name(one["problem"]) for one in facts)
-    graphs = dict.fromkeys(_graph_name(**one["topology"]) for one in facts)
+    methods = dict.fromkeys(of_run["algorithm"] for of_run in facts)
+    problems = dict.fromkeys(_problem_name(of_run["problem"]) for of_run in facts)
+    graphs = dict.fromkeys(_graph_name(**of_run["topology"]) for of_run in facts)
     parts = {"Method": methods, "Problem": problems, "Graph": graphs}
     sentences = []
     for title, names in parts.items():

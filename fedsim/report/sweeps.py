@@ -44,7 +44,8 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
         lines.append(f"Every search had at most {select['trials']} cells, and ended earlier if it had converged.")
     elif len(counts) > 1 or select.get("unequal"):
         lines.append(f"Variants had different numbers of cells. Reason: {select.get('unequal') or 'not given'}")
-    lines += [*edge_notes(study), *(line for c in picked if (line := tie_note(c)))]
+    lines += edge_notes(study)
+    lines += filter(None, map(tie_note, picked))
     if not picked:
         return None, [*lines, "No cell has been selected yet, because the tuning has not finished."]
     rows = [

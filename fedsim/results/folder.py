@@ -97,28 +97,28 @@ class RunFolder:
         root.mkdir(exist_ok=True)
         before = self.checkpoints()
         # The number is new even if nothing was observed since the last checkpoint: the manifest still names that file.
-        used_names = [*(one["file"] for one in before), *(file.name for file in root.glob("state-*"))]
+        used_names = [*(checkpoint["file"] for checkpoint in before), *(file.name for file in root.glob("state-*"))]
         used_numbers = [int(match[1]) for name in used_names if (match := STATE.match(name))]
         number = 1 + max(used_numbers, default=0)
         name = f"state-{number:08d}.npz"
-        last = (self._resumed or before)[:1]
-        long = {name: array for name, array in arrays.items() if name in growing_arrays.NAMES}
-        grown = growing_arrays.save(root, number, long, last[0].get("grown", {}) if last else {})
+        previous = (self._resumed or before)[:1]
+        growing = {name: array for name, array in arrays.items() if name in growing_arrays.NAMES}
+        grown = growing_arrays.save(root, number, growing, previous[0].get("grown", {}) if previous else {})
         with whole(root / name) as file:
-            rest = {name: array for name, array in arrays.items() if name not in long}
+            rest = {name: array for name, array in arrays.items() if name not in growing}
             np.savez(file, **rest)  # type: ignore[arg-type]
             file.flush()
             os.fsync(file.fileno())
             sha256 = sha256_of(Path(file.name))
         # Both checkpoints have the same parameters, of which there may be one for each client.
-        older = [{name: fact for name, fact in one.items() if name != "parameters"} for one in last]
+        older = [{name: fact for name, fact in checkpoint.items() if name != "parameters"} for checkpoint in previous]
         kept = [{**facts, "file": name, "sha256": sha256, "grown": grown}, *older]
         self.write_manifest(kept)
         self._resumed = []
         for old in root.glob("state-*"):
-            if old.name not in [one["file"] for one in kept]:
+            if old.name not in [checkpoint["file"] for checkpoint in kept]:
                 patiently(old.unlink)
-        growing_arrays.remove_others(root, [one.get("grown", {}) for one in kept])
+        growing_arrays.remove_others(root, [checkpoint.get("grown", {}) for checkpoint in kept])
 
     def write_manifest(self, checkpoints: Sequence[Mapping[str, Any]]) -> None:
         """Write the facts of the valid checkpoints, the newest first."""
@@ -167,7 +167,8 @@ class RunFolder:
                     arrays = {name: file[name] for name in file.files}
                 arrays |= growing_arrays.load(place.parent, facts.get("grown", {}))
             except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error) as error:
-                damaged.append(f"{place} is damaged ({(isinstance(error, OSError) and error.strerror) or error})")
+                reason = error.strerror if isinstance(error, OSError) and error.strerror else error
+                damaged.append(f"{place} is damaged ({reason})")
                 continue
             if damaged:
                 print(f"fedsim: {damaged[0]}: resuming from the previous checkpoint", file=sys.stderr)

@@ -40,12 +40,15 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
         old = before.get(name)
         size = _size(old) if old else 0
         sha256 = hashlib.sha256(content[:size])
-        grows = old is not None and len(content) >= size and sha256.hexdigest() == old["sha256"]
-        file = root / (old["file"] if old and grows else f"grown-{number:08d}-{name.rpartition('.')[2]}.bin")
-        grows = grows and file.exists()
-        with file.open("r+b" if grows else "wb") as opened:
-            opened.seek(size if grows else 0)
-            opened.write(content[size if grows else 0 :])
+        file = root / f"grown-{number:08d}-{name.rpartition('.')[2]}.bin"
+        kept_bytes = 0
+        if old is not None and len(content) >= size and sha256.hexdigest() == old["sha256"]:
+            file = root / old["file"]
+            if file.exists():
+                kept_bytes = size
+        with file.open("r+b" if kept_bytes else "wb") as opened:
+            opened.seek(kept_bytes)
+            opened.write(content[kept_bytes:])
             opened.flush()
             os.fsync(opened.fileno())
         sha256.update(content[size:])

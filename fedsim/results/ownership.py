@@ -132,21 +132,21 @@ def needed_again(
     from fedsim.scenario.provided_objects import objects_in
 
     needed = objects_of(found)
-    back = {name: {**given, **variants.get(str(name), {})} for name in needed}
-    missing = any(set(names) - set(objects_in(back[name], found.folder).names) for name, names in needed.items())
-    known = dict.fromkeys(name for names in needed.values() for name in names)
+    passed = {name: {**given, **variants.get(str(name), {})} for name in needed}
+    missing = any(set(names) - set(objects_in(passed[name], found.folder).names) for name, names in needed.items())
+    object_keys = dict.fromkeys(name for names in needed.values() for name in names)
     of_variants = [key for sections in variants.values() for key in sections]
-    unneeded = {*given, *of_variants} - known.keys()
+    unneeded = {*given, *of_variants} - object_keys.keys()
     unknown_variants = variants.keys() - set(map(str, needed))
     if missing or unneeded or unknown_variants:
-        if known:
-            what = f"{_objects([*known])}, which the folder does not contain"
+        if object_keys:
+            what = f"{_objects([*object_keys])}, which the folder does not contain"
         else:
             what = "no section was an object"
         if unneeded and not missing:
             what = f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
         raise InputError(f"{found.folder}: {what}. To resume, call {resuming(repr(str(found.folder)), needed)}")
-    return {name: {key: back[name][key] for key in names} for name, names in needed.items()}
+    return {name: {key: passed[name][key] for key in names} for name, names in needed.items()}
 
 
 def resuming(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:

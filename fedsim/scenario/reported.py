@@ -191,13 +191,13 @@ def _labelled(key: str, given: Any, unswept: Callable[[Any], Any]) -> dict[str, 
 def _differences(key: str, values: Sequence[Any]) -> list[str]:
     """Return a title for each value, which names the keys in which the values differ."""
     leaves = [dict(_leaves(key, value)) for value in values]
-    names = dict.fromkeys(name for own in leaves for name in own)
-    differing = [name for name in names if len({repr(own.get(name)) for own in leaves}) > 1] or [*names]
+    names = dict.fromkeys(name for of_value in leaves for name in of_value)
+    differing = [name for name in names if len({repr(of_value.get(name)) for of_value in leaves}) > 1] or [*names]
     labels: list[str] = []
-    for own in leaves:
-        shown = {name: own[name] for name in differing if own.get(name) is not None}
-        text = ", ".join(v if isinstance(v, str) else f"{name} = {written(v)}" for name, v in shown.items())
-        text = printable(text or next((v for v in own.values() if isinstance(v, str)), key))
+    for of_value in leaves:
+        shown = {name: of_value[name] for name in differing if of_value.get(name) is not None}
+        text = ", ".join(leaf if isinstance(leaf, str) else f"{name} = {written(leaf)}" for name, leaf in shown.items())
+        text = printable(text or next((leaf for leaf in of_value.values() if isinstance(leaf, str)), key))
         if text in labels:
             text = f"{text} ({len(labels) + 1})"
         labels.append(text)

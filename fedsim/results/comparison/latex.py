@@ -119,7 +119,9 @@ def _character(c: str) -> str:
     plain = unicodedata.normalize("NFKD", c).replace("\N{FRACTION SLASH}", "/").encode("ascii", "ignore").decode()
     form = unicodedata.decomposition(c).partition(" ")[0]
     if plain and form in ("<super>", "<sub>"):
-        return f"${'^' if form == '<super>' else '_'}{{{plain}}}$"
+        mark = "^" if form == "<super>" else "_"
+        return f"${mark}{{{plain}}}$"
+    # Engines with Unicode show the character itself, and the others its plain form or its code.
     code = rf"{{\tiny {ord(c):X}}}"
     return f"{OTHER}{{{c}}}{{{escaped(plain) if plain.strip() else code}}}"
 

@@ -66,18 +66,16 @@ def draw_partition(result: Result | StudyResult, out: Path, width: Width | None 
     else:
         table = table[:, 1:2]
         labels = ["records"]
-    if 1 < len(labels) <= len(CLASS_COLOURS):
-        shown = [as_label(label) for label in labels]
-    else:
-        shown = []
+    has_legend = 1 < len(labels) <= len(CLASS_COLOURS)
+    legend_labels = [as_label(label) for label in labels] if has_legend else []
     inches = 7.0 if width is None else inches_of("plot", width)
-    if shown:
-        across, above = legend_shape(shown, inches, paper)
+    if legend_labels:
+        legend_columns, legend_height = legend_shape(legend_labels, inches, paper)
     else:
-        across, above = 1, 0.0
+        legend_columns, legend_height = 1, 0.0
     from matplotlib.ticker import MaxNLocator
 
-    with panels(1, 1, (inches, min(2.6, 0.6 * inches) + above), paper) as (figure, axes):
+    with panels(1, 1, (inches, min(2.6, 0.6 * inches) + legend_height), paper) as (figure, axes):
         axis = axes[0, 0]
         bottom = np.zeros(len(table))
         for index, counts in enumerate(table.T):
@@ -85,10 +83,13 @@ def draw_partition(result: Result | StudyResult, out: Path, width: Width | None 
             bottom += counts
         axis.set(xlabel="node", ylabel="records", xlim=(-0.7, len(table) - 0.3))
         axis.xaxis.set_major_locator(MaxNLocator(integer=True))
-        if len(names := facts.get("names") or ()) == len(table) <= NAMED:
+        names = facts.get("names") or ()
+        if len(names) == len(table) <= NAMED:
             axis.set_xticks(range(len(table)), [as_label(str(name)) for name in names], rotation=40, ha="right")
-        if shown:
-            figure.legend(axis.containers, shown, loc="outside upper center", ncols=across, handlelength=1.0)
+        if legend_labels:
+            figure.legend(
+                axis.containers, legend_labels, loc="outside upper center", ncols=legend_columns, handlelength=1.0
+            )
         return save(figure, out, FORMATS)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -50,17 +51,16 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
     else:
         inches = inches_of("plot", width)
     columns = max(1, min(3, len(groups), int((inches - 0.4) / NARROWEST)))
-    rows = -(-len(groups) // columns)
-    size = (inches, max(1.3, 0.72 * (inches - 0.4) / columns) * rows + 0.5)
-    with panels(rows, columns, size, width is not None, sharex=True, sharey=metric != "lagrangian") as (
-        figure,
-        axes,
-    ):
-        shown = None
+    rows = math.ceil(len(groups) / columns)
+    panel_height = max(1.3, 0.72 * (inches - 0.4) / columns)
+    size = (inches, panel_height * rows + 0.5)
+    shares_y = metric != "lagrangian"
+    with panels(rows, columns, size, width is not None, sharex=True, sharey=shares_y) as (figure, axes):
+        heat_map = None
         for place, (axis, (name, run)) in enumerate(zip(axes.flat, groups.items(), strict=False)):
             axis.set_title(as_label(name))
             if metric == "load":
-                shown = _heat(axis, run.metrics)
+                heat_map = _heat(axis, run.metrics)
             elif metric == "lagrangian":
                 _terms(axis, run.metrics)
             elif metric == "regret":
@@ -76,12 +76,12 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
                 axis.tick_params(which="both", labelbottom=True)
         for axis in list(axes.flat)[len(groups) :]:
             axis.set_visible(False)
-        if shown is not None:
-            figure.colorbar(shown, ax=axes, label="load / mean load", extend="max")
+        if heat_map is not None:
+            figure.colorbar(heat_map, ax=axes, label="load / mean load", extend="max")
         if metric in ("lagrangian", "regret"):
             handles, labels = axes[0][0].get_legend_handles_labels()
-            across, _ = legend_shape(labels, inches, width is not None)
-            figure.legend(handles, labels, loc="outside upper center", ncols=across)
+            legend_columns, _ = legend_shape(labels, inches, width is not None)
+            figure.legend(handles, labels, loc="outside upper center", ncols=legend_columns)
         return save(figure, out or result.folder / "plots" / metric, FORMATS)
 
 
@@ -94,18 +94,18 @@ def _heat(axis: Axes, frame: pd.DataFrame) -> Any:
     from matplotlib.colors import TwoSlopeNorm
 
     family = _family(frame, "load")
-    layers = [c.split(".")[1] for c in family]
+    layers = [column.split(".")[1] for column in family]
     values = family.to_numpy(float).T.copy()
     for layer in set(layers):
         in_layer = np.array([name == layer for name in layers])
         values[in_layer] /= np.maximum(values[in_layer].mean(axis=0), 1e-12)
     time = frame["round"].to_numpy(float)
     norm = TwoSlopeNorm(1.0, 0.0, 3.0)
-    shown = axis.pcolormesh(time, np.arange(len(values)), values, cmap="RdBu_r", norm=norm, rasterized=True)
+    heat_map = axis.pcolormesh(time, np.arange(len(values)), values, cmap="RdBu_r", norm=norm, rasterized=True)
     for place in np.flatnonzero(np.array(layers[1:]) != np.array(layers[:-1])):
         axis.axhline(place + 0.5, color="black", linewidth=0.8)
     axis.set_ylabel("expert" if len(set(layers)) == 1 else "experts of each layer")
-    return shown
+    return heat_map
 
 
 def _lines(axis: Axes, frame: pd.DataFrame, name: str) -> None:
@@ -131,9 +131,8 @@ def _regret(axis: Axes, runs: list[Result]) -> None:
     law = next((c for c in runs[0].constants if c["name"] == "regret"), None)
     if law:
         first = len(steps) // 10
-        axis.plot(
-            steps[first:], predicted(law, steps[first:], middle[first]), "--", color=COLOURS[1], label="predicted"
-        )
+        growth = predicted(law, steps[first:], middle[first])
+        axis.plot(steps[first:], growth, "--", color=COLOURS[1], label="predicted")
     axis.set_ylabel("regret")
     axis.set_xscale("log")
     axis.grid(True, alpha=0.25, linewidth=0.6)

@@ -52,10 +52,7 @@ def plot_graph(
     results = several(result)
     if out is None:
         refuse_traps(results[0].folder)
-    if out:
-        file = Path(out)
-    else:
-        file = results[0].folder / "plots" / "graph"
+    file = Path(out) if out else results[0].folder / "plots" / "graph"
     graphs = _graphs(results, variants)
     if at and not all(0 <= clock < np.inf for clock in at):
         raise InputError(f"plot: at: got {list(at)}. Give rounds or times of at least 0")
@@ -63,10 +60,7 @@ def plot_graph(
     if file.suffix != ".gif":
         drawings.append(_draw(graphs, at or [np.inf], width, lambda figure, _: save(figure, file, FORMATS)))
     if file.suffix not in FORMATS:
-        if file.suffix == ".gif":
-            film = file
-        else:
-            film = file.with_name(f"{file.name}.gif")
+        film = file if file.suffix == ".gif" else file.with_name(f"{file.name}.gif")
         drawings.append(_draw(graphs, [np.inf], width, lambda figure, show: _animate(figure, show, graphs, film)))
     return Drawing([path for drawing in drawings for path in drawing], drawings[0].figure)
 
@@ -81,8 +75,11 @@ def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str,
             )
     graphs: dict[str, tuple[Frames, str]] = {}
     for name in variants or lines:
-        if (variants or len(graphs) < MOST) and (frames := read_frames(lines[name][0].folder)):
-            graphs[name] = frames, "round" if lines[name][0].has("round") else "time"
+        if not variants and len(graphs) >= MOST:
+            break
+        run = lines[name][0]
+        if frames := read_frames(run.folder):
+            graphs[name] = frames, "round" if run.has("round") else "time"
     if not graphs or len(graphs) < len(variants or ()):
         raise InputError(
             f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
@@ -102,18 +99,19 @@ def _draw(
         rows = 1
         columns = len(graphs)
     else:
-        rows, columns = (len(graphs), len(at))
+        rows = len(graphs)
+        columns = len(at)
     if width is None:
         inches = min(3.2 * columns + 0.9, 11.0)
     else:
         inches = inches_of("plot", width)
-    each = (inches - 0.9) / columns
+    panel_inches = (inches - 0.9) / columns
     spans = np.array([frames.span() for frames, _ in graphs.values()])
     scale = LogNorm(10 ** spans.min(), 10 ** max(spans.max(), spans.min() + 0.1))
-    with panels(rows, columns, (inches, rows * (each + 0.4)), width is not None) as (figure, axes):
+    with panels(rows, columns, (inches, rows * (panel_inches + 0.4)), width is not None) as (figure, axes):
         grid = axes.T if len(at) == 1 else axes
-        shows = [
-            [_panel(axis, name, *graphs[name], scale, each) for axis in row]
+        updates = [
+            [_panel(axis, name, *graphs[name], scale, panel_inches) for axis in row]
             for name, row in zip(graphs, grid, strict=True)
         ]
 
@@ -123,14 +121,13 @@ def _draw(
                 traffic = [frames.bytes[frames.at(clock)] for frames, _ in graphs.values()]
                 # If all edges carry about the same, none needs the largest width.
                 most = max(max(float(by_edge.max()), 2.2 * float(by_edge.mean())) for by_edge in traffic)
-                for row in shows:
+                for row in updates:
                     row[column](clock, most)
 
         show(at)
         label = " or ".join(dict.fromkeys(frames.label for frames, _ in graphs.values()))
-        figure.colorbar(
-            ScalarMappable(scale, COLOURS), ax=axes, shrink=0.8, aspect=25 * rows, label=label
-        ).outline.set_visible(False)
+        bar = figure.colorbar(ScalarMappable(scale, COLOURS), ax=axes, shrink=0.8, aspect=25 * rows, label=label)
+        bar.outline.set_visible(False)
         return use(figure, show)
 
 

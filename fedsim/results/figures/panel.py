@@ -140,24 +140,24 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
     """
     for run in filter(broke_off, runs):
         _draw_broken_off(axis, run, metric, cost, look)
-    stairs = column_of(metric).kind != "metric"
+    has_steps = column_of(metric).kind != "metric"
     logarithmic = is_positive(runs, metric)
-    whole = [run for run in runs if not broke_off(run)]
-    line = band(whole, metric, cost, logarithmic)
+    complete = [run for run in runs if not broke_off(run)]
+    line = band(complete, metric, cost, logarithmic)
     if line is None:
         axis.plot([], [], label=label, **look.line)
         return
     grid, low, middle, high = line
     if logarithmic:
-        seen = int((middle >= max(rounding_level(run, metric) for run in runs)).sum())
+        visible_points = int((middle >= max(rounding_level(run, metric) for run in runs)).sum())
     else:
-        seen = len(grid)
-    every = 1 if seen <= FEW else seen // MARKS
-    marks = (look.index * 3 % every, every)  # Markers alternate if lines coincide.
-    style = "steps-post" if stairs else "default"
+        visible_points = len(grid)
+    marker_spacing = 1 if visible_points <= FEW else visible_points // MARKS
+    marks = (look.index * 3 % marker_spacing, marker_spacing)  # Markers alternate if lines coincide.
+    style = "steps-post" if has_steps else "default"
     axis.plot(grid, middle, markevery=marks, label=label, drawstyle=style, **look.line)
-    if len(whole) > 1:
-        step: Any = "post" if stairs else None
+    if len(complete) > 1:
+        step: Any = "post" if has_steps else None
         axis.fill_between(grid, low, high, color=look.colour, alpha=0.18, linewidth=0, step=step)
 
 
