@@ -72,34 +72,35 @@ def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[st
 
 
 def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, Any]:
+    """Return the facts of a variant, after a rehearsal of its first round."""
     rehearse(p)
-    s = p.setting
+    setting = p.setting
     guarantee = guarantee_of(p)
     facts: dict[str, Any] = {
         "variant": p.scenario.variant,
         "topology": {"name": p.topology.name, "n": p.topology.n, "edges": p.topology.m, "summary": p.topology.summary},
-        "problem": {"kind": p.problem.kind, "dim": p.problem.dim, "L": s.L, "mu": s.mu},
+        "problem": {"kind": p.problem.kind, "dim": p.problem.dim, "L": setting.L, "mu": setting.mu},
         **_table(p),
         **provenance(p.algorithm),
-        "constants": [asdict(c) for c in p.algorithm.constants(s)],
+        "constants": [asdict(constant) for constant in p.algorithm.constants(setting)],
         "warnings": _warnings(p),
     }
     if p.rates is not None:
         facts["rates"] = {
             "kind": p.rates.kind,
             "communications": float(p.rates.rates.sum()),
-            "chi1": s.chi1,
-            "chi2": s.chi2,
-            "exact": s.chi.exact,
+            "chi1": setting.chi1,
+            "chi2": setting.chi2,
+            "exact": setting.chi.exact,
             "gap": p.rates.gap,
         }
         horizon = float(p.scenario.schedule["horizon"])
         facts["schedule"] = {"horizon": horizon, **_costs(p, horizon)}
-    elif s.mixing is not None:
+    elif setting.mixing is not None:
         facts["mixing"] = {
-            "spectral_gap": s.mixing_gap,
-            "changes": s.mixing_changes,
-            "exact_after": s.mixing.exact_after if isinstance(s.mixing, WeightSequence) else None,
+            "spectral_gap": setting.mixing_gap,
+            "changes": setting.mixing_changes,
+            "exact_after": setting.mixing.exact_after if isinstance(setting.mixing, WeightSequence) else None,
         }
     if ranks is not None and p.kind.has_models:
         facts["spread"] = spread(p, ranks)
@@ -182,6 +183,18 @@ def _agreement(gap: float, rounds: int | None) -> str:
     return f"each round multiplies the distance to the average by {1 - gap:.6g}, on average"
 
 
+def _rate_lines(rates: dict[str, Any], schedule: dict[str, float]) -> list[str]:
+    """Return the lines about the gossip rates, and about the costs that they cause up to the horizon."""
+    gap = "" if rates["gap"] is None else f", certified gap {rates['gap']:.1e}"
+    exact = "" if rates["exact"] else " (upper bounds)"
+    costs = {name: amount for name, amount in schedule.items() if name != "horizon"}
+    return [
+        f"  rates      {rates['kind']}: {rates['communications']:.6g} communications per unit of time,"
+        f" chi1 = {rates['chi1']:.6g}, chi2 = {rates['chi2']:.6g}{exact}{gap}",
+        f"  schedule   {schedule['horizon']:g} units of time: {_spent(costs)} expected",
+    ]
+
+
 def as_text(facts: dict[str, Any]) -> str:
     """Return the facts of one variant as lines for a terminal."""
     topology = facts["topology"]
@@ -200,18 +213,7 @@ def as_text(facts: dict[str, Any]) -> str:
     if "data" in facts:
         lines.append(f"  data       {_table_line(facts['data'])}")
     if "rates" in facts:
-        rates = facts["rates"]
-        if rates["gap"] is None:
-            gap = ""
-        else:
-            gap = f", certified gap {rates['gap']:.1e}"
-        exact = "" if rates["exact"] else " (upper bounds)"
-        lines.append(
-            f"  rates      {rates['kind']}: {rates['communications']:.6g} communications per unit of time,"
-            f" chi1 = {rates['chi1']:.6g}, chi2 = {rates['chi2']:.6g}{exact}{gap}"
-        )
-        spent = {k: v for k, v in facts["schedule"].items() if k != "horizon"}
-        lines.append(f"  schedule   {facts['schedule']['horizon']:g} units of time: {_spent(spent)} expected")
+        lines += _rate_lines(facts["rates"], facts["schedule"])
     if "mixing" in facts:
         gap, changes, rounds = facts["mixing"].values()
         if changes:

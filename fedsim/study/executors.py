@@ -141,6 +141,7 @@ class Workers:
         default_jobs = JOBS if has_arrays else len(names)
         jobs = min(self.jobs or default_jobs, len(names))
         if jobs == len(names) or not can_lock(folders[0]):
+            # Without locks, two tasks must not have the same run.
             shares = [names[k::jobs] for k in range(jobs)]
         else:
             starts = [k * len(names) // jobs for k in range(jobs)]

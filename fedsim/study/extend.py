@@ -89,7 +89,8 @@ def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> No
     counted = short if before.kind.in_rounds else long
     steps = range(math.ceil(counted.schedule["horizon"]))
     for name, value in old._changing.items():
-        if any(value(min(k, old._rounds_planned - 1)) != new._changing[name](k) for k in steps):
+        last_planned = old._rounds_planned - 1
+        if any(value(min(k, last_planned)) != new._changing[name](k) for k in steps):
             raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {ANEW}")
     for name, value in vars(old).items():
         if name in ("_changing", "_rounds_planned"):

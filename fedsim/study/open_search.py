@@ -67,6 +67,7 @@ def open_search(
     reduced = reduced_steps(study)
     choices: dict[str | None, Choice] = {}
     while True:
+        # Each variant proposes its next cell, or ends its search.
         cells = {}
         for variant, tuning in tunings.items():
             if variant in choices:
@@ -80,17 +81,19 @@ def open_search(
             choice = Choice(**fields)
             choices[variant] = _with_smaller_step(choice, reduced.get(variant))
             saved(select.cells_of(tuning.axes) - len(tuning.history))
-            values = ", ".join(f"{key.removeprefix('algorithm.')}={written(v)}" for key, v in choice.cell.items())
+            values = ", ".join(
+                f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items()
+            )
             say("tuned", f"{len(choices)} of {len(tunings)}: {name} in {choice.cells} cells: {values or 'no keys'}")
         if not cells:
             break
-        new = [*_tuning_runs(study, cells)]
-        for run in new:
+        new_runs = [*_tuning_runs(study, cells)]
+        for run in new_runs:
             tunings[run.of].runs.append(run)
         study = replace(study, tuning=tuple(run for tuning in tunings.values() for run in tuning.runs))
         on_root(partial(begin, study))
-        advance(new)
-        scores = on_root(partial(_scores, select, folder, cells, new))
+        advance(new_runs)
+        scores = on_root(partial(_scores, select, folder, cells, new_runs))
         for (variant, cell), score in zip(cells.items(), scores, strict=True):
             tunings[variant].history.append((cell, score))
     reported = load_study(**study.source, cells={variant: [choice.cell] for variant, choice in choices.items()})

@@ -125,6 +125,16 @@ def start_again(scenario: Scenario, folder: Path) -> None:
         write_pending_run(scenario, folder)
 
 
+def _changed_part(mark: str, before: Any, now: Any) -> str:
+    """Return the files, or the part of the scenario, in which a mark of a run differs from the recorded one."""
+    if mark in ("files", "modules"):
+        names = [name for name in {**before, **now} if before.get(name) != now.get(name)]
+        if names:
+            return ", ".join(names)
+    part = "record section" if mark == "record" else "content"
+    return f"{SCENARIO} (its {part})"
+
+
 def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
     """Return the scenario that `write_pending_run`, or a run, has written to a folder.
 
@@ -139,19 +149,27 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
 
     facts = RunFolder(folder).read_run()
     scenario = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base).runs[0]
-    kept = {"of": facts.get("of"), "cell": facts.get("cell", {}), "warnings": tuple(facts.get("warnings", ()))}
-    kept |= {"reported_as": facts.get("reported_as", {}), "is_tuning": facts.get("is_tuning", False)}
-    kept["tuned_on"] = facts.get("tuned_on", "")
-    # The default weights depend on all variants of the study. With a problem as object, the scenario lacks them.
-    kept["weights"] = facts.get("weights", scenario.weights)
-    scenario = replace(scenario, variant=facts["variant"], **kept)
+    scenario = replace(
+        scenario,
+        variant=facts["variant"],
+        of=facts.get("of"),
+        cell=facts.get("cell", {}),
+        warnings=tuple(facts.get("warnings", ())),
+        reported_as=facts.get("reported_as", {}),
+        is_tuning=facts.get("is_tuning", False),
+        tuned_on=facts.get("tuned_on", ""),
+        # The default weights depend on all variants of the study. With a problem as object, the scenario lacks them.
+        weights=facts.get("weights", scenario.weights),
+    )
     if changed := user_code.changed(facts.get("loaded", {}), scenario.base):
         raise _changed(folder, ", ".join(changed))
     if all(facts.get(name) == now for name, now in from_json(to_json(scenario.marks())).items()):
         return replace(scenario, started_as=facts["scenario_digest"])
     # A later version may have added defaults, which the folder does not have.
     written = read_yaml(folder / SCENARIO)[0]
-    as_written = replace(scenario, sections={name: written.get(name, own) for name, own in scenario.sections.items()})
+    as_written = replace(
+        scenario, sections={name: written.get(name, section) for name, section in scenario.sections.items()}
+    )
     if as_written.digest() == facts.get("scenario_digest"):
         scenario = replace(scenario, started_as=as_written.digest())
     else:
@@ -161,13 +179,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     marks["files"] = {name: known for name, known in marks["files"].items() if name in recorded}
     for name, now in marks.items():
         if facts.get(name, now) != now:
-            old = facts[name]
-            if name in ("files", "modules"):
-                parts = [part for part in {**old, **now} if old.get(part) != now.get(part)]
-            else:
-                parts = []
-            what = ", ".join(parts) or f"{SCENARIO} (its {'record section' if name == 'record' else 'content'})"
-            raise _changed(folder, what)
+            raise _changed(folder, _changed_part(name, facts[name], now))
     return scenario
 
 

@@ -49,6 +49,7 @@ def surveyed(study: Study) -> Study:
     shared: dict[str, Any] = {}
     scales = {variant: as_facts(_scales(run, shared)) for variant, run in _firsts(study).items()}
     left_out = dict(study.baselines["left_out"])
+    # Baselines can only be tried with their search spaces, so the study is loaded with these first.
     study = load_study(**study.source, survey={"scales": scales, "left_out": left_out})
     asked = study.baselines["asked"]
     for variant, run in _firsts(study).items():

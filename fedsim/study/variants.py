@@ -120,22 +120,19 @@ def notes(p: Prepared) -> list[str]:
     broken = None if is_ours else broken_bits(p)
     kind = str((p.scenario.algorithm or {}).get("kind"))
     meant = registry.in_full("algorithm", kind)
-    return [
-        *([f"{kind} is {meant}"] if meant else []),
-        *p.scenario.warnings,
-        *unused_keys(p),
-        *p.topology.notes,
-        *p.problem.notes,
-        *filter(None, [score_in(p.scenario.tuned_on) and overlap_note(p.scenario.tuned_on, p.problem.facts())]),
-        *_numbers_of_named_nodes(p),
-        *p.algorithm.notes(p.setting),
-        *_same_phase(p),
-        *_fixed_graphs_only(p),
-        *_exactly_scaled(p),
-        *([CLIENT_TIME] if p.platform is not None and isinstance(p.algorithm, OwnClient) else []),
-        *([f"no guarantee: {'; '.join(bound.broken)}"] if bound is not None and bound.void else []),
-        *([broken] if broken else []),
-    ]
+    lines = [f"{kind} is {meant}"] if meant else []
+    lines += [*p.scenario.warnings, *unused_keys(p), *p.topology.notes, *p.problem.notes]
+    if score_in(p.scenario.tuned_on) and (overlap := overlap_note(p.scenario.tuned_on, p.problem.facts())):
+        lines.append(overlap)
+    lines += [*_numbers_of_named_nodes(p), *p.algorithm.notes(p.setting)]
+    lines += [*_same_phase(p), *_fixed_graphs_only(p), *_exactly_scaled(p)]
+    if p.platform is not None and isinstance(p.algorithm, OwnClient):
+        lines.append(CLIENT_TIME)
+    if bound is not None and bound.void:
+        lines.append(f"no guarantee: {'; '.join(bound.broken)}")
+    if broken:
+        lines.append(broken)
+    return lines
 
 
 def _fixed_graphs_only(p: Prepared) -> list[str]:

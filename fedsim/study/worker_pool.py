@@ -123,7 +123,7 @@ def _play_in_parallel(
     busy = dict[Worker, Path]()
     lost = list[Path]()
     answers = SimpleQueue[Answer]()
-    reserved = dict[Worker, Sequence[Path]]()
+    reserved = dict[Worker, Sequence[Path]]()  # the runs that share a stack of rounds in each worker
     message = "stopped by a signal, after a checkpoint of every active run"
     with (
         stopped_on_sigterm(message),

@@ -169,6 +169,7 @@ def _check_variants(
             return study_of(file, sections, repeatable | changes, short).runs[place]
 
         starts = (None,) if has_start else ("normal", "common_normal", None)
-        reports.append(check_algorithm(load, length or min(math.ceil(run.schedule["horizon"]), LONGEST), starts))
+        default_length = min(math.ceil(run.schedule["horizon"]), LONGEST)
+        reports.append(check_algorithm(load, length or default_length, starts))
     reports[0].others = reports[1:]
     return reports[0]

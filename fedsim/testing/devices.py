@@ -70,11 +70,13 @@ def differences(case: Case, folder: Path, only_counts: bool = False, relative: f
     expected = on_cpu.metrics.select_dtypes("integer" if only_counts else "number")
     is_measured = case.get("cluster", {}).get("compute", {}).get("gradient_seconds") == "measured"
     real_times = "seconds" if is_measured else "wall_seconds"
-    lines = [
-        f"{name} is {on_gpu.metrics[name].tolist()} instead of {values.tolist()}"
-        for name, values in expected.items()
-        if real_times not in str(name) and not np.allclose(on_gpu.metrics[name], values, relative, ABSOLUTE, True)
-    ]
+    lines = []
+    for name, values in expected.items():
+        if real_times in str(name):
+            continue
+        actual = on_gpu.metrics[name]
+        if not np.allclose(actual, values, rtol=relative, atol=ABSOLUTE, equal_nan=True):
+            lines.append(f"{name} is {actual.tolist()} instead of {values.tolist()}")
     return "; ".join(lines)
 
 

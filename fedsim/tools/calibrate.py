@@ -54,7 +54,8 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
     place = p.topology.position
     upload = rates.max(axis=1)[place]
     download = rates.max(axis=0)[place]
-    together = _together(transport, p.layout, upload, download, max(LARGE, p.problem.dim * p.problem.dtype.itemsize))
+    message_bytes = max(LARGE, p.problem.dim * p.problem.dtype.itemsize)
+    together = _together(transport, p.layout, upload, download, message_bytes)
     return {
         "compute": {"gradient_seconds": float(seconds.min()), "speed": (seconds.min() / seconds).round(4).tolist()},
         "links": {

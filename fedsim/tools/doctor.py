@@ -35,8 +35,8 @@ def examine(show: Callable[[str], None] | None = None) -> dict[str, Any]:
     facts: dict[str, Any] = {"python": platform.python_version(), "platform": platform.platform()}
     facts |= {"cores": os.cpu_count(), "versions": versions}
     tell(f"python {facts['python']} on {facts['platform']}, {facts['cores']} cores")
-    for name, found in versions.items():
-        tell(f"  {name:<10} {found or 'missing'}")
+    for name, installed in versions.items():
+        tell(f"  {name:<10} {installed or 'missing'}")
     facts |= {"machine": prepare(), "cuda": _cuda(), "cache": str(cache_folder())}
     tell(f"  settings   {', '.join(f'{key} = {value}' for key, value in facts['machine'].items())}")
     tell(f"  cuda       {', '.join(facts['cuda']) or 'no device; use engine.device: cpu'}")
@@ -44,7 +44,9 @@ def examine(show: Callable[[str], None] | None = None) -> dict[str, Any]:
     # A separate process asks MPI, because a wrong library may abort it.
     facts["mpi_library"] = _said([sys.executable, "-c", LIBRARY])
     tell(f"  MPI        {facts['mpi_library'] or 'not found by mpi4py'}")
-    missing = [name for name, found in versions.items() if found is None and name != "mpi4py"]  # torchrun needs no MPI
+    missing = [
+        name for name, installed in versions.items() if installed is None and name != "mpi4py"
+    ]  # torchrun needs no MPI
     problems = [f"{name} is missing: pip install {name}" for name in missing]
     for folder, variable in ((cache_folder(), "FEDSIM_CACHE"), (Path(__file__).parent, "NUMBA_CACHE_DIR")):
         place = Path(os.environ.get(variable, folder))
@@ -52,13 +54,16 @@ def examine(show: Callable[[str], None] | None = None) -> dict[str, Any]:
             problems.append(f"{place} is not writable: set {variable} to a folder that is")
     facts["jobs"] = {}
     for kind in ("mpi", "torch"):
-        why = _try(kind)
-        facts["jobs"][kind] = why is None
-        tell(f"  {kind + ' jobs':<10} {'work' if why is None else 'fail'}")
-        problems += [f"{kind}: {why}"] if why else []
+        failure = _try(kind)
+        facts["jobs"][kind] = failure is None
+        tell(f"  {kind + ' jobs':<10} {'work' if failure is None else 'fail'}")
+        if failure:
+            problems.append(f"{kind}: {failure}")
     facts["problems"] = problems
-    for text in [f"problem: {problem}" for problem in problems] or ["no problems found"]:
-        tell(text)
+    for problem in problems:
+        tell(f"problem: {problem}")
+    if not problems:
+        tell("no problems found")
     return facts
 
 

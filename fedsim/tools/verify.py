@@ -91,8 +91,10 @@ def verify(
             clock = time.perf_counter()
             failure = _start(entry, arguments, folder)
             seconds = time.perf_counter() - clock
-            different = failure or (None if number == 0 else _difference(first, folder))
-            outcomes.append(Outcome(entry, seconds, {} if failure else _digests(folder), different))
+            difference = failure
+            if not failure and number > 0:
+                difference = _difference(first, folder)
+            outcomes.append(Outcome(entry, seconds, {} if failure else _digests(folder), difference))
             if progress:
                 progress(outcomes[-1])
             if number == 0 and failure:
@@ -162,15 +164,18 @@ def _difference(first: Path, other: Path) -> str | None:
 
 
 def _first_row(a: pd.DataFrame, b: pd.DataFrame) -> str | None:
+    """Return the first difference between two tables of metrics as text, or None if they are equal."""
     if list(a) != list(b) or len(a) != len(b):
         return f"{len(a)} rows of {', '.join(a)} against {len(b)} rows of {', '.join(b)}"
-    columns = [c for c in a if c not in NOT_COMPARED]
-    clock = next(c for c in ("time", "round") if c in a)
-    mine = {c: a[c].tolist() for c in columns}
-    theirs = {c: b[c].tolist() for c in columns}
+    columns = [name for name in a if name not in NOT_COMPARED]
+    clock = next(name for name in ("time", "round") if name in a)
+    first = {name: a[name].tolist() for name in columns}
+    second = {name: b[name].tolist() for name in columns}
     for row in range(len(a)):
-        different = [c for c in columns if repr(mine[c][row]) != repr(theirs[c][row])]  # NaN equals NaN here
+        different = [
+            name for name in columns if repr(first[name][row]) != repr(second[name][row])
+        ]  # NaN equals NaN here
         if different:
-            parts = [f"{c} {mine[c][row]!r} against {theirs[c][row]!r}" for c in different]
-            return f"first difference at {clock} {mine[clock][row]:g}: {'; '.join(parts)}"
+            parts = [f"{name} {first[name][row]!r} against {second[name][row]!r}" for name in different]
+            return f"first difference at {clock} {first[clock][row]:g}: {'; '.join(parts)}"
     return None

@@ -183,7 +183,7 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
     noises = Noises()
     for attack in attacks:
         noises += attack.noises
-    wrong = [
+    findings = [
         *_too_long(reach, "record", 1e-6),
         *_too_long(of_records, "record of the data", OWN_SLACK),
         *_too_quiet(noises),
@@ -191,8 +191,8 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
         *_too_cheap(attacks[0].ledger, privacy, seed),
     ]
     if certified > claimed:
-        wrong.append(f"epsilon is at least {certified:.4g}, more than the claimed {claimed:.4g}")
-    wrong += [*_too_far("mu", mu), *_too_far("the shift of sampled releases", shift)]
+        findings.append(f"epsilon is at least {certified:.4g}, more than the claimed {claimed:.4g}")
+    findings += [*_too_far("mu", mu), *_too_far("the shift of sampled releases", shift)]
     return Verdict(
         claimed,
         certified,
@@ -202,7 +202,7 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
         shift.measured,
         sum(len(attack.upper) for attack in attacks),
         privacy.delta,
-        "; ".join(wrong) or None,
+        "; ".join(findings) or None,
         reach,
         of_records,
         {kind: size for kind, (size, _) in noises.deviations().items()},
@@ -229,12 +229,13 @@ def _too_cheap(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
     precision = sum(entry.z**-2 for entry in entries if entry.rate == 1)
     if precision:
         releases.append((precision**-0.5, 1.0))
-    another = Ledger(DELTA, ledger.relation, ledger.exposure.tolist())
-    another.write(ledger.entries)
-    accounted = another.epsilon()
+    at_large_delta = Ledger(DELTA, ledger.relation, ledger.exposure.tolist())
+    at_large_delta.write(ledger.entries)
+    accounted = at_large_delta.epsilon()
     draws = int(min(1e6, DRAWS / max(1, len(releases))))
     replaced = ledger.relation == "replace_one"
     delta, error = simulated_delta(releases, accounted, draws, np.random.default_rng(seed), replaced)
+    # The simulation may exceed delta by five standard errors and 2 %.
     if delta - 5 * error <= 1.02 * DELTA:
         return []
     return [f"the accountant is wrong: for epsilon {accounted:.4g} it claims delta {DELTA:g}, but delta is {delta:.3g}"]
@@ -281,6 +282,7 @@ def _distance(found: _Found, kind: str) -> _Distance:
     upper = upper[heard]
     if kind == "plain":
         return _Distance(float(mu.mean()), separation(statistic, upper), 2 / math.sqrt(len(upper)))
+    # Each canary was heard in another number of releases, so all are scaled to the mean one.
     moved = statistic / mu * mu.mean()
     noise = float(statistic[~upper].std(ddof=1))
     shift = (moved[upper].mean() - moved[~upper].mean()) / noise

@@ -196,14 +196,15 @@ class Play:
         most = float(np.abs(heard[canaries]).max(initial=0.0)) * self._factor * self._z[charge.name]
         self.reach[charge.name] = max(self.reach.get(charge.name, 0.0), most if math.isfinite(most) else math.inf)
         if noise.any():
-            quiet = seen[heard_rows, self._m :] / unit[heard_rows, None]
-            self.noises.add(charge.name, quiet)
+            # The coordinates behind the canaries contain only noise.
+            pure_noise = seen[heard_rows, self._m :] / unit[heard_rows, None]
+            self.noises.add(charge.name, pure_noise)
             if isinstance(request, Perturb) or self._local:
-                whose = 1 + heard_rows
+                sum_rows = 1 + heard_rows
             else:
-                whose = heard_rows
-            self._sums[whose] += quiet
-            self._terms[whose] += 1
+                sum_rows = heard_rows
+            self._sums[sum_rows] += pure_noise
+            self._terms[sum_rows] += 1
 
 
 def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:

@@ -90,16 +90,18 @@ def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: in
     else:
         weights = p.problem.shares
     worker = int(np.argmax(weights / p.problem.records))
-    found: dict[str, float] = {}
+    reach: dict[str, float] = {}
     for record in sorted({0, int(p.problem.records[worker]) - 1}):
         first, answers = _played(p, z, (worker, record, ENORMOUS), min(rounds, ROUNDS), seed)
         neighbour = -ENORMOUS if privacy.relation == "replace_one" else 0.0
         second, _ = _played(p, z, (worker, record, neighbour), min(rounds, ROUNDS), seed, answers)
-        for (request, one, unit), (_, other, _) in zip(first, second, strict=True):
+        for (request, first_value, sensitivity), (_, second_value, _) in zip(first, second, strict=True):
             if request.charge.worker in (None, worker):
-                moved = np.linalg.norm(one - other, axis=1)[unit > 0] / unit[unit > 0]
-                found[request.charge.name] = max(found.get(request.charge.name, 0.0), float(moved.max(initial=0.0)))
-    return found
+                is_covered = sensitivity > 0
+                moved = np.linalg.norm(first_value - second_value, axis=1)[is_covered] / sensitivity[is_covered]
+                name = request.charge.name
+                reach[name] = max(reach.get(name, 0.0), float(moved.max(initial=0.0)))
+    return reach
 
 
 def _played(

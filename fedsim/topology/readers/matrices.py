@@ -101,6 +101,7 @@ def _named_on_one_side(cells: Cells, header: bool | None) -> TextMatrix | None:
     n = len(cells)
     width = len(cells[0])
     row_names = [row[0] for row in cells]
+    # The number of rows and of columns shows on which side the names can be. A matrix needs at least three nodes.
     if n == width + 1 > 3 and header is not False and _are_names(cells[0]):
         return _with_names(cells[1:], cells[0])
     if n + 1 == width > 3 and header is not True and _are_names(row_names):
@@ -287,16 +288,13 @@ def of_matrix(file: str, matrix: Any) -> ListedGraph:
     row = entries.row[linked]
     column = entries.col[linked]
     weights = entries.data[linked]
-    upper = row < column
-    lower = row > column
-    mirrored = upper.any() and lower.any() and _is_symmetric(entries.shape, row, column, weights)
-    once = ~lower if mirrored else np.ones(len(row), bool)
-    undirected = bool(mirrored or not (upper.any() and lower.any()))
-    if (weights == 1).all():
-        weighted = {}
-    else:
-        weighted = {"weight": weights[once].tolist()}
-    edges = np.column_stack([row[once], column[once]]).astype(np.int64)
+    has_both_triangles = bool((row < column).any() and (row > column).any())
+    is_mirrored = has_both_triangles and _is_symmetric(entries.shape, row, column, weights)
+    undirected = is_mirrored or not has_both_triangles
+    # A symmetric matrix lists each edge twice.
+    is_kept = row <= column if is_mirrored else np.ones(len(row), bool)
+    weighted = {} if (weights == 1).all() else {"weight": weights[is_kept].tolist()}
+    edges = np.column_stack([row[is_kept], column[is_kept]]).astype(np.int64)
     return ListedGraph(
         file, range(matrix.shape[0]), edges, directed=not undirected, attributes=weighted, form="an adjacency matrix"
     )

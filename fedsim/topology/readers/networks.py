@@ -220,8 +220,10 @@ class _Sources:
                     " Longitude and Latitude in degrees, or its links a latency_ms"
                 )
             ends.append(np.radians(coordinates))
-        longitude, latitude = ends[1] - ends[0]
-        haversine = np.sin(latitude / 2) ** 2 + np.cos(ends[0][1]) * np.cos(ends[1][1]) * np.sin(longitude / 2) ** 2
+        first, second = ends
+        longitude_change, latitude_change = second - first
+        across = np.cos(first[1]) * np.cos(second[1]) * np.sin(longitude_change / 2) ** 2
+        haversine = np.sin(latitude_change / 2) ** 2 + across
         return float(2 * EARTH_RADIUS * np.arcsin(np.sqrt(min(haversine, 1.0))))
 
     def _note_unknown_columns(self, graph: ListedGraph) -> None:

@@ -29,7 +29,8 @@ def dimacs(file: str, text: str) -> ListedGraph:
             nodes = int(fields[1])
         if kind.isdecimal() and len(fields) == 1:
             # In files of the PACE challenges, edges have no letter.
-            kind, fields = "e", [kind, *fields]
+            fields = [kind, *fields]
+            kind = "e"
         if kind in ("e", "a"):
             if len(fields) < 2:
                 raise InputError(f"{file}:{number}: two nodes are needed: {line!r}")
@@ -60,17 +61,17 @@ def metis(file: str, text: str) -> ListedGraph | None:
     if neighbours is None:
         return None
     pairs, weights = neighbours
-    mutual = {*pairs} == {(v, u) for u, v in pairs}
-    if len(pairs) != 2 * edges or not mutual:
-        could_be_edges = len(head) < 3 and (len(lines) - 1 < nodes or not mutual)
+    is_mutual = {*pairs} == {(v, u) for u, v in pairs}
+    if len(pairs) != 2 * edges or not is_mutual:
+        could_be_edges = len(head) < 3 and (len(lines) - 1 < nodes or not is_mutual)
         if could_be_edges:
             return None
-        found = len({frozenset(pair) for pair in pairs})
-        why = "METIS counts each edge once" if mutual else "Each edge must be on the lines of both ends"
-        raise InputError(f"{file}: its lines list {found} edges, and the header says {edges}. {why}")
-    once = [place for place, (u, v) in enumerate(pairs) if u <= v]
-    weighted = _weighted([weights[place] for place in once])
-    named = [(str(pairs[place][0]), str(pairs[place][1])) for place in once]
+        listed = len({frozenset(pair) for pair in pairs})
+        why = "METIS counts each edge once" if is_mutual else "Each edge must be on the lines of both ends"
+        raise InputError(f"{file}: its lines list {listed} edges, and the header says {edges}. {why}")
+    first_mentions = [place for place, (u, v) in enumerate(pairs) if u <= v]
+    weighted = _weighted([weights[place] for place in first_mentions])
+    named = [(str(pairs[place][0]), str(pairs[place][1])) for place in first_mentions]
     return of_names(file, named, nodes, attributes=weighted, directed=False, form="METIS")
 
 
@@ -100,7 +101,8 @@ def _metis_neighbours(
     """Return the pairs of a node and its neighbour, and their weights; None if the lines do not fit the header."""
     if flags > 111:
         return None
-    skipped = flags // 100 % 10
+    # The three digits say whether there are vertex sizes, vertex weights and edge weights.
+    skipped = flags // 100 % 10  # numbers before the neighbours
     if flags // 10 % 10:
         skipped += vertex_weights
     has_weights = bool(flags % 10)
@@ -224,12 +226,10 @@ def pajek(file: str, text: str) -> ListedGraph:
 
 def tgf(file: str, text: str) -> ListedGraph:
     """Read the Trivial Graph Format of yEd: nodes with labels, a line `#`, and edges with labels."""
-    above, _, below = text.partition("\n#")
+    # The line `#` may be the first one.
+    above, _, below = f"\n{text}".partition("\n#")
     nodes = [line.split(maxsplit=1) for line in above.split("\n") if line.strip()]
     edges = [line.split(maxsplit=2) for line in below.split("\n")[1:] if line.strip()]
-    if text.startswith("#"):
-        nodes = []
-        edges = [line.split(maxsplit=2) for line in text.split("\n")[1:] if line.strip()]
     if not edges or any(len(edge) < 2 for edge in edges):
         raise InputError(f"{file}: two nodes are needed on each line below the line '#'")
     titles = {node[0]: " ".join(node[1:]) or node[0] for node in nodes}
@@ -303,8 +303,8 @@ def vna(file: str, text: str) -> ListedGraph:
     if not ties or any(len(tie) < 2 for tie in ties):
         raise InputError(f"{file}: a line '*tie data' and two nodes on each line below it are needed")
     nodes = {row[0]: row[0] for row in tables.get("*node data", [[]])[1:]}
-    others = {name: [tie[place] if place < len(tie) else None for tie in ties] for place, name in enumerate(names)}
-    attributes = {name: values for name, values in [*others.items()][2:]}
+    columns = {name: [tie[place] if place < len(tie) else None for tie in ties] for place, name in enumerate(names)}
+    attributes = dict(list(columns.items())[2:])  # The first two are the ends.
     return of_names(file, [(tie[0], tie[1]) for tie in ties], titles=nodes, attributes=attributes, form="VNA")
 
 
@@ -384,11 +384,8 @@ def tntp(file: str, text: str) -> ListedGraph:
     """
     table = text.partition("<END OF METADATA>")[2].replace(";", "").replace("~", "", 1)
     names, *links = [line.split() for line in table.split("\n") if line.strip()] or [[]]
-    if (
-        len(names) < 2
-        or not names[1].lower().startswith(("term", "to", "head"))
-        or any(len(link) < 2 for link in links)
-    ):
+    has_header = len(names) >= 2 and names[1].lower().startswith(("term", "to", "head"))
+    if not has_header or any(len(link) < 2 for link in links):
         raise InputError(f"{file}: no line '~ init_node term_node'. Give the file of the network, NAME_net.tntp")
     # If column names contain blanks, there are more names than columns. Then only the first two are used.
     if all(len(link) == len(names) for link in links):
@@ -407,8 +404,8 @@ def sndlib(file: str, text: str) -> ListedGraph:
     links = re.findall(r"^\s*(\S+)\s*\(\s*(\S+)\s+(\S+)\s*\)", parts.get("LINKS", ""), re.MULTILINE)
     if not links:
         raise InputError(f"{file}: no links are listed under 'LINKS ('")
-    found = of_names(file, [(u, v) for _, u, v in links], titles={name: name for name, *_ in nodes}, form="SNDlib")
-    placed: Mapping[str, Sequence[str]] = {name: place for name, *place in nodes}
-    if not all(str(name) in placed for name in found.ids):
-        return found
-    return replace(found, layout=np.array([placed[str(name)] for name in found.ids], dtype=np.float64))
+    graph = of_names(file, [(u, v) for _, u, v in links], titles={name: name for name, *_ in nodes}, form="SNDlib")
+    coordinates: Mapping[str, Sequence[str]] = {name: place for name, *place in nodes}
+    if not all(str(name) in coordinates for name in graph.ids):
+        return graph
+    return replace(graph, layout=np.array([coordinates[str(name)] for name in graph.ids], dtype=np.float64))

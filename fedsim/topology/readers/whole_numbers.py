@@ -46,6 +46,7 @@ def read(data: bytes) -> NumberTable | None:
         return None
     start = 0
     above = list[list[str]]()
+    # Up to two lines of text may precede the first line of numbers.
     while len(above) < 3:
         comments = ABOVE.match(data, start)
         start = comments.end() if comments else start
