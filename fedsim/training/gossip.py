@@ -11,6 +11,7 @@ import math
 import statistics
 import threading
 import time
+import warnings
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
@@ -43,6 +44,7 @@ WINDOW_SECONDS = 0.2
 WINDOW_UNITS = 2.0  # A window has at least this length, so that exchanges of large models fit into it.
 IDLE_SECONDS = 0.01  # between two comparisons while the clock stands still
 TIMED_STEPS = 15  # number of last steps whose median is the duration of a rank's step
+FEWEST_EXCHANGES = 30  # that the rates must have planned, so that chance hardly explains a lack of half of them
 
 
 class _Progress(NamedTuple):
@@ -50,6 +52,7 @@ class _Progress(NamedTuple):
 
     Attributes:
         steps: its number of gradients.
+        messages: its number of messages. An exchange has two.
         step_seconds: the duration of its steps, or None if it is not known yet, or if it computes no more.
         epochs: number of epochs in which it has finished its own loader.
         place: the meeting for which it waits, or None.
@@ -57,6 +60,7 @@ class _Progress(NamedTuple):
     """
 
     steps: int
+    messages: int
     step_seconds: float | None
     epochs: int
     place: str | None
@@ -163,6 +167,8 @@ class GossipDriver:
         self.wire_bytes = 0
         self._epochs = 0
         self._common_epochs = 0
+        self._progress: list[_Progress] = []
+        self._has_warned = False
         # With gradients in its start, the method starts in the first step.
         self._starts_with_gradient = bool(table.start[:, 1:].any())
         self.question = Question(self._x0, None, None)
@@ -254,6 +260,21 @@ class GossipDriver:
         self._place = None
         self._last_step = None
         self._raise_error()
+        self._warn_of_few_exchanges()
+
+    def _warn_of_few_exchanges(self) -> None:
+        """Warn once if the gossip is far behind the steps, which never wait for it."""
+        exchanges = sum(rank.messages for rank in self._progress) // 2
+        planned = self._method.setting.rates.sum() * statistics.mean(rank.steps for rank in self._progress)
+        if self._has_warned or planned < FEWEST_EXCHANGES or exchanges >= planned / 2:
+            return
+        self._has_warned = True
+        warnings.warn(
+            f"algorithm: the nodes of {self._algorithm.called} have made {exchanges} exchanges, but the rates plan"
+            f" {planned:.0f} for their steps. So their models differ more than in a simulation. Use larger batches, or"
+            " a synchronous method",
+            stacklevel=5,
+        )
 
     def _raise_error(self) -> None:
         if self._error is not None:
@@ -273,7 +294,7 @@ class GossipDriver:
         durations = self._durations.copy()
         place = self._place
         seconds = statistics.median(durations) if durations and place is None else None
-        own = _Progress(self.round, seconds, self._epochs, place, events.is_finite)
+        own = _Progress(self.round, events.counts.messages, seconds, self._epochs, place, events.is_finite)
         ranks: list[_Progress] = self._job.transport.gather_objects(own)
         if not all(rank.is_finite for rank in ranks):
             raise Diverged("a value is no longer finite after an exchange: the run diverges")
@@ -282,6 +303,7 @@ class GossipDriver:
         places = [rank.place for rank in ranks if rank.place is not None]
         if len(places) == len(ranks):
             refuse_different_places(places)
+            self._progress = ranks
             return False
         steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
         unit = len(ranks) / steps_per_second if steps_per_second else math.inf

@@ -42,8 +42,8 @@ class Optimizer(torch.optim.Optimizer):
         rates: the section `rates`, for asynchronous methods.
         seed: seed of the method's own random numbers, such as those of compression.
         rounds: length of the training, which only schedules inside the method need.
-        records: number of records of this rank, for the weights of clients and for `epochs`. By default, all ranks have
-            the same weight.
+        records: number of records of this rank, for `epochs` and for the weights in variants of federated averaging.
+            Without it, and in other methods, all ranks have the same weight.
         local: personal layers, as in `problem.local`.
         L: smoothness of every node's loss, for methods that compute their parameters from it.
         mu: strong convexity of every node's loss, for the same methods.

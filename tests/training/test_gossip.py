@@ -1,6 +1,7 @@
 """Asynchronous methods in a training loop: no step waits for another rank."""
 
 import time
+from unittest import mock
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ from training.jobs import returned
 from training.loops import network, through_file
 
 import fedsim
+from fedsim.training.gossip import GossipDriver
 
 CURVATURES = torch.tensor([[1.0, 2.0], [3.0, 1.0], [2.0, 4.0]]).double()
 CENTRES = torch.tensor([[1.0, -2.0], [4.0, 0.5], [-3.0, 1.0]]).double()
@@ -59,7 +61,19 @@ def constant_gradients(rank, kind):
     return {"own": own, "mean": weight.detach(), "moved": moved * CENTRES[rank], "counts": optimizer.counts}
 
 
+def steps_without_gossip(rank):
+    """The gossip only starts when all steps are over."""
+    weight = torch.nn.Parameter(torch.zeros(2).double())
+    optimizer = fedsim.Optimizer([weight], {"kind": "gossip_sgd", "lr": 0.1}, "ring")
+    with mock.patch.object(GossipDriver, "_continue"):
+        for _ in range(100):
+            take_step(weight, optimizer, CENTRES[rank].clone(), 0)
+    with pytest.warns(UserWarning, match="have made 0 exchanges, but the rates plan"):
+        optimizer.eval()
+
+
 def all_methods(rank):
+    steps_without_gossip(rank)
     return {"dadao": dadao(rank)} | {kind: constant_gradients(rank, kind) for kind in ("gossip_sgd", "a2cid2")}
 
 
