@@ -20,9 +20,12 @@ from fedsim.scenario.combinations import instead_of_mixing
 if TYPE_CHECKING:
     from fedsim.cluster.platform import Platform
     from fedsim.runtime.prepared import Prepared
+    from fedsim.scenario.scenario import Scenario
     from fedsim.topology.topology import Topology
 
 NETWORK_NOTE = "cluster.network"
+NO_SERVER = "has no effect, because the run has used no server and no sum of all nodes"
+SERVER_KEYS = (("links", "server"), ("network", "server"), ("network", "sum"))
 
 # The keys of `problem.kind: module` that only describe built-in models, and these models.
 OF_MODELS = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", "softmax")}
@@ -66,6 +69,16 @@ def cluster_notes(topology: Topology, platform: Platform | None) -> list[str]:
         unused = f"{NETWORK_NOTE}: missing, so the speeds and latencies in the topology's file have no effect"
         return [f"{unused}. Give this file as cluster.network.file"]
     return list(platform.notes)
+
+
+def server_notes(scenario: Scenario) -> list[str]:
+    """Return the notes for a run that has used no server. Each one ends with `NO_SERVER`.
+
+    The keys of `cluster.file` get no note, since such a file describes the hardware for all methods.
+    """
+    cluster = scenario.cluster or {}
+    given = [f"{section}.{key}" for section, key in SERVER_KEYS if (cluster.get(section) or {}).get(key) is not None]
+    return [f"cluster.{key} {NO_SERVER}" for key in given]
 
 
 def unused_noise(p: Prepared, totals: Mapping[str, int]) -> list[str]:

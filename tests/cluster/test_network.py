@@ -223,6 +223,32 @@ def test_a_finished_run_is_timed_on_another_network(tmp_path):
     assert retimed.facts["notes"] == new.facts["notes"]
 
 
+@pytest.mark.parametrize(("algorithm", "notes"), [(GOSSIP, 2), ({"kind": "dadao"}, 2), (MEAN, 0), (FEDAVG, 0)])
+def test_keys_of_a_server_get_a_note_if_a_run_uses_none(algorithm, notes):
+    """A mean on a graph uses the server."""
+    links = {"server": {"upload": 5, "download": 5}}
+    result = fedsim.run(scenario(RING, algorithm, {**FULL, "server": "c"}, links=links), folder="run")
+    assert sum("server has no effect" in note for note in result.facts["notes"]) == notes
+
+
+def test_new_times_have_the_notes_on_their_own_keys_of_a_server():
+    """The note on the old key is dropped."""
+    links = {"server": {"upload": 5, "download": 5}}
+    fedsim.run(scenario(RING, GOSSIP, FULL, links=links), folder="first")
+    retimed = fedsim.run("first", overrides={"cluster.links.server": None, "cluster.network.sum": "ring"}, folder="new")
+    assert "retimed_from" in retimed.facts
+    assert [note.split()[0] for note in retimed.facts["notes"]] == ["cluster.network.sum"]
+
+
+def test_gradients_are_measured_again_if_the_file_of_the_cluster_says_so(tmp_path):
+    """New times without a run would take a second for each gradient."""
+    (tmp_path / "own.yaml").write_text("compute: {gradient_seconds: measured}\nlinks: {upload: 10}\n")
+    fedsim.run(scenario(RING, GOSSIP, FULL) | {"cluster": {"file": "own.yaml"}}, folder="first")
+    second = fedsim.run("first", overrides={"cluster.links.upload": 20}, folder="second")
+    assert "retimed_from" not in second.facts
+    assert second.facts["gradient_seconds"] != 1
+
+
 def test_a_graph_is_designed_again_after_its_network_has_changed(tmp_path):
     """The messages of the old graph would give a wrong time."""
     fedsim.run(scenario(BEST_TREE, GOSSIP, FULL), folder="first")
