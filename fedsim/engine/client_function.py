@@ -124,9 +124,10 @@ def _row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Tensor:
     if not isinstance(state, Mapping):
         return torch.as_tensor(np.asarray(state)).to(like).reshape(like.shape)
     new = like.clone()
-    for t in problem.tensors()[0]:
-        if "begin" in t:
-            new[t["begin"] : t["end"]] = as_row(torch.as_tensor(state[t["name"]]).detach()).to(like)
+    for tensor in problem.tensors()[0]:
+        # Tensors without a `begin` have no place in the row.
+        if "begin" in tensor:
+            new[tensor["begin"] : tensor["end"]] = as_row(torch.as_tensor(state[tensor["name"]]).detach()).to(like)
     return new
 
 

@@ -90,8 +90,10 @@ class ClientRows:
         first = parts[0][:1]
         is_one_row = all(part.stride(0) == 0 and torch.equal(part[:1], first) for part in parts)
         if nodes == 1 or is_one_row:
-            return ClientRows(Store(nodes, _sparing(first)), 0, np.empty(0, np.int64), [])
-        return ClientRows(Store(nodes, _sparing(torch.zeros_like(first))), 1, np.arange(nodes), parts)
+            return ClientRows(Store(nodes, _sparing(first)), version=0, rows=np.empty(0, np.int64), latest=[])
+        return ClientRows(
+            Store(nodes, _sparing(torch.zeros_like(first))), version=1, rows=np.arange(nodes), latest=parts
+        )
 
     @staticmethod
     def restored(kept: Kept, nodes: int, device: torch.device) -> ClientRows:
@@ -129,6 +131,7 @@ class ClientRows:
         """Return all rows that were written. They are valid until the next round has ended."""
         if not self._is_pending or len(self._rows) < self._store.nodes:
             return self._settled().kept()
+        # The last round wrote every row, so its blocks are the whole field, in the order of `_rows`.
         if len(self.latest) > 1:
             rows = torch.cat(list(self.latest))
         else:
@@ -155,6 +158,7 @@ class ClientRows:
         return self._store.version != self._version
 
     def _settled(self) -> Store:
+        """Return the store, after writing the rows of the last round into it."""
         store = self._store
         if self._is_pending:
             assert store.version == self._version - 1, "a state was read after a later one"
@@ -347,6 +351,7 @@ class Space:
         if rows is None:
             runs = [np.arange(len(self.array))]
         else:
+            # Consecutive rows are reserved with one call.
             runs = np.split(rows, np.flatnonzero(np.diff(rows) != 1) + 1)
         for run in runs:
             if len(run) and self._row:
@@ -355,6 +360,7 @@ class Space:
 
     @contextmanager
     def _reporting(self, size: int) -> Iterator[None]:
+        """Turn a failure to get `size` bytes on disk into a `RunError` that says what to do."""
         try:
             yield
         except OSError as error:

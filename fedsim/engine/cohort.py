@@ -105,20 +105,24 @@ class Cohort:
         rank = self._layout.rank
         size = self._layout.size
         array = np.ascontiguousarray(rows.detach().cpu().numpy())
-        each = array.itemsize * math.prod(array.shape[1:])
+        # A rank gets from another the members that both their ranges contain.
+        row_bytes = array.itemsize * math.prod(array.shape[1:])
 
-        def common(mine: Ints, theirs: Ints) -> list[int]:
+        def shared_bytes(mine: Ints, theirs: Ints) -> list[int]:
+            """Return the bytes of the rows in this rank's range of `mine` and each rank's range of `theirs`."""
             low = np.maximum(mine[rank], theirs[:size])
             high = np.minimum(mine[rank + 1], theirs[1:])
-            return (np.maximum(high - low, 0) * each).tolist()
+            return (np.maximum(high - low, 0) * row_bytes).tolist()
 
-        came = self._layout.transport.all_to_all(as_bytes(array), common(here, there), common(there, here))
+        sent_bytes = shared_bytes(here, there)
+        received_bytes = shared_bytes(there, here)
+        received = self._layout.transport.all_to_all(as_bytes(array), sent_bytes, received_bytes)
         count = int(there[rank + 1] - there[rank])
-        return torch.from_numpy(came.view(array.dtype).reshape(count, *array.shape[1:])).to(rows.device)
+        return torch.from_numpy(received.view(array.dtype).reshape(count, *array.shape[1:])).to(rows.device)
 
     @cached_property
     def _tiles(self) -> list[list[tuple[tuple[int, int], int, int]]]:
-        """Whole intervals of the tree for every rank, with the range of participating clients in each."""
+        """For every rank, its whole subtrees as `((height, index), begin, end)`, with the sorted members in each."""
         by_rank = []
         for rank in range(self._layout.size):
             tiles = intervals(int(self._ranges[rank]), int(self._ranges[rank + 1]), self._layout.n)
@@ -189,10 +193,11 @@ class Cohort:
 
 def _even(positions: Ints, work: Ints, layout: Layout) -> Ints:
     """Return a contiguous range of positions for each rank, with the work shared as evenly as possible."""
-    done = np.cumsum(work) - work / 2
-    shares = np.arange(1, layout.size) * (float(work.sum()) / layout.size)
-    inner = np.append(positions, layout.n)[np.searchsorted(done, shares)]
-    return np.concatenate([[0], inner, [layout.n]]).astype(np.int64)
+    # A client goes to the rank in whose share the middle of its work lies.
+    middles = np.cumsum(work) - work / 2
+    ends_of_shares = np.arange(1, layout.size) * (float(work.sum()) / layout.size)
+    boundaries = np.append(positions, layout.n)[np.searchsorted(middles, ends_of_shares)]
+    return np.concatenate([[0], boundaries, [layout.n]]).astype(np.int64)
 
 
 @njit(cache=True)

@@ -89,6 +89,7 @@ class Clocks:
         edges = np.sort(edges[rates[edges] > 0.0])
         self._seed = np.uint64(seed)
         self._nodes = len(nodes)
+        # The clocks of nodes come first, and then those of edges (u, v). `_mean` is the mean time between ticks.
         self._u = np.concatenate([nodes, ends[edges, 0]])
         self._v = np.concatenate([np.zeros(len(nodes), np.int64), ends[edges, 1]])
         self._mean = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])
@@ -127,6 +128,7 @@ class Clocks:
             used, time, clock = self._ticks_until(end, capacity)
             if used >= 0:
                 break
+            # The ticks did not fit, so the clocks are set back.
             # This happens in one of 10^9 windows.
             (self.next, self.count) = saved
             capacity = 2 * capacity
@@ -135,7 +137,9 @@ class Clocks:
         at_node = clock < self._nodes
         edge = np.full(used, -1, np.int64)
         edge[~at_node] = self._edge[clock[~at_node] - self._nodes]
-        return Batch(time, self._row[self._u[clock]], np.where(at_node, NO_PEER, self._row[self._v[clock]]), edge)
+        first_row = self._row[self._u[clock]]
+        second_row = np.where(at_node, NO_PEER, self._row[self._v[clock]])
+        return Batch(time, first_row, second_row, edge)
 
     def _ticks_until(self, end: float, capacity: int) -> tuple[int, Reals, Ints]:
         """Advance the clocks, and return the number, the times and the clocks of their ticks. See `_ticks`."""

@@ -70,11 +70,11 @@ class CrossRankExchanges:
 
     def play(self, batch: Batch) -> int:
         """Run a batch, and return the place of the first event with a value that is not finite, or -1."""
-        left = np.arange(len(batch.time))
+        remaining = np.arange(len(batch.time))
         first_bad = len(batch.time)
         self._open(batch)
-        while len(left) or self._peers:
-            left, bad_of_step = self._hand.step(batch, left)
+        while len(remaining) or self._peers:
+            remaining, bad_of_step = self._hand.step(batch, remaining)
             events, messages, depths = self._hand.sent(batch)
             self._begun[events] = True
             self._trade(events, messages, depths)
@@ -119,7 +119,7 @@ class CrossRankExchanges:
             for peer, indices in chosen.items()
             if len(indices)
         }
-        message_bytes = 16 + self._dim * self._dtype.itemsize
+        message_bytes = 16 + self._dim * self._dtype.itemsize  # with its number and its depth, both int64
         receives = {peer: np.empty(count * message_bytes, np.uint8) for peer, count in counts.items() if count}
         self._layout.transport.exchange(sends, receives)
         for peer, body in receives.items():
@@ -132,6 +132,7 @@ class CrossRankExchanges:
                 del self._peers[peer]
 
     def _count(self, peer: int, mine: Ints, theirs: Ints) -> int:
+        """Return the number of messages that a peer sends now. A header is `[open messages, messages now, dim]`."""
         if theirs[0] != mine[0] or theirs[2] != mine[2]:
             raise RunError(
                 f"ranks disagree on the events between them: rank {self._layout.rank} has {mine[0]} messages of"
@@ -145,6 +146,7 @@ class CrossRankExchanges:
         return np.concatenate([as_bytes(part) for part in parts])
 
     def _unpack(self, peer: int, body: NDArray[np.uint8], count: int) -> None:
+        """Put a peer's messages into free slots. `body` has `count` numbers of exchanges, depths and messages."""
         if len(self._unused) < count:
             self._grow(count)
         slots = self._unused[:count]
@@ -154,11 +156,12 @@ class CrossRankExchanges:
         self._inbox.message[slots] = body[16 * count :].view(self._dtype).reshape(count, self._dim)
 
     def _grow(self, count: int) -> None:
-        have = len(self._inbox.depth)
-        more = max(count, have)
-        message = np.concatenate([self._inbox.message, np.zeros((more, self._dim), self._dtype)])
-        self._inbox = Inbox(message, np.concatenate([self._inbox.depth, np.zeros(more, np.int64)]))
-        self._unused = np.concatenate([self._unused, np.arange(have, have + more)])
+        """Add at least `count` free slots to the inbox, and at least double it."""
+        n_slots = len(self._inbox.depth)
+        n_new = max(count, n_slots)
+        message = np.concatenate([self._inbox.message, np.zeros((n_new, self._dim), self._dtype)])
+        self._inbox = Inbox(message, np.concatenate([self._inbox.depth, np.zeros(n_new, np.int64)]))
+        self._unused = np.concatenate([self._unused, np.arange(n_slots, n_slots + n_new)])
 
 
 def everywhere(bad: float, node: int, earlier: Callable[[float], int], layout: Layout) -> tuple[float, int, int]:

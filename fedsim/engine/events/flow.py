@@ -117,6 +117,7 @@ class Flow:
         if not generator.any():
             return cls(generator, True, pattern, squaring)
         tried = [_modes(squaring, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
+        # Each way to cluster the eigenvalues is compared with squaring, which is slow but always accurate.
         errors = [math.inf if table is None else _difference(table, squaring) for table in tried]
         best = tried[int(np.argmin(errors))]
         if best is None or min(errors) > SQUARING_ACCURACY:
@@ -209,16 +210,17 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
 def _clusters(eigenvalues: NDArray[np.complex128], tolerance: float) -> list[tuple[complex, list[int]]]:
     """Return (centre, members) of eigenvalues closer than the tolerance; on the real axis with a real centre."""
     reach = tolerance * float(np.abs(eigenvalues).max())
-    left = set(range(len(eigenvalues)))
+    unassigned = set(range(len(eigenvalues)))
     clusters = []
-    while left:
-        members = [left.pop()]
+    while unassigned:
+        members = [unassigned.pop()]
         # The list grows during this loop, so neighbours of neighbours join, too.
         for member in members:
-            near = [j for j in left if abs(eigenvalues[j] - eigenvalues[member]) <= reach]
+            near = [j for j in unassigned if abs(eigenvalues[j] - eigenvalues[member]) <= reach]
             members += near
-            left -= set(near)
+            unassigned -= set(near)
         centre = complex(np.mean(eigenvalues[members]))
+        # A centre that is real or 0 up to rounding becomes exactly so.
         if abs(centre.imag) <= reach / 2 or abs(centre.imag) <= 1e-14 * abs(centre):
             centre = complex(centre.real, 0.0)
         if abs(centre) <= 16 * np.finfo(float).eps * float(np.abs(eigenvalues).max()):

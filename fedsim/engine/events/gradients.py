@@ -88,6 +88,7 @@ class RowGradients:
         return self._gradient(rows, x, None, np.zeros(len(rows), np.int64))
 
     def _gradient(self, rows: Ints, x: torch.Tensor, batch: Minibatch | None, draws: Ints) -> torch.Tensor:
+        """Return gradients that torch computes. A network also gets and returns the buffers of these rows."""
         oracle = self._oracle(rows)
         if not self._problem.trains:
             return oracle.gradient(x, batch)
@@ -123,18 +124,15 @@ class RowGradients:
         return draw(self._sampling, self._streams.seed, self._nodes[rows], draws, self._problem.records)
 
     def _one(self, row: int, x: NDArray, batch: Minibatch | None, place: int, out: NDArray) -> None:
+        """Write the compiled gradient of one row to `out`. `place` is its row in the minibatch."""
         assert self._compiled is not None
         if batch is None:
-            used = 0
-        else:
-            used = max(int(np.count_nonzero(batch.weights[place])), 1)
-        if batch is None:
             indices = np.empty(0, np.int64)
-        else:
-            indices = batch.indices[place, :used]
-        if batch is None:
             weights = np.empty(0)
         else:
+            # No records would mean all of them, so an empty minibatch keeps one record of weight 0.
+            used = max(int(np.count_nonzero(batch.weights[place])), 1)
+            indices = batch.indices[place, :used]
             weights = batch.weights[place, :used]
         reals = self._compiled.reals
         ints = self._compiled.ints

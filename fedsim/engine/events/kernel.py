@@ -183,6 +183,11 @@ def _pattern(used: NDArray[np.bool_]) -> Pattern:
 def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sampling | None, seed: int) -> Data:
     """Return the data of an objective for these nodes, and how they sample records."""
     places = 0 if sampling is None else width(sampling, records)
+    draw = kind = size = 0  # without sampling
+    if sampling is not None:
+        draw = address_of(draw_batch, _DRAW)
+        kind = KINDS[sampling.kind]
+        size = sampling.size
     return Data(
         np.require(objective.reals, np.float64, ["C", "W"]),
         np.require(objective.ints, np.int64, ["C", "W"]),
@@ -190,9 +195,9 @@ def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sam
         np.require(records, np.int64, ["C", "W"]),
         np.require(nodes, np.int64, ["C", "W"]),
         np.uint64(seed),
-        0 if sampling is None else address_of(draw_batch, _DRAW),
-        0 if sampling is None else KINDS[sampling.kind],
-        0 if sampling is None else sampling.size,
+        draw,
+        kind,
+        size,
         np.zeros(places, np.int64),
         np.zeros(places),
     )
@@ -263,10 +268,10 @@ def _keep(m, first, size):  # pragma: no cover - compiled
 
 @lean
 def _finite(values, start, size):  # pragma: no cover - compiled
-    good = True
+    is_finite = True
     for c in range(size):
-        good &= abs(values[_u(start) + _u(c)]) < math.inf
-    return good
+        is_finite &= abs(values[_u(start) + _u(c)]) < math.inf
+    return is_finite
 
 
 @lean
@@ -420,7 +425,7 @@ def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
     k = len(table.point)
     dim = len(room.x)
     v = state.v
-    good = True
+    is_finite = True
     own = room.own
     other = room.other
     m = room.m
@@ -430,6 +435,7 @@ def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
     moves_i = _elapse(state, table, i, t, flow, FIRST)
     moves_j = _elapse(state, table, j, t, flow, k * k)
     _write_jump(table, jump, e)
+    # Tile by tile: let both nodes flow, subtract their messages, and add the jumps with opposite signs.
     for lo in range(0, dim, TILE):
         size = min(TILE, dim - lo)
         at_i = i * k * dim + lo
@@ -440,11 +446,11 @@ def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
         _weighted(m_other, FIRST, table.message, other, FIRST, TILE, size)
         add(m, FIRST, -1.0, m_other, FIRST, size)
         _keep(m, table.travels - lo, size)
-        good &= _finite(m, FIRST, size)
+        is_finite &= _finite(m, FIRST, size)
         _store(v, at_i, dim, own, jump, 1.0, m, size)
         _store(v, at_j, dim, other, jump, -1.0, m, size)
     _meet(state.depth, i, j)
-    return good
+    return is_finite
 
 
 @lean
@@ -597,11 +603,11 @@ def play(gradient, state, table, room, data, batch):  # pragma: no cover - compi
         j = batch.b[event]
         t = batch.time[event]
         if j < 0:
-            good, cost = gradient_event(gradient, state, table, data, room, i, t)
+            is_finite, cost = gradient_event(gradient, state, table, data, room, i, t)
             samples += cost
         else:
-            good = gossip(state, table, room, i, j, batch.edge[event], t)
-        if not good:
+            is_finite = gossip(state, table, room, i, j, batch.edge[event], t)
+        if not is_finite:
             return event, samples
     return -1, samples
 

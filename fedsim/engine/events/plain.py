@@ -62,10 +62,10 @@ def play(rules: Rules, gradients: RowGradients, state: State, batch: Batch) -> i
     with np.errstate(all="ignore"):
         for event, (t, i, j, edge) in enumerate(zip(*batch, strict=True)):
             if j < 0:
-                good = _gradient(rules, gradients, state, int(i), t)
+                is_finite = _gradient(rules, gradients, state, int(i), t)
             else:
-                good = _gossip(rules, state, int(i), int(j), int(edge), t)
-            if not good:
+                is_finite = _gossip(rules, state, int(i), int(j), int(edge), t)
+            if not is_finite:
                 return event
     return -1
 
@@ -82,21 +82,23 @@ class PlainHand:
         self._begun: list[int] = []
 
     def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
-        rest = []
+        """Run the events in `left` that need not wait. Return the others, and the first bad event or the batch's length."""
+        waiting = []
         busy = self._away.copy()
-        bad = len(batch.time)
+        first_bad = len(batch.time)
         self._begun = []
         for event in left.tolist():
-            here = [row for row in (int(batch.a[event]), int(batch.b[event])) if row >= 0]
-            if busy[here].any():
-                busy[here] = True
-                rest.append(event)
+            own_rows = [row for row in (int(batch.a[event]), int(batch.b[event])) if row >= 0]
+            if busy[own_rows].any():
+                # A node plays its events in order, so both ends now wait.
+                busy[own_rows] = True
+                waiting.append(event)
             elif batch.a[event] == REMOTE or batch.b[event] == REMOTE:
-                self._begin(event, here[0], float(batch.time[event]))
-                busy[here] = True
+                self._begin(event, own_rows[0], float(batch.time[event]))
+                busy[own_rows] = True
             elif not self._play(batch, event):
-                bad = min(bad, event)
-        return np.array(rest, np.int64), bad
+                first_bad = min(first_bad, event)
+        return np.array(waiting, np.int64), first_bad
 
     def _play(self, batch: Batch, event: int) -> bool:
         i = int(batch.a[event])
@@ -114,7 +116,9 @@ class PlainHand:
         self._begun.append(event)
 
     def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
+        """Return the exchanges with other ranks that the last step began, with their messages and depths."""
         events = np.array(self._begun, np.int64)
+        # The end on another rank is negative, so the maximum is this rank's row.
         rows = np.maximum(batch.a[events], batch.b[events])
         if len(rows):
             messages = np.stack([self._sent[row] for row in rows.tolist()])
@@ -123,7 +127,8 @@ class PlainHand:
         return events, messages, self._state.depth[rows]
 
     def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
-        bad = len(batch.time)
+        """Complete exchanges with the messages in the `slots` of the inbox. Return the first bad event, as `step`."""
+        first_bad = len(batch.time)
         for event, slot in zip(events.tolist(), slots.tolist(), strict=True):
             row = max(int(batch.a[event]), int(batch.b[event]))
             sent = self._sent.pop(row)
@@ -134,8 +139,8 @@ class PlainHand:
             self._state.depth[row] = max(self._state.depth[row], inbox.depth[slot]) + 1
             self._away[row] = False
             if not np.isfinite(sent - received).all():
-                bad = min(bad, event)
-        return bad
+                first_bad = min(first_bad, event)
+        return first_bad
 
 
 def _of_node(rules: Rules, state: State, i: int) -> Rules:
@@ -149,6 +154,7 @@ def _elapse(rules: Rules, state: State, i: int, t: float) -> None:
 
 
 def _gradient(rules: Rules, gradients: RowGradients, state: State, i: int, t: float) -> bool:
+    """Run a gradient event of row i at time t. Return whether its residual is finite."""
     _elapse(rules, state, i, t)
     rules = _of_node(rules, state, i)
     x = torch.from_numpy(rules.point(state.v[i])[None])
@@ -159,6 +165,7 @@ def _gradient(rules: Rules, gradients: RowGradients, state: State, i: int, t: fl
 
 
 def _gossip(rules: Rules, state: State, i: int, j: int, edge: int, t: float) -> bool:
+    """Run an exchange between rows i and j at time t. Return whether the messages' difference is finite."""
     for node in (i, j):
         _elapse(rules, state, node, t)
     rules_i = _of_node(rules, state, i)
@@ -220,9 +227,10 @@ class TableRules:
         jump = self._t.gossip_jump
         if self._t.edge_jump is not None and self._t.edge_scale is not None:
             jump = jump + self._t.edge_scale[edge] * self._t.edge_jump
-        apart = own - other
-        apart[self._travels :] = 0.0
-        _jump(v, jump, apart)
+        difference = own - other
+        # Personal layers are not sent.
+        difference[self._travels :] = 0.0
+        _jump(v, jump, difference)
 
 
 def _times(matrix: Reals, used: NDArray[np.bool_], v: Reals) -> Reals:
@@ -243,6 +251,7 @@ def _add(out: Reals, weights: Reals, v: Reals) -> None:
 
 
 def _weighted(weights: Reals, v: Reals) -> Reals:
+    """Return `weights . v` in the type of `v [k, dim]`. Variables of weight 0 are not read."""
     used = np.flatnonzero(weights)
     if len(used) == 0:
         return np.zeros(v.shape[1], v.dtype)
@@ -288,6 +297,7 @@ class FunctionRules:
         return sent[0].numpy().copy()
 
     def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
+        # Personal layers are not sent, so the node sees its own in their place.
         other = np.concatenate([other[: self._travels], own[self._travels :]])
         sent = torch.from_numpy(own[None])
         received = torch.from_numpy(other[None])
@@ -297,6 +307,7 @@ class FunctionRules:
         return rows_by_name(self._algorithm.variables, v[None])
 
     def _set(self, v: Reals, function: str, new: dict[str, torch.Tensor]) -> None:
+        """Write the variables that a custom function returned to `v`. They may be views of it, so all are copied first."""
         refuse_missing(self._algorithm, function, new)
         values = [new[name][0].numpy().copy() for name in self._algorithm.variables]
         for a, value in enumerate(values):

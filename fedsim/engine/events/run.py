@@ -202,6 +202,7 @@ class Events(Runner):
             plain.refuse_missing(self._algorithm, "start", first)
             return torch.stack([first[name].expand_as(x0) for name in self._algorithm.variables], dim=1).numpy()
         v = np.empty((len(x0), table.k, x0.shape[1]), x0.numpy().dtype)
+        # Each variable starts as a weighted sum of these three terms.
         terms = [repeated(term, len(x0)) if len(term) == 1 else term for term in (x0, gradient, mean)]
         # A few rows at a time, since each sum needs temporary copies.
         step = max(1, TOGETHER // v[:1].nbytes)
@@ -229,6 +230,7 @@ class Events(Runner):
         mean = (total(gradient, self._layout) / self._layout.n)[None]
         if self._travels == self._problem.dim:
             return mean
+        # Personal layers keep their own gradient.
         return torch.cat([mean[:, : self._travels].expand(rows, -1), gradient[:, self._travels :]], dim=1)
 
     def _make_player(self) -> Callable[[Batch], int]:
@@ -319,19 +321,22 @@ class Events(Runner):
 
     def _costs(self, own: Batch, bound: bool = False) -> dict[str, Any]:
         """Return the costs of this rank's events by name of the count, or (`bound`) an upper bound of their sums."""
-        steps = own.b == NO_PEER
-        pairs = own.b != NO_PEER
-        message = self._travels * self.state.v.itemsize
+        is_gradient = own.b == NO_PEER
+        is_exchange = own.b != NO_PEER
+        message_bytes = self._travels * self.state.v.itemsize
         costs = {name: np.zeros(len(own.time), np.int64) for name in NAMES}
-        costs |= {"gradients": steps.astype(np.int64), "dual_gradients": 2 * self._is_dual * pairs}
-        costs |= {"communications": pairs.astype(np.int64), "messages": 2 * pairs, "bytes": 2 * message * pairs}
+        costs["gradients"] = is_gradient.astype(np.int64)
+        costs["dual_gradients"] = 2 * self._is_dual * is_exchange
+        costs["communications"] = is_exchange.astype(np.int64)
+        costs["messages"] = 2 * is_exchange
+        costs["bytes"] = 2 * message_bytes * is_exchange
         if "samples" in self._budget.bounds:
-            rows = own.a[steps]
+            rows = own.a[is_gradient]
             if bound:
                 sizes = self._gradients.most_samples(rows)
             else:
                 sizes = self._gradients.samples(rows, self._drawn(rows))
-            costs["samples"][steps] = sizes
+            costs["samples"][is_gradient] = sizes
         if bound:
             return {name: int(amounts.sum()) for name, amounts in costs.items()}
         return costs
@@ -429,6 +434,7 @@ class Events(Runner):
         return torch.cat([x, self._gradients.buffers], dim=1)
 
     def _answers(self) -> torch.Tensor:
+        """Return the parameters of every node's model: now (`flowed`), or as its last event left them (`lazy`)."""
         now = self._now if self._output == "flowed" else None
         if self._table is None:
             return self._function_outputs(now)
@@ -436,6 +442,7 @@ class Events(Runner):
         if now is not None:
             state = self.state
         else:
+            # With every last event and the present at time 0, nothing flows.
             state = self.state._replace(last=np.zeros_like(last))
         x = torch.from_numpy(kernel.outputs(state, self._flow, self._table.output, now or 0.0)).to(self._x0.dtype)
         if not self._table.dual:
@@ -454,16 +461,17 @@ class Events(Runner):
         """Return the models of an `EventAlgorithm`, each with the step sizes that its node has reached."""
         algorithm = self._algorithm
         assert isinstance(algorithm, EventAlgorithm)
-        counts = self.state.gradients if algorithm._changing else np.zeros_like(self.state.gradients)
+        steps = self.state.gradients if algorithm._changing else np.zeros_like(self.state.gradients)
         models = []
-        for count in np.unique(counts).tolist():
-            chosen = counts == count
-            current = algorithm.in_round(count)
+        for step in np.unique(steps).tolist():
+            chosen = steps == step
+            current = algorithm.in_round(step)
             rows = plain.rows_by_name(algorithm.variables, self.state.v[chosen])
             if now is not None:
                 rows = current.flow(rows, torch.from_numpy(now - self.state.last[chosen])[:, None])
             models.append(current.local_model(rows))
-        row_of_model = np.argsort(counts, kind="stable")
+        # The models are grouped by their step. The inverse permutation restores the order of the rows.
+        row_of_model = np.argsort(steps, kind="stable")
         return torch.cat(models)[torch.from_numpy(np.argsort(row_of_model))]
 
     def save(self) -> dict[str, np.ndarray]:

@@ -101,46 +101,47 @@ class Waves:
         self._inline = inline
         self._begun = np.zeros(0, np.int64)
         self._wave = Wave(
-            np.zeros(rows, np.int64),
-            np.zeros(rows, np.int64),
-            np.zeros((0 if inline else rows, dim), state.v.dtype),
-            np.zeros(rows, bool),
-            np.zeros(rows, np.int64),
-            np.zeros(rows, bool),
-            np.zeros(rows * dim if crosses else 0, state.v.dtype),
+            event=np.zeros(rows, np.int64),
+            row=np.zeros(rows, np.int64),
+            point=np.zeros((0 if inline else rows, dim), state.v.dtype),
+            busy=np.zeros(rows, bool),
+            begun=np.zeros(rows, np.int64),
+            away=np.zeros(rows, bool),
+            message=np.zeros(rows * dim if crosses else 0, state.v.dtype),
         )
 
     def play(self, batch: Batch) -> int:
         """Run a batch of events. Return the first one with a value that is not finite, or -1."""
-        left = np.arange(len(batch.time))
-        bad = len(batch.time)
-        while len(left):
-            left, worst = self.step(batch, left)
+        remaining = np.arange(len(batch.time))
+        first_bad = len(batch.time)
+        while len(remaining):
+            remaining, bad_of_step = self.step(batch, remaining)
             # Continue with the events before the bad one, because an even earlier one may also be bad.
-            if worst < bad:
-                bad = worst
-                left = left[left < worst]
-        return bad if bad < len(batch.time) else -1
+            if bad_of_step < first_bad:
+                first_bad = bad_of_step
+                remaining = remaining[remaining < bad_of_step]
+        return first_bad if first_bad < len(batch.time) else -1
 
     def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
         """Run all events in `left` that need not wait. Return the remaining ones, and the first bad event.
 
         If no event is bad, the second value is the number of events.
         """
+        # The pass moves the events that must wait to the front of this copy.
         left = left.copy()
-        rest = (self._wave, self._dual)
         if self._inline:
             gradient, data = self._inline
-            outcome = with_gradient(_pass, gradient, self._nodes, data, batch, left, *rest)
+            outcome = with_gradient(_pass, gradient, self._nodes, data, batch, left, self._wave, self._dual)
         else:
-            outcome = _pass_that_waits(None, self._nodes, None, batch, left, *rest)
-        kept, awaited, begun, taken, samples, worst = outcome
-        self._counts.gradients += taken
-        self._counts.samples += samples
-        self._begun = self._wave.begun[:begun].copy()
-        if awaited:
-            worst = min(worst, self._answer(batch, awaited))
-        return left[:kept], worst
+            # Without a compiled gradient and its data, gradients are collected in the wave for torch.
+            outcome = _pass_that_waits(None, self._nodes, None, batch, left, self._wave, self._dual)
+        n_waiting, n_awaited, n_begun, n_gradients, n_samples, first_bad = outcome
+        self._counts.gradients += n_gradients
+        self._counts.samples += n_samples
+        self._begun = self._wave.begun[:n_begun].copy()
+        if n_awaited:
+            first_bad = min(first_bad, self._answer(batch, n_awaited))
+        return left[:n_waiting], first_bad
 
     def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
         rows = np.maximum(batch.a[self._begun], batch.b[self._begun])
@@ -163,10 +164,10 @@ class Waves:
             answers[is_gradient] = self._gradients.primal(chosen, points[torch.from_numpy(is_gradient)], steps)
         if is_exchange.any():
             answers[is_exchange] = self._gradients.dual(rows[is_exchange], points[torch.from_numpy(is_exchange)])
-        begun, bad = _finish(self._nodes, batch, self._wave, awaited, answers)
-        if begun:
-            self._begun = self._wave.begun[:begun].copy()
-        return bad
+        n_begun, first_bad = _finish(self._nodes, batch, self._wave, awaited, answers)
+        if n_begun:
+            self._begun = self._wave.begun[:n_begun].copy()
+        return first_bad
 
 
 def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover - compiled
@@ -176,9 +177,9 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
     and the first bad event.
     """
     state, table, room = nodes
-    kept = 0
-    awaited = 0
-    begun = 0
+    n_waiting = 0
+    n_awaited = 0
+    n_begun = 0
     gradients = 0
     samples = 0
     first_bad = len(batch.time)
@@ -194,8 +195,8 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
         waits = True
         if (i >= 0 and wave.busy[i]) or (j >= 0 and wave.busy[j]):
             # A node plays its events in order, so both ends wait for the next pass.
-            left[kept] = event
-            kept += 1
+            left[n_waiting] = event
+            n_waiting += 1
         elif j == NO_PEER and data is not None:
             is_finite, cost = gradient_event(gradient, state, table, data, room, i, t)
             gradients = gradients + 1
@@ -204,8 +205,8 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
         elif (i == REMOTE or j == REMOTE) and not dual:
             start_remote_exchange(state, table, room, max(i, j), t, wave.message, max(i, j) * len(room.x))
             wave.away[max(i, j)] = True
-            wave.begun[begun] = event
-            begun += 1
+            wave.begun[n_begun] = event
+            n_begun += 1
         elif j != NO_PEER and not dual:
             is_finite = gossip(state, table, room, i, j, batch.edge[event], t)
             waits = False
@@ -214,18 +215,18 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
             for row in (i, j):
                 if row >= 0:
                     read(state, table, room, row, t)
-                    wave.event[awaited] = event
-                    wave.row[awaited] = row
+                    wave.event[n_awaited] = event
+                    wave.row[n_awaited] = row
                     for c in range(len(room.x)):
-                        wave.point[awaited, c] = room.x[c]
-                    awaited += 1
+                        wave.point[n_awaited, c] = room.x[c]
+                    n_awaited += 1
         if waits and i >= 0:
             wave.busy[i] = True
         if waits and j >= 0:
             wave.busy[j] = True
         if not is_finite:
             first_bad = min(first_bad, event)
-    return kept, awaited, begun, gradients, samples, first_bad
+    return n_waiting, n_awaited, n_begun, gradients, samples, first_bad
 
 
 _pass_that_waits = njit(cache=True, error_model="numpy")(_pass)
@@ -235,7 +236,7 @@ _pass_that_waits = njit(cache=True, error_model="numpy")(_pass)
 def _finish(nodes, batch, wave, awaited, answers):  # pragma: no cover - compiled
     """Use the awaited gradients. Return the number of exchanges that start with them, and the first bad event."""
     state, table, room = nodes
-    begun = 0
+    n_begun = 0
     first_bad = len(batch.time)
     place = 0
     dim = len(room.x)
@@ -249,8 +250,8 @@ def _finish(nodes, batch, wave, awaited, answers):  # pragma: no cover - compile
         elif batch.a[event] == REMOTE or batch.b[event] == REMOTE:
             wave.message[row * dim : (row + 1) * dim] = answers[place]
             wave.away[row] = True
-            wave.begun[begun] = event
-            begun += 1
+            wave.begun[n_begun] = event
+            n_begun += 1
         else:
             # Both nodes are on this rank, and their dual gradients follow each other.
             room.g[:] = answers[place]
@@ -260,7 +261,7 @@ def _finish(nodes, batch, wave, awaited, answers):  # pragma: no cover - compile
         place += 1
         if not is_finite:
             first_bad = min(first_bad, event)
-    return begun, first_bad
+    return n_begun, first_bad
 
 
 @njit(cache=True, error_model="numpy")

@@ -216,6 +216,7 @@ class Adversary(Feature):
 
     def _by_function(self, rows: torch.Tensor, senders: Nodes, receiver: int | None) -> torch.Tensor:
         """Return the messages of all nodes after a custom attack, or `rows` itself if none of them is Byzantine."""
+        # `rows` are the messages of `senders`, who are sorted by node.
         assert self._function is not None
         is_bad = self._is_bad[senders]
         bad = torch.from_numpy(is_bad)
@@ -258,6 +259,7 @@ class Adversary(Feature):
             values = (answer.values if isinstance(request, Gather) else answer).clone()
             for row, receiver in enumerate(self._network.nodes[block].tolist()):
                 edges = np.arange(neighbours.offsets[row], neighbours.offsets[row + 1])
+                # Only the edges from Byzantine neighbours change.
                 edges = edges[self._is_bad[neighbours.nodes[edges]]]
                 if not len(edges):
                     continue

@@ -79,10 +79,10 @@ class Budget:
                 continue
             moment = times[reaching[0]]
             # On a cluster, events can have the same time. The budget allows all of them or none.
-            last = np.searchsorted(times, moment, side="right") - 1
+            last_at_moment = np.searchsorted(times, moment, side="right") - 1
             if before[name] >= bound:
                 end = -np.inf
-            elif spent[last] == bound:
+            elif spent[last_at_moment] == bound:
                 end = moment
             else:
                 end = np.nextafter(moment, -np.inf)

@@ -86,6 +86,7 @@ class _Averaged(Feature):
             self._route(requests)
             return answers
         self._is_served = isinstance(first, Serve)
+        # `_last` becomes a request of the same kind and weights without values; the buffers fill it later.
         if isinstance(first, Collect | Serve) and self._run.algorithm.aggregates_robustly:
             self._last = [Collect(NOTHING, _median) for _ in requests]
         elif isinstance(first, Serve) and self._is_training:
@@ -114,6 +115,7 @@ class _Averaged(Feature):
         weights = [(now != before).any(dim=1).to(now) for now, before in zip(buffers, self._received, strict=True)]
         trained_here = sum(int(weight.sum()) for weight in weights)
         trained, clients = self._run.total(np.array([trained_here, len(network.nodes)]))
+        # A plain mean does if all clients or none have trained, or if absent ones are left out anyway.
         is_plain = trained in (0, clients) or network.here is not None
         self._last = [Mean(NOTHING, None if is_plain else weight) for weight in weights]
         if trained:
@@ -128,6 +130,7 @@ class _Averaged(Feature):
         self._offer = None
         if offer is None:
             return
+        # Training replaces the tensor of buffers, so its identity tells.
         has_trained = any(f.buffers is not offered for f, offered in zip(self._oracles, offer.given, strict=True))
         if self._run.total(np.array([int(has_trained)]))[0]:
             self._send(self._last, offer.before)
