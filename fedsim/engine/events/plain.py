@@ -82,7 +82,7 @@ class PlainHand:
         self._begun: list[int] = []
 
     def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
-        """Run the events in `left` that need not wait. Return the others, and the first bad event or the batch's length."""
+        """Run the events in `left` that need not wait. Return the others, and the first bad event, as in `Waves`."""
         waiting = []
         busy = self._away.copy()
         first_bad = len(batch.time)
@@ -307,7 +307,7 @@ class FunctionRules:
         return rows_by_name(self._algorithm.variables, v[None])
 
     def _set(self, v: Reals, function: str, new: dict[str, torch.Tensor]) -> None:
-        """Write the variables that a custom function returned to `v`. They may be views of it, so all are copied first."""
+        """Write the variables that a custom function returned to `v`. They may be views of it, so they are copied."""
         refuse_missing(self._algorithm, function, new)
         values = [new[name][0].numpy().copy() for name in self._algorithm.variables]
         for a, value in enumerate(values):

@@ -241,6 +241,7 @@ class ClientBuffers(_Averaged):
         super().join(run)
         problem = run.problem
         x0 = run.start
+        # A client's row holds its personal layers, and then the buffers that are not sent: `_stay` numbers in all.
         self._layers = problem.local_dim
         self._stay = problem.local_dim + problem.buffers - self._sent
         if problem.initial_buffers is None:
@@ -271,6 +272,7 @@ class ClientBuffers(_Averaged):
             rows = cohort.fetched(self._clients.take(cohort.rows))
         else:
             rows = None
+        # The blocks take their rows one after the other from the front.
         for oracle in oracles:
             oracle.buffers = self._server.expand(len(oracle.nodes), -1)
             if rows is not None:
@@ -298,6 +300,7 @@ class ClientBuffers(_Averaged):
             self._clients = self._clients.after(cohort.rows, cohort.returned(rows))
 
     def complete(self, x: torch.Tensor) -> Models:
+        """Return whole models: common parameters, personal layers, sent buffers, and the client's own buffers."""
         server = self._server.cpu()
         # One row stands for all clients if they have nothing of their own.
         if alike(x) and not self._stay:
@@ -307,13 +310,13 @@ class ClientBuffers(_Averaged):
             return deferred(self._clients.blocks(), partial(self._with_own, x[:1], server), x[:1].nbytes)
         clients = self._clients.kept()
         server = server.numpy()
-        common = x.shape[1] - self._layers
+        n_common = x.shape[1] - self._layers
         models = zeros((len(x), x.shape[1] + self._sent + self._stay - self._layers), server.dtype)
-        models[:, :common] = x[:, :common].numpy()
+        models[:, :n_common] = x[:, :n_common].numpy()
         models[:, x.shape[1] : x.shape[1] + self._sent] = server
         # First all clients get the initial values, and then those that have taken part get their own ones.
         for rows, values in ((slice(None), clients.others), (clients.at, clients.rows)):
-            models[rows, common : x.shape[1]] = values[:, : self._layers]
+            models[rows, n_common : x.shape[1]] = values[:, : self._layers]
             models[rows, x.shape[1] + self._sent :] = values[:, self._layers :]
         return torch.from_numpy(models)
 
@@ -323,12 +326,17 @@ class ClientBuffers(_Averaged):
         return torch.cat([part.expand(len(own), -1) for part in parts], dim=1)
 
     def fields(self) -> Mapping[str, Kept]:
+        """Return the server's buffers, followed by each client's own row, for a checkpoint."""
         clients = self._clients.kept()
         server = self._server.cpu().numpy()
-        rows, others = (np.concatenate([server.repeat(len(a), 0), a], axis=1) for a in (clients.rows, clients.others))
-        return {BUFFERS: Kept(clients.at, rows, others)}
+
+        def behind_server(rows: NDArray) -> NDArray:
+            return np.concatenate([server.repeat(len(rows), 0), rows], axis=1)
+
+        return {BUFFERS: Kept(clients.at, behind_server(clients.rows), behind_server(clients.others))}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
+        """Split the rows that `fields` returned into the server's buffers and the clients' own numbers."""
         layout = self._run.layout
         device = self._server.device
         kept = Kept.of_rank(saved, BUFFERS, layout.lo, layout.hi)

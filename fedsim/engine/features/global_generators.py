@@ -39,6 +39,7 @@ class GlobalGenerators(Feature):
 
     def playing(self, step: int) -> AbstractContextManager[None]:
         if self.is_active:
+            # Seeds are computed for `AHEAD` rounds at once, from round `_first` on.
             if not 0 <= step - self._first < len(self._seeds):
                 nodes = np.full(AHEAD, self._run.layout.lo)
                 steps = step + np.arange(AHEAD)

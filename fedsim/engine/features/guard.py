@@ -115,7 +115,8 @@ class Guard(Feature):
         """Return each block's answer to its private request."""
         first = requests[0]
         if not isinstance(first, PrivateRequest):
-            if not (self._is_releasing or isinstance(first, Attacked)) and self._run.round > self._perturbed:
+            is_covered = self._is_releasing or isinstance(first, Attacked) or self._run.round <= self._perturbed
+            if not is_covered:
                 self._unprotected.add(type(first).__name__)
             return pass_on(requests)
         if isinstance(first, Spend):
@@ -129,9 +130,10 @@ class Guard(Feature):
         return self._release(first, requests)
 
     def _spend(self, request: Spend) -> None:
+        """Write the charges of a round to the ledger before anything is released, unless they exceed the budget."""
         if self.ledger is None:
             return
-        clock = time.perf_counter()
+        started = time.perf_counter()
         entries = self.ledger.planned(self._entry(request.round, charge) for charge in request.charges)
         if self.budget is not None and not self.ledger.fits(entries, self.budget):
             names = ", ".join(sorted({charge.name for charge in request.charges}))
@@ -139,7 +141,7 @@ class Guard(Feature):
             raise PrivacyBudgetExceeded("epsilon", f"{self.budget:g}", self.refusal)
         self.ledger.write(entries)
         self._spent = {(request.round, charge) for charge in request.charges}
-        self.seconds += time.perf_counter() - clock
+        self.seconds += time.perf_counter() - started
 
     def _entry(self, number: int, charge: Charge) -> Entry:
         if charge.name not in self.multipliers:
@@ -196,13 +198,14 @@ class Guard(Feature):
         """Return the standard deviation of the noise that each of this rank's messages gets, `[rows]`."""
         assert self.privacy is not None
         # In a round of some clients, these are not the nodes of the layout.
-        p = self.privacy
+        privacy = self.privacy
         nodes = self._network.nodes
         shares = self._shares[nodes]
-        if p.trust == "local":
-            unit = self._unit_weights[nodes] / shares
-            return self.multipliers[charge.name] * p.factor * radius * unit / charge.rate
-        honest = self._layout.n if p.honest is None else p.honest
+        if privacy.trust == "local":
+            sensitivity = self._unit_weights[nodes] / shares
+            return self.multipliers[charge.name] * privacy.factor * radius * sensitivity / charge.rate
+        # With a secure sum, the noise of the honest workers adds up to that of a central release.
+        honest = self._layout.n if privacy.honest is None else privacy.honest
         return self.deviation(charge, radius) / (shares * math.sqrt(honest))
 
     def deviations(self, request: Release | Perturb) -> NDArray[np.float64]:
@@ -258,6 +261,7 @@ class Guard(Feature):
             )
 
     def _perturb(self, first: Perturb, requests: list[Any]) -> list[torch.Tensor]:
+        """Return each block's rows with noise that every worker adds to its own."""
         self._paid(first)
         self._check_sampling(first)
         if self.privacy is None:
@@ -283,19 +287,24 @@ class Guard(Feature):
             adds_noise = np.full(len(nodes), True)
         else:
             adds_noise = nodes == charge.worker
+        # This is the weight of one unit of privacy in a row: a user, or one of its records.
         unit = adds_noise / (charge.rate * (1 if self.privacy.unit == "user" else self._records[nodes]))
         with np.errstate(invalid="ignore"):  # The radius of a run that diverges may be infinite.
             return self.multipliers[charge.name] * self.privacy.factor * unit * radius[:, 0].double().numpy()
 
     def _subsample(self, first: Subsample) -> list[Any]:
+        """Return a Poisson sample for each block: a mask of workers `[n]`, or weights of records `[rows, longest]`."""
         charge = first.charge
         blocks = self._network.blocks
-        self._samples = [*(sample for sample in self._samples if sample.round == first.round), first]
+        # The samples of earlier rounds are no longer needed.
+        self._samples = [sample for sample in self._samples if sample.round == first.round]
+        self._samples.append(first)
         if first.of == "workers":
             return [self._draws_of_workers(first) < charge.rate] * len(blocks)
         records = self._records[self._network.nodes][:, None]
         drawn = self.noise.uniform(f"batch {charge.name}", self._step(first), self._longest, self._network.nodes)
-        weights = ((drawn < charge.rate) & (np.arange(self._longest) < records)) / (charge.rate * records)
+        is_sampled = (drawn < charge.rate) & (np.arange(self._longest) < records)
+        weights = is_sampled / (charge.rate * records)
         return [weights[rows] for rows in blocks]
 
     def _draws_of_workers(self, request: Subsample) -> NDArray[np.float64]:
@@ -330,12 +339,12 @@ class Guard(Feature):
         """Return epsilon of the most exposed worker, against an observer of the broadcasts and against the server."""
         if self.ledger is None or self.privacy is None:
             return {}
-        clock = time.perf_counter()
+        started = time.perf_counter()
         if self.rough_until is None:
             spent = self.ledger.epsilon_so_far()
         else:
             spent = self.ledger.rough_epsilon(max(1.0, self.rough_until / self._rounds))
-        self.seconds += time.perf_counter() - clock
+        self.seconds += time.perf_counter() - started
         return {"epsilon": spent, "epsilon_server": math.inf if self.privacy.trust == "central" else spent}
 
     def notes(self) -> Sequence[str]:
@@ -380,9 +389,10 @@ class Guard(Feature):
             raise
         if not text and self._layout.rank == 0:
             self.ledger.begin(header)
+        # The ledger must explain at least the epsilon that the metrics already show.
         recorded = observed("epsilon")
-        most = self.ledger.epsilon() if self.rough_until is None else self.ledger.rough_epsilon(so_far=False)
-        if most < recorded * (1 - 1e-9):
+        of_ledger = self.ledger.epsilon() if self.rough_until is None else self.ledger.rough_epsilon(so_far=False)
+        if of_ledger < recorded * (1 - 1e-9):
             raise RunError(
                 f"{folder / FILE}: the ledger contains epsilon = {self.ledger.epsilon():.6g}, but the run had used"
                 f" {recorded:.6g}, so some releases are missing. Restore the ledger, or start a new run and count both"

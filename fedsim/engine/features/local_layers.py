@@ -98,6 +98,7 @@ class LocalLayers(Feature):
             return self._through_server(requests, shortened, pieces, pass_on)
         pairs = zip(_passed_on(shortened, pass_on), requests, strict=True)
         if isinstance(first, Attacked):
+            # Subclasses complete averages differently, but a forged message is no average.
             return [LocalLayers._completed(self, answer, pieces, _own(request)) for answer, request in pairs]
         if isinstance(first, Gather | Route):
             return [self._received(answer, request, pieces) for answer, request in pairs]
@@ -116,17 +117,20 @@ class LocalLayers(Feature):
             )
 
     def _pieces(self, request: Any) -> list[Pieces]:
-        """Return the pieces of each part of a request."""
+        """Return the pieces of each part of a request: one for a model, and none for a part without local numbers."""
         parts = _parts(request.v)
         dim = self._model.width
         has_its_shape = [dense(part).shape[1:] == (dim,) for part in parts]
         if request.models is not None:
             if any(declared and not fits for declared, fits in zip(request.models, has_its_shape, strict=True)):
                 raise RunError(f"{type(request).__name__}: models names a part that does not have {dim} columns")
-            return [[self._model] * is_model for is_model in request.models]
+                return self._one_piece_where(request.models)
         if isinstance(request.v, tuple) or dense(request.v).shape[1:].numel() <= dim:
-            return [[self._model] * is_model for is_model in has_its_shape]
+            return self._one_piece_where(has_its_shape)
         return [self._joined_pieces(request)]
+
+    def _one_piece_where(self, are_models: Sequence[bool]) -> list[Pieces]:
+        return [[self._model] if is_model else [] for is_model in are_models]
 
     def _joined_pieces(self, request: Any) -> Pieces:
         """Return the pieces of a single tensor that is longer than a model."""
@@ -134,15 +138,15 @@ class LocalLayers(Feature):
         widths = self._concatenations.widths.get(dense(request.v)) or []
         if dim in widths:
             return [self._model if width == dim else _Piece(width, width) for width in widths]
-        count, rest = divmod(dense(request.v).shape[1], dim)
-        if rest or not count:
+        n_models, leftover = divmod(dense(request.v).shape[1], dim)
+        if leftover or not n_models:
             what = type(request).__name__
             raise Unsupported(
                 f"problem.local: {what} got {dense(request.v).shape[1]} numbers for each node, and it is not known"
                 f" which of them are models of {dim} parameters. Send a tuple of parts, as in `await {what}((x, u))`"
             )
         self._has_guessed = True
-        return [self._model] * count
+        return [self._model] * n_models
 
     def _shortened(self, request: Any, pieces: Sequence[Pieces]) -> Any:
         """Return the request without the local numbers."""
@@ -249,11 +253,12 @@ def _own(request: Any) -> list[torch.Tensor]:
 
 
 def _own_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
-    """Return the same for the items that these rows receive."""
+    """Return, for each part and received item, the receiver's own row, which has its local numbers."""
     if isinstance(request, Gather):
         return [rows[receivers] for rows in _own(request)]
     if request.own is not None:
         return [rows[receivers] for rows in _parts(request.own)]
+    # Without `own`, the first item that a receiver has sent stands for its row.
     senders, first_items = np.unique(request.source, return_index=True)
     if not np.isin(receivers, senders).all():
         raise Unsupported(

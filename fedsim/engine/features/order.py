@@ -152,6 +152,7 @@ class Features:
         run.network.hooks = self.hooks
         for oracle in run.oracles:
             oracle.hooks = self.hooks
+        # Some features are not chosen by the scenario, but by what the run uses. Others wait for their first call.
         for entry in FEATURES:
             if entry.used and entry.name not in self._active and entry.used(run):
                 self._active[entry.name] = load(entry)()

@@ -62,7 +62,8 @@ class PacketStatistics(Feature):
 
     def columns(self) -> Mapping[str, float]:
         """Record nothing, but warn once as soon as the messages of a request were longer than dense ones."""
-        total = self._recorded = self._total()
+        total = self._total()
+        self._recorded = total
         if total.excess and not self._has_warned and self._layout.rank == 0:
             ratio = total.packed / total.dense
             warnings.warn(

@@ -69,9 +69,9 @@ class Queries:
             remaining = self._limit - int(self.asked.sum())
         if wanted.sum() <= remaining:
             return wanted
-        each, rest = divmod(int(remaining), int(taking_part.sum()))
+        each, n_extra = divmod(int(remaining), int(taking_part.sum()))
         allowed = np.where(taking_part, each, 0)
-        allowed[np.flatnonzero(taking_part)[:rest]] += 1
+        allowed[np.flatnonzero(taking_part)[:n_extra]] += 1
         return allowed
 
     def forget(self, counts: Ints, nodes: Ints) -> None:
@@ -79,14 +79,15 @@ class Queries:
         if counts.any():
             self.asked -= counts
         for node in nodes[counts[nodes] > 0].tolist():
-            remaining = int(counts[node])
+            n_to_remove = int(counts[node])
+            # An entry of the log holds the values of one call, so the last one to be removed may remain in part.
             log = self.log[node]
-            while remaining:
+            while n_to_remove:
                 number, values, points = log.pop()
-                kept = max(len(values) - remaining, 0)
-                remaining -= len(values) - kept
-                if kept:
-                    log.append((number, values[:kept], None if points is None else points[:kept]))
+                n_kept = max(len(values) - n_to_remove, 0)
+                n_to_remove -= len(values) - n_kept
+                if n_kept:
+                    log.append((number, values[:n_kept], None if points is None else points[:n_kept]))
 
     def columns(self, nodes: Ints, dim: int) -> dict[str, NDArray]:
         """Return the log of some nodes: node, number (from 0, per node), round, value, and x `[queries, dim]`."""
@@ -271,6 +272,7 @@ def _restored(saved: Mapping[str, NDArray], row: int, count: int) -> list[Logged
     """Return the log of one node, whose first `count` entries in a row of the saved arrays are its own."""
     rounds = saved["query.round"][row, :count]
     values = saved["query.value"][row, :count]
+    # The entries of one round become one entry of the log.
     cuts = np.flatnonzero(np.diff(rounds)) + 1
     if "query.x" in saved:
         points = np.split(saved["query.x"][row, :count], cuts)

@@ -47,8 +47,9 @@ class Traffic(Feature):
 
     def end_round(self) -> None:
         for ends, sizes in self._round:
-            before = self._accepted.get(key := (id(ends), id(sizes)))
-            self._accepted[key] = ends, sizes, 1 if before is None else before[2] + 1
+            key = (id(ends), id(sizes))
+            repetitions = self._accepted[key][2] if key in self._accepted else 0
+            self._accepted[key] = ends, sizes, repetitions + 1
         self._round.clear()
         if len(self._accepted) > PATTERNS:
             self.total()
@@ -56,10 +57,15 @@ class Traffic(Feature):
     def total(self) -> NDArray[np.float64]:
         """Return the bytes of all accepted rounds, `[m]` in the order of the topology's edges."""
         known = self._edges
-        self._edges = {}
-        for (at, _), (ends, sizes, count) in self._accepted.items():
-            _, edges = self._edges[at] = known[at] = known.get(at) or (ends, self._edges_of(ends))
-            self._total += np.bincount(edges, np.full(len(edges), count * sizes, float), len(self._total) + 1)[:-1]
+        self._edges = {}  # Only the pairs that were used since the last total are remembered.
+        for (address, _), (ends, sizes, repetitions) in self._accepted.items():
+            if address not in known:
+                known[address] = (ends, self._edges_of(ends))
+            self._edges[address] = known[address]
+            _, edges = known[address]
+            sent_bytes = np.full(len(edges), repetitions * sizes, float)
+            # The last bin collects the messages between nodes without an edge.
+            self._total += np.bincount(edges, sent_bytes, len(self._total) + 1)[:-1]
         self._accepted.clear()
         return self._total
 

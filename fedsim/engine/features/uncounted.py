@@ -70,6 +70,7 @@ class UncountedWork(Feature):
         return {}
 
     def notes(self) -> Sequence[str]:
+        # There is one count for each costly method, and a last one for `f.charge`.
         *calls, charges = self._seen_by_all
         names = [f"problem.{name}" for name, count in zip(COSTLY, calls, strict=True) if count]
         # An algorithm that calls `f.charge` counts this work itself.

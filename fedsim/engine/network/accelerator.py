@@ -88,6 +88,7 @@ class DeviceNetwork(LocalNetwork):
         return plan.on_device
 
     def _mix(self, requests: list[Any], plan: Plan) -> list[torch.Tensor]:
+        """Mix the inner rows, which need no ghosts, while the ghosts are on their way, and then the outer ones."""
         parts = self._there(plan)
         everything, wait = self._bring(requests, plan)
         out = torch.empty_like(everything[: self._layout.rows])
@@ -140,14 +141,16 @@ class DeviceNetwork(LocalNetwork):
             for into, other in levels:
                 terms[into] += terms[other]
             sums = terms[roots]
-            if (reduced := self._reduced(sums)) is not None:
+            reduced = self._reduced(sums)
+            if reduced is not None:
                 return reduced
             if layout.size > 1:
                 sums = torch.cat(self._links.all_gather(sums, cohort.counts()))
             return cohort.whole(sums)
         tiles = [intervals(int(a), int(b), layout.n) for a, b in pairwise(layout.ranges)]
         sums = torch.stack([_tree(terms[_rows(tile, layout)]) for tile in tiles[layout.rank]])
-        if (reduced := self._reduced(sums)) is not None:
+        reduced = self._reduced(sums)
+        if reduced is not None:
             return reduced
         if layout.size > 1:
             sums = torch.cat(self._links.all_gather(sums, [len(part) for part in tiles]))
@@ -168,8 +171,8 @@ def _rows(tile: tuple[int, int], layout: Layout) -> slice:
 def _tree(values: torch.Tensor) -> torch.Tensor:
     """Return the sum of the rows of one interval, added along its tree."""
     while len(values) > 1:
-        pairs = len(values) // 2 * 2
-        values = torch.cat([values[0:pairs:2] + values[1:pairs:2], values[pairs:]])
+        n_paired = len(values) // 2 * 2
+        values = torch.cat([values[0:n_paired:2] + values[1:n_paired:2], values[n_paired:]])
     return values[0]
 
 
@@ -184,13 +187,14 @@ class DeviceRoutes(Routes):
         return values[torch.from_numpy(order).to(values.device)]
 
     def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
+        """Return the items of this rank's nodes, ordered, with their counts `[rows, n]` and all node numbers."""
         layout = self._layout
         nodes = np.concatenate(self._sources)
         tables = self._tables(table, values.new_empty(1, *values.shape[1:]).nbytes)
-        begin, whole = merged(tables, np.argsort(nodes))
-        lengths = [int(table[a:b].sum()) for a, b in pairwise(layout.ranges)]
+        item_order, counts = merged(tables, np.argsort(nodes))
+        n_sent = [int(table[a:b].sum()) for a, b in pairwise(layout.ranges)]
         packed = values if order is None else self._taken(values, order)
-        arrived = self._links.all_to_all(packed, lengths, [int(t.sum()) for t in tables])
-        if begin is not None:
-            arrived = self._taken(arrived, begin)
-        return arrived, whole, np.sort(nodes)
+        arrived = self._links.all_to_all(packed, n_sent, [int(t.sum()) for t in tables])
+        if item_order is not None:
+            arrived = self._taken(arrived, item_order)
+        return arrived, counts, np.sort(nodes)

@@ -199,15 +199,15 @@ class LocalNetwork:
         self._charge_edges(requests, values, plan)
         base, addresses = self._addresses(values)
         mixed = empty_array((self._layout.rows, *values[0].shape[1:]), NUMPY[values[0].dtype])
-        far = self._send(requests, values, base, addresses, plan)
-        if far is None:
+        ghosts = self._send(requests, values, base, addresses, plan)
+        if ghosts is None:
             mix_rows(0, offsets, columns, weights, base, addresses, mixed)
         else:
             # Rows that need no message are mixed while the messages are on their way.
-            addresses = np.concatenate([addresses, far.addresses - base])
+            addresses = np.concatenate([addresses, ghosts.addresses - base])
             inner = plan.inner
             mix_rows(inner.start, offsets, columns, weights, base, addresses, mixed[inner])
-            far.finish()
+            ghosts.finish()
             mix_rows(0, offsets, columns, weights, base, addresses, mixed[: inner.start])
             mix_rows(inner.stop, offsets, columns, weights, base, addresses, mixed[inner.stop :])
         out = torch.from_numpy(mixed)
@@ -247,10 +247,10 @@ class LocalNetwork:
         values = [dense(r.v).detach().contiguous() for r in requests]
         self._charge_edges(requests, values, plan)
         base, addresses = self._addresses(values)
-        far = self._send(requests, values, base, addresses, plan)
-        if far is not None:
-            far.finish()
-            addresses = np.concatenate([addresses, far.addresses - base])
+        ghosts = self._send(requests, values, base, addresses, plan)
+        if ghosts is not None:
+            ghosts.finish()
+            addresses = np.concatenate([addresses, ghosts.addresses - base])
         return self._neighbours(plan, lambda chosen: rows_at(base + addresses[chosen], values[0]))
 
     def _neighbours(self, plan: Plan, rows_of: Callable[[NDArray[np.int64]], torch.Tensor]) -> list[Gathered]:
@@ -275,6 +275,7 @@ class LocalNetwork:
         return self._neighbours(self._plans.of(request.matrix or "row", rows), torch.from_numpy)
 
     def _sum(self, requests: list[Any], mean: bool) -> list[torch.Tensor]:
+        """Return the weighted sum or mean `[1, dim]` of the participating rows for each block, and count it."""
         values = [_summable(dense(r.v)) for r in requests]
         if requests[0].weight is None:
             weight = None
@@ -285,14 +286,15 @@ class LocalNetwork:
         else:
             mask = requests[0].rows[self.nodes]
         has_one_node_per_rank = 1 < self._layout.size == self._layout.n
+        # A rank's only row needs no weighted copy.
         if weight is None and mask is None and has_one_node_per_rank and self._sums_in_place(values):
             total = self.total(values[0])[None]
         else:
-            nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
-            rows = max(1, nodes // self._layout.size)
+            n_nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
+            rows_per_rank = max(1, n_nodes // self._layout.size)
             senders = _senders(weight, mask)
-            total = sum_columns(values, lambda part: self.total(weighted(part, weight, senders)), rows)
-        size = total.numel() * dense(requests[0].v).element_size()
+            total = sum_columns(values, lambda part: self.total(weighted(part, weight, senders)), rows_per_rank)
+        total_bytes = total.numel() * dense(requests[0].v).element_size()
         if mean:
             mass = self._mass(weight, mask, requests[0].rows)
             if mass == 0.0:
@@ -305,7 +307,7 @@ class LocalNetwork:
             else:
                 total = total.double() / mass
         length = requests[0].length
-        self._charge_sum(requests, weight, mask, size if length is None else length(total))
+        self._charge_sum(requests, weight, mask, total_bytes if length is None else length(total))
         return [total] * len(requests)
 
     def _sums_in_place(self, values: list[torch.Tensor]) -> bool:
@@ -330,6 +332,7 @@ class LocalNetwork:
         uploads, clients = self.everyone(sent)
         replies, memory = served(first, None if first.v is None else uploads.to(sent.device), clients)
         present = np.isin(self.nodes, clients)
+        # A node that hosts the server sends and receives nothing. `up` and `down` are bytes by present node.
         is_remote = self.nodes != first.at
         if first.v is None:
             up = None
@@ -350,7 +353,7 @@ class LocalNetwork:
         for note in self.hooks.served:
             note(up, down, self.nodes[present])
         if self._layout.rank == 0:
-            directions = sum(sizes is not None for sizes in (up, down))
+            directions = sum(of_direction is not None for of_direction in (up, down))
             self._counts.charge(exchanges=directions)
         return [(answer, memory) for answer in answers]
 
@@ -412,18 +415,18 @@ class LocalNetwork:
 
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
         """Count one message for every pair of neighbours and direction."""
-        width = values[0].nbytes // values[0].shape[0]
+        row_bytes = values[0].nbytes // values[0].shape[0]
         if isinstance(requests[0].v, torch.Tensor):
-            sizes = same_size(width)
-            sent = plan.messages * width
+            sizes = same_size(row_bytes)
+            sent_bytes = plan.messages * row_bytes
         else:
             sizes = lengths(requests)
-            sent = int((plan.receivers * sizes).sum())
+            sent_bytes = int((plan.receivers * sizes).sum())
             for note in self.hooks.compressed:
-                note(sent, plan.messages * width)
+                note(sent_bytes, plan.messages * row_bytes)
         for note in self.hooks.exchanged:
             note(plan.told, sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers))
-        self._counts.charge(messages=plan.messages, bytes=sent)
+        self._counts.charge(messages=plan.messages, bytes=sent_bytes)
         # Counts are added up over ranks, so only one rank counts what all of them do together.
         if self._layout.rank == 0:
             self._counts.charge(communications=plan.pairs, exchanges=1)
@@ -442,18 +445,17 @@ class LocalNetwork:
             sending = taking_part
         else:
             sending = taking_part & (weight.cpu().numpy() != 0)
-        up = int(sending.sum())
-        down = int(taking_part.sum())
+        n_up = int(sending.sum())
+        n_down = int(taking_part.sum())
         # Late clients receive the answer as well, before their next round.
         if self._cohort is not None and self.here is not None:
-            down = len(sizes)
+            n_down = len(sizes)
         sizes_up = sizes[sending]
+        size_down = size
         if requests[0].forward:
-            packets = reduce_counts({"up": int(sizes_up.sum())}, self._layout)["up"]
-        else:
-            packets = np.inf
-        size_down = int(min(packets, size))
-        self._counts.charge_sum(up, down, int(sizes_up.sum()), down * size_down)
+            # The server passes on all packets instead of their sum, if they are shorter.
+            size_down = int(min(reduce_counts({"up": int(sizes_up.sum())}, self._layout)["up"], size))
+        self._counts.charge_sum(n_up, n_down, int(sizes_up.sum()), n_down * size_down)
         for note in self.hooks.summed:
             note(self.nodes[sending], sizes_up, self.nodes[taking_part], size_down, requests[0].behind)
         if self._layout.rank == 0:

@@ -30,11 +30,12 @@ class Passes:
         offsets, columns, weights = csr
         rows = _most_first(offsets, rows)
         counts = offsets[rows + 1] - offsets[rows]
-        each = []
+        passes = []
         for p in range(int(counts.max(initial=0))):
-            at = offsets[rows[: np.count_nonzero(counts > p)]] + p
-            each.append((_there(columns[at], device), _there(weights[at], device)))
-        return Passes(_there(rows, device), each)
+            # The rows are sorted by their number of neighbours, so those with more than p come first.
+            entries = offsets[rows[: np.count_nonzero(counts > p)]] + p
+            passes.append((_there(columns[entries], device), _there(weights[entries], device)))
+        return Passes(_there(rows, device), passes)
 
     def write(self, out: torch.Tensor, values: torch.Tensor) -> None:
         """Write the rows' sums over `values [m, dim]` to `out [n, dim]`, left to right, in their type."""
@@ -65,6 +66,7 @@ class Fused:
         rows = _most_first(offsets, rows)
         counts = offsets[rows + 1] - offsets[rows]
         new_offsets = np.r_[0, np.cumsum(counts)]
+        # These are the places of the chosen rows' entries in the whole matrix, one row after the other.
         entries = np.arange(new_offsets[-1]) + np.repeat(offsets[rows] - new_offsets[:-1], counts)
         return Fused(*(_there(part, device) for part in (rows, new_offsets, columns[entries], weights[entries])))
 
@@ -83,6 +85,7 @@ def can_fuse(device: torch.device) -> bool:
         return False
     one = torch.ones(1, 1, dtype=torch.float64, device=device)
     try:
+        # A trial with the matrix [[1]] makes Triton compile.
         Fused.of((np.arange(2), np.zeros(1, np.int64), np.ones(1)), np.zeros(1, np.int64), device).write(one, one)
     # The error may come from the C compiler or from Triton, or the device may be unknown.
     except Exception as error:

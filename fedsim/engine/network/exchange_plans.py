@@ -85,8 +85,9 @@ class Plan:
         """The matrix rows of this rank without the diagonal."""
         offsets, columns, weights = self.csr
         rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
-        other = columns != rows
-        return np.concatenate([[0], np.cumsum(other)])[offsets], columns[other], weights[other]
+        is_neighbour = columns != rows
+        neighbours_before = np.concatenate([[0], np.cumsum(is_neighbour)])  # for each entry
+        return neighbours_before[offsets], columns[is_neighbour], weights[is_neighbour]
 
 
 class Plans:
@@ -123,15 +124,16 @@ class Plans:
             period = self._given["W"].period
         else:
             period = 1
+        # Matrices that return after a period keep their plans for the whole run, and all others for this round.
         if awake is None and period is not None:
-            kept = self._lasting
+            plans = self._lasting
             key = (name, self._round % period)
         else:
-            kept = self._passing
+            plans = self._passing
             key = (name, b"" if awake is None else awake.tobytes())
-        if key not in kept:
-            kept[key] = Plan(self._layout, by_position(self._matrix(name, awake), self._layout.topology))
-        return kept[key]
+        if key not in plans:
+            plans[key] = Plan(self._layout, by_position(self._matrix(name, awake), self._layout.topology))
+        return plans[key]
 
     @property
     def change(self) -> bool:

@@ -108,20 +108,23 @@ class Ghosts:
         offsets, columns, weights = csr
         begin = offsets[layout.lo]
         end = offsets[layout.hi]
-        chosen = columns[begin:end]
-        here = (chosen >= layout.lo) & (chosen < layout.hi)
-        place = np.where(here, chosen - layout.lo, layout.rows + np.searchsorted(self.positions, chosen))
-        return offsets[layout.lo : layout.hi + 1] - begin, place, weights[begin:end]
+        positions = columns[begin:end]
+        is_own = (positions >= layout.lo) & (positions < layout.hi)
+        local_columns = np.where(
+            is_own, positions - layout.lo, layout.rows + np.searchsorted(self.positions, positions)
+        )
+        return offsets[layout.lo : layout.hi + 1] - begin, local_columns, weights[begin:end]
 
     def inner(self, csr: Csr) -> slice:
         """Return the longest range of rows that need no ghost, given the matrix that `local` returned."""
         offsets, columns, _ = csr
-        rows = len(offsets) - 1
-        meets = np.ones(rows + 2, bool)
-        meets[1:-1] = np.bincount(np.repeat(np.arange(rows), np.diff(offsets))[columns >= rows], minlength=rows) > 0
-        ends = np.flatnonzero(meets)
-        longest = int(np.argmax(np.diff(ends)))
-        return slice(int(ends[longest]), int(ends[longest + 1]) - 1)
+        n_rows = len(offsets) - 1
+        row_of_entry = np.repeat(np.arange(n_rows), np.diff(offsets))
+        needs_ghost = np.bincount(row_of_entry[columns >= n_rows], minlength=n_rows) > 0
+        # The range lies between two rows that need a ghost, or beyond the first or last of them.
+        borders = np.concatenate([[-1], np.flatnonzero(needs_ghost), [n_rows]])
+        longest = int(np.argmax(np.diff(borders)))
+        return slice(int(borders[longest]) + 1, int(borders[longest + 1]))
 
     @property
     def sent(self) -> dict[int, Ints]:
@@ -161,6 +164,7 @@ class Ghosts:
         if messages is None:
             messages = self._buffers(like.nbytes)
             self._messages = {like.nbytes: messages}
+        # A message is a header of int64, followed by the rows.
         for peer, message in messages.sends.items():
             message[: HEADER * 8] = head
             copy_rows(places[self._to[peer]], like.nbytes, message.ctypes.data + HEADER * 8)
@@ -185,6 +189,7 @@ class Ghosts:
         return Underway(messages.addresses, wait)
 
     def _buffers(self, width: int) -> Messages:
+        """Return memory for messages with rows of `width` bytes, and the address at which each ghost will arrive."""
         sends = {peer: np.empty(HEADER * 8 + len(rows) * width, np.uint8) for peer, rows in self._to.items()}
         receives = {}
         addresses = np.empty(len(self.positions), np.int64)
@@ -208,6 +213,7 @@ class Ghosts:
             return None
         bodies = {rank: [_body(packets, blocks, int(row)) for row in rows] for rank, rows in self._to.items()}
         # Packets differ in length, so receivers must know the lengths before they can allocate memory.
+        # The first message is the header, followed by the length of each packet, all as int64.
         head = header(self._layout.transport, -1)
         sizes = {rank: np.array([*head.view(np.int64), *map(len, parts)], np.int64) for rank, parts in bodies.items()}
         received_sizes = {rank: np.empty(8 * (HEADER + len(place)), np.uint8) for rank, place in self._places.items()}
@@ -249,17 +255,17 @@ class Ghosts:
         before = self.copies.get(name)
         if before is not None:
             return self.send_packed(packets, blocks, before, name)
-        came = self.send(places, like)
-        if came is None:
+        ghosts = self.send(places, like)
+        if ghosts is None:
             return None
-        whole = np.empty((len(self.positions), *like.shape), like.dtype)
+        copies = np.empty((len(self.positions), *like.shape), like.dtype)
 
         def finish() -> None:
-            came.finish()
-            copy_rows(came.addresses, like.nbytes, whole.ctypes.data)
-            self.copies[name] = whole
+            ghosts.finish()
+            copy_rows(ghosts.addresses, like.nbytes, copies.ctypes.data)
+            self.copies[name] = copies
 
-        return Underway(addresses_of(whole), finish)
+        return Underway(addresses_of(copies), finish)
 
 
 def header(transport: Transport, width: int) -> Bytes:
@@ -286,9 +292,10 @@ def _elsewhere(csr: Csr, layout: Layout) -> tuple[Ints, Ints]:
         return np.empty(0, np.int64), np.empty(0, np.int64)
     offsets, columns, _ = csr
     rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
-    here = [(end >= layout.lo) & (end < layout.hi) for end in (rows, columns)]
-    cut = here[0] != here[1]
-    return rows[cut], columns[cut]
+    has_own_row = (rows >= layout.lo) & (rows < layout.hi)
+    has_own_column = (columns >= layout.lo) & (columns < layout.hi)
+    crosses = has_own_row != has_own_column
+    return rows[crosses], columns[crosses]
 
 
 def _body(packets: Sequence[Packet], blocks: Sequence[slice], row: int) -> bytes:

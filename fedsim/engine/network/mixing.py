@@ -70,6 +70,7 @@ def _prefetch(write: int) -> Any:
             number = ir.IntType(32)
             kind = ir.FunctionType(ir.VoidType(), [place, number, number, number])
             prefetch = builder.module.declare_intrinsic("llvm.prefetch", [place], kind)
+            # The last two arguments say: keep the line in all caches, and it holds data.
             builder.call(prefetch, [builder.inttoptr(args[0], place), number(write), number(3), number(1)])
             return context.get_dummy_value()
 
@@ -193,6 +194,7 @@ def _release(piece, count, target):  # pragma: no cover - compiled
     size = piece.itemsize
     source = piece.ctypes.data
     total = _pointer(target, piece)
+    # The numbers from `first` to `last` fill whole lines of 64 bytes. Those around them are copied singly.
     first = min(count, -target % 64 // size)
     last = first + (count - first) * size // 64 * 64 // size
     for i in range(first):

@@ -91,6 +91,7 @@ def _served(requests: list[Any], forms: Sequence[_Form] | None, answer: Callable
 def _collected(
     requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
 ) -> list[Any]:
+    """Return the answers to `Collect`, whose function gets the separate parts, and may return several vectors."""
     function = requests[0].of
     result_forms = None
 

@@ -117,7 +117,8 @@ def describe(request: Request) -> str:
     else:
         v = None
     matrix = request.matrix
-    parts = [f"{type(request).__name__}{f'[{matrix}]' if matrix else ''}"]
+    name = type(request).__name__
+    parts = [f"{name}[{matrix}]" if matrix else name]
     if isinstance(v, tuple):
         parts.append(f"of {len(v)} parts")
     elif v is not None:

@@ -53,6 +53,7 @@ class Routes:
             values = torch.cat([dense(r.v) for r in requests])
         values = values.detach().contiguous()
         to, source = self._addresses(requests, len(values))
+        # `table` counts the items, and `sizes` their bytes, both as `[destinations, sources]`.
         order, table = sorted_items(to, source, self._layout.n, self._layout.rows)
         if isinstance(requests[0].v, torch.Tensor):
             sizes = table * _width(values)
@@ -122,16 +123,23 @@ class Routes:
         return rows_at(places, values), counts, np.sort(nodes)
 
     def _tables(self, table: Ints, width: int) -> list[Ints]:
-        """Exchange the numbers of items. Return, for every rank, those that it sends here: `[own rows, its rows]`."""
+        """Exchange the numbers of items. Return, for every rank, those that it sends here: `[own rows, its rows]`.
+
+        Args:
+            table: the items of this rank, `[position of the destination, own source]`.
+            width: the bytes of an item. It goes into the header, by which ranks check that they agree.
+        """
         layout = self._layout
         head = header(layout.transport, width)
-        parts = [np.concatenate([head.view(np.int64), table[a:b].ravel()]) for a, b in pairwise(layout.ranges)]
-        lengths = [(HEADER + layout.rows * len(s)) * 8 for s in self._sources]
-        raw = layout.transport.all_to_all(as_bytes(np.concatenate(parts)), [p.nbytes for p in parts], lengths)
+        # A message is the header and a table, all as int64. The transport counts in bytes.
+        messages = [np.concatenate([head.view(np.int64), table[a:b].ravel()]) for a, b in pairwise(layout.ranges)]
+        sent_bytes = [message.nbytes for message in messages]
+        received_bytes = [8 * (HEADER + layout.rows * len(sources)) for sources in self._sources]
+        received = layout.transport.all_to_all(as_bytes(np.concatenate(messages)), sent_bytes, received_bytes)
         tables = []
-        for rank, part in enumerate(np.split(raw, np.cumsum(lengths)[:-1])):
-            refuse_another(layout.transport, rank, part[: len(head)], head)
-            tables.append(part[len(head) :].view(np.int64).reshape(layout.rows, -1))
+        for rank, message in enumerate(np.split(received, np.cumsum(received_bytes)[:-1])):
+            refuse_another(layout.transport, rank, message[: head.nbytes], head)
+            tables.append(message[head.nbytes :].view(np.int64).reshape(layout.rows, -1))
         return tables
 
     def _blockwise(self, values: torch.Tensor, table: Ints, nodes: Ints) -> list[Routed]:
@@ -244,20 +252,21 @@ def merged(tables: list[Ints], by_node: Ints) -> tuple[Ints | None, Ints]:
     Returns:
         The order, or None if the items are already sorted, and the counts `[rows, sources]` by ascending node number.
     """
-    starts = []
-    before = 0
+    # The items with one destination and source form a group, which stays together.
+    starts_by_rank = []
+    n_items = 0
     for table in tables:
-        runs = np.cumsum(np.concatenate([[0], table.ravel()]))
-        starts.append(before + runs[:-1].reshape(table.shape))
-        before += int(runs[-1])
-    begin = np.concatenate(starts, axis=1)[:, by_node]
-    length = np.concatenate(tables, axis=1)[:, by_node]
-    begin, runs = begin.ravel(), length.ravel()
-    used = runs > 0
-    if (np.diff(begin[used]) > 0).all():
-        return None, length
-    place = np.cumsum(runs) - runs
-    return np.arange(before) + np.repeat(begin - place, runs), length
+        offsets = np.cumsum(np.concatenate([[0], table.ravel()]))
+        starts_by_rank.append(n_items + offsets[:-1].reshape(table.shape))
+        n_items += int(offsets[-1])
+    counts = np.concatenate(tables, axis=1)[:, by_node]
+    # From here on, the groups are in the wanted order.
+    group_sizes = counts.ravel()
+    old_starts = np.concatenate(starts_by_rank, axis=1)[:, by_node].ravel()
+    if (np.diff(old_starts[group_sizes > 0]) > 0).all():
+        return None, counts
+    new_starts = np.cumsum(group_sizes) - group_sizes
+    return np.arange(n_items) + np.repeat(old_starts - new_starts, group_sizes), counts
 
 
 def _width(values: torch.Tensor) -> int:
