@@ -124,7 +124,7 @@ class LocalLayers(Feature):
         if request.models is not None:
             if any(declared and not fits for declared, fits in zip(request.models, has_its_shape, strict=True)):
                 raise RunError(f"{type(request).__name__}: models names a part that does not have {dim} columns")
-                return self._one_piece_where(request.models)
+            return self._one_piece_where(request.models)
         if isinstance(request.v, tuple) or dense(request.v).shape[1:].numel() <= dim:
             return self._one_piece_where(has_its_shape)
         return [self._joined_pieces(request)]
