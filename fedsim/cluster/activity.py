@@ -76,7 +76,8 @@ class Activity:
             self._extend(EXCHANGE, sizes)
             return
         if ends is not self._ends:
-            self._ends, self._edges = ends, (self._place(ends[0]), self._place(ends[1]))
+            self._ends = ends
+            self._edges = (self._place(ends[0]), self._place(ends[1]))
         self._add(EXCHANGE, *self._edges, self._value(sizes))
 
     def summed(
@@ -119,17 +120,21 @@ class Activity:
             self._steps.pop()
 
     def take(self) -> Ints:
-        """Return the data since the last call: numbers of steps and new arrays, then their contents. See `Reader`."""
+        """Return the data since the last call, as one array for `Reader`.
+
+        It has a header of three numbers, four numbers for each step, the lengths of the new arrays, and their values.
+        """
         self._compute()
-        anew = self._handed_over == 0
-        new = self._arrays[self._handed_over :]
+        has_restarted = self._handed_over == 0
+        new_arrays = self._arrays[self._handed_over :]
         self._handed_over = len(self._arrays)
         steps = np.array(self._steps, np.int64).reshape(-1)
         self._steps = []
-        lengths = np.array([len(array) for array in new], np.int64)
+        lengths = np.array([len(array) for array in new_arrays], np.int64)
         if sum(map(len, self._arrays)) > MOST:
             self._forget_arrays()
-        return np.concatenate([np.array([len(steps), len(new), anew], np.int64), steps, lengths, *new])
+        header = np.array([len(steps), len(new_arrays), has_restarted], np.int64)
+        return np.concatenate([header, steps, lengths, *new_arrays])
 
     def _forget_arrays(self) -> None:
         self._arrays: list[Ints] = []
@@ -168,6 +173,7 @@ class Activity:
         return self._place(array[:1] if len(array) > 1 and (array == array[0]).all() else array)
 
     def _place(self, array: Ints) -> int:
+        """Return the index of an array among the stored ones. Steps repeat, so equal arrays are stored once."""
         key = np.asarray(array, np.int64).tobytes()
         if key not in self._places:
             self._places[key] = len(self._arrays)
@@ -205,11 +211,12 @@ class Reader:
 
     @staticmethod
     def _unpacked(arrays: list[Ints], part: Ints) -> list[list[int]]:
-        """Store the new arrays of a rank, and return its steps."""
-        step_entries, new_arrays, has_restarted = part[:3].tolist()
+        """Store the new arrays of a rank, and return its steps. See `Activity.take` for the layout of `part`."""
+        n_step_numbers, n_new_arrays, has_restarted = part[:3].tolist()
         if has_restarted:
             arrays.clear()
-        steps, lengths, values = np.split(part[3:], [step_entries, step_entries + new_arrays])
-        if new_arrays:
+        steps, lengths, values = np.split(part[3:], [n_step_numbers, n_step_numbers + n_new_arrays])
+        if n_new_arrays:
             arrays += np.split(values, np.cumsum(lengths)[:-1])
+        # A step is its kind, and the indices of three arrays.
         return steps.reshape(-1, 4).tolist()

@@ -67,6 +67,7 @@ def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0)
     until = np.full(n, math.inf)
     changes = np.zeros(n, np.int64)
     if isinstance(churn, Spells):
+        # With a trace, every node is away until its first period begins.
         times = churn.times / unit
         until = times[churn.first[:-1]]
         return Presence(np.uint64(seed), math.inf, 0.0, churn.first, times, churn.period / unit, ~away, until, changes)
@@ -132,6 +133,7 @@ def returns(p, t):  # pragma: no cover - compiled
 def availability(churn: Churn | Spells | None, n: int) -> Reals:
     """Return the fraction of time for which each node is available, `[n]`."""
     if isinstance(churn, Spells):
+        # The times of a node alternate between the start and the end of a period, so `first // 2` is its first period.
         durations = churn.times[1::2] - churn.times[::2]
         return np.add.reduceat(durations, churn.first[:-1] // 2) / churn.period
     if churn is None:

@@ -55,6 +55,7 @@ def devices(file: Path, topology: Topology, streams: Streams) -> dict[str, NDArr
             raise InputError(f"cluster.devices: {file}: no line for node {missing[0]!r} ({len(missing)} are missing)")
         chosen = [row_of[name] for name in names]
     else:
+        # Every node draws one integer below the number of lines, at step 0.
         chosen = streams.integers("device", np.arange(topology.n), 0, 1, len(rows))[:, 0].tolist()
     return {name: _column(file, name, rows, chosen) if name in columns else None for name in COLUMNS}
 

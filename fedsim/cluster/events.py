@@ -62,6 +62,7 @@ class ClusterEvents(Events):
         self._gossip = self._time.gossip(self._node_clocks)
         hosts = self._gossip.hosts
         edges = np.arange(len(hosts.start))
+        # `start` says which end of each edge offers the exchanges. The other end answers.
         self._starts = hosts.ends[edges, hosts.start]
         self._others = hosts.ends[edges, 1 - hosts.start]
         self._owner = layout.owner(layout.topology.position)
@@ -91,8 +92,9 @@ class ClusterEvents(Events):
         return None  # entries are played here
 
     def advance(self, until: float) -> None:
-        last = (self._bound - self._begin) / self._time.unit
-        end = min(until, last)
+        # Times are in the unit of the events, and begin after the start of the algorithm.
+        end_of_budget = (self._bound - self._begin) / self._time.unit
+        end = min(until, end_of_budget)
         while self._now < end and not self.spent:
             entries = self._gossip.until(end)
             if not len(entries.time):
@@ -104,7 +106,7 @@ class ClusterEvents(Events):
                 entries = entries.part(slice(int(np.searchsorted(entries.time, reached, side="right"))))
             self._play_entries(entries)
             self._now = max(self._now, reached)
-        if end == last and not self.spent:
+        if end == end_of_budget and not self.spent:
             self.spent = "cluster_seconds"
 
     def _as_batch(self, entries: Entries) -> Batch:
@@ -120,6 +122,7 @@ class ClusterEvents(Events):
             bad = self._play_moves(self._moves(entries))
             played = entries
         else:
+            # Entries that need a message of another rank belong to a later pass. Each rank plays its own, pass by pass.
             level = passes(
                 entries.node, entries.kind, entries.edge, self._starts, self._others, self._owner,
                 np.zeros(self._layout.n, np.int64), np.zeros(len(self._starts), np.int64),
@@ -132,20 +135,22 @@ class ClusterEvents(Events):
         self._refuse_divergence(Batch(played.time, rows, rows, played.edge), bad)
 
     def _moves(self, entries: Entries) -> MoveTable:
+        """Return the entries as the table that compiled code plays. Entries without an edge get edge 0."""
         edge = np.maximum(entries.edge, 0)
         place = self._place[self._starts[edge]]
-        first = self._ends[edge, 0] == entries.node
-        return MoveTable(entries.time, entries.kind, self._row[entries.node], edge, place, first)
+        is_first_end = self._ends[edge, 0] == entries.node
+        return MoveTable(entries.time, entries.kind, self._row[entries.node], edge, place, is_first_end)
 
     def _play_moves(self, moves: MoveTable) -> int:
         """Simulate moves in order. Return the first one with a value that is not finite, or -1."""
         if self._compiled is not None:
             gradient, data = self._compiled_gradient()
             return kernel.with_gradient(play, gradient, *self._nodes, data, self._underway, moves)
+        # Without a compiled gradient, the kernel stops whenever it needs one.
         place = 0
         while place < len(moves.time):
-            place, good = play_on(*self._nodes, self._underway, moves, place)
-            if not good:
+            place, is_finite = play_on(*self._nodes, self._underway, moves, place)
+            if not is_finite:
                 return place
             if place < len(moves.time):
                 self._take_gradients()
@@ -178,7 +183,7 @@ class ClusterEvents(Events):
         for number in range(int(level.max(initial=0)) + 1):
             begin, end = np.searchsorted(level_in_order, [number, number + 1])
             bad_in_pass = self._play_moves(MoveTable(*(column[begin:end] for column in moves)))  # pyright: ignore
-            if first_bad < 0 <= bad_in_pass:
+            if first_bad < 0 and bad_in_pass >= 0:
                 first_bad = begin + bad_in_pass
             in_pass = level[messages] == number
             self._trade(self._starts[edge[in_pass]], is_answer[in_pass], sender[in_pass], receiver[in_pass])  # pyright: ignore
@@ -202,6 +207,7 @@ class ClusterEvents(Events):
         for peer in np.unique(receiver[sender == rank]):
             outgoing = pieces((sender == rank) & (receiver == peer))
             sends[int(peer)] = np.concatenate([as_bytes(array[places]) for array, places in outgoing])
+        # A message is its values and one int64.
         message_bytes = 8 + dim * underway.offers.itemsize
         receives = {}
         for peer in np.unique(sender[receiver == rank]):

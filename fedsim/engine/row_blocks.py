@@ -140,8 +140,11 @@ class RowBlocks:
 
     def _sum(self, begin: int, end: int, of_shared: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
         """Return the sum of an interval of the tree. `of_shared` keeps the multiples of shared rows."""
-        if bisect_right(self.ends, begin) != bisect_right(self.ends, end - 1):
-            middle = begin + (1 << (end - begin - 1).bit_length() - 1)
+        spans_blocks = bisect_right(self.ends, begin) != bisect_right(self.ends, end - 1)
+        if spans_blocks:
+            # The tree splits an interval after the largest power of two below its length.
+            height = (end - begin - 1).bit_length()
+            middle = begin + (1 << (height - 1))
             left = self._sum(begin, middle, of_shared)
             return torch.add(left, self._sum(middle, end, of_shared), out=empty_rows(left))
         rows = self.between(begin, end)

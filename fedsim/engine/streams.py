@@ -58,6 +58,7 @@ def philox(c0, c1, c2, c3, k0, k1):  # pragma: no cover - compiled
 def pair(seed, what, node, step, draw):  # pragma: no cover - compiled
     """Return two independent uniforms in [0, 1) with 53 bits each for one counter."""
     a, b, c, d = philox(draw, step, node, what, uint64(seed) & _LOW, uint64(seed) >> _32)
+    # Each number takes 32 bits of one word and 21 of the next.
     first = (uint64(a) << uint64(21)) ^ (uint64(b) >> uint64(11))
     second = (uint64(c) << uint64(21)) ^ (uint64(d) >> uint64(11))
     return float(first) * _TO_UNIT, float(second) * _TO_UNIT

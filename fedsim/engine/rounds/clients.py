@@ -97,6 +97,7 @@ class Clients:
         else:
             members = checked_members(chosen, n)
         members = members if here is None else members[here[members]]
+        # `idle` starts as None, and is true as long as every round was without clients.
         self.idle = not len(members) and self.idle is not False
         if len(members) < algorithm.min_clients:
             return state
@@ -144,6 +145,7 @@ class Clients:
         self.played = (), ()  # Old states need memory.
         block_bytes = BLOCK_BYTES
         if before is None:
+            # All clients start at once, so the start has larger blocks.
             row_bytes = self._x0[:1].numel() * self._x0.element_size()
             block_bytes = max(block_bytes, len(cohort.nodes) * row_bytes // BLOCKS_AT_START)
         blocks = blocks_of(len(cohort.nodes), self._x0, self._block, block_bytes, everybody.problem.rows_at_once())

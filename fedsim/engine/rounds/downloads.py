@@ -26,11 +26,12 @@ class Downloads:
 
     def __init__(self, state: Any, least: int, of_server: tuple[str, ...]) -> None:
         self._class: Any = type(state)
-        self._vectors = {
-            name: (value.data_ptr(), value._version, value.numel())
-            for name, value, is_rows in parts_of(state)
-            if not is_rows and name not in of_server and isinstance(value, torch.Tensor) and value.numel() >= least
-        }
+        # The address, the version and the size of each shared tensor of at least `least` numbers that clients may need.
+        self._vectors = {}
+        for name, value, is_rows in parts_of(state):
+            is_vector = not is_rows and isinstance(value, torch.Tensor) and value.numel() >= least
+            if is_vector and name not in of_server:
+                self._vectors[name] = (value.data_ptr(), value._version, value.numel())
         self._least = least
         self._read: set[str] = set()
         self._needed: set[str] = set()

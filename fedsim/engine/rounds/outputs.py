@@ -64,8 +64,10 @@ class Outputs:
         """
         algorithm = self._run.algorithm
         problem = self._run.problem
-        if not (named := algorithm.models()):
+        named = algorithm.models()
+        if not named:
             return self._usual(blocks, algorithm.in_round(k))
+        # A built-in method may say that a field holds its models, which can then be read without a copy.
         field = getattr(algorithm, "_model_field", None) if name is None and self._is_built_in else None
         if field and are_large(self._run.layout.rows, self._row_bytes):
             return self._stored(getattr(blocks[0], field))
@@ -98,6 +100,7 @@ class Outputs:
         problem = self._run.problem
         device = self._run.start.device
         parts = []
+        # Completing zeros gives the personal layers and the buffers of all nodes.
         zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
         stored = in_blocks(self._features.complete(zeros))
         for rows, s, before in self._pieces(blocks):
@@ -109,7 +112,8 @@ class Outputs:
             if problem.local_dim and self._run.algorithm.plays_in_cohorts:
                 f.layers = held[:, problem.dim - problem.local_dim : problem.dim].to(device)
             x = model(s, f).detach()
-            if x.dim() != 2 or len(x) not in (1, len(held)) or x.shape[1] not in (problem.dim, held.shape[1]):
+            has_rows = x.dim() == 2 and len(x) in (1, len(held))
+            if not has_rows or x.shape[1] not in (problem.dim, held.shape[1]):
                 raise RunError(
                     f"algorithm: a model has the shape {list(x.shape)}. Return {problem.dim} parameters for each node, "
                     "or one row for all"
@@ -182,9 +186,12 @@ class Outputs:
         parts = [algorithm.state_metrics(s, f) for s, f in zip(self._views(blocks), self._oracles, strict=True)]
         means: dict[str, float | None] = {}
         for name in parts[0]:
-            pairs = zip(parts, self._oracles, strict=True)
-            # A shared quantity has one number for all rows.
-            values = [value.reshape(-1).expand(len(f.nodes)) for part, f in pairs if (value := part[name]) is not None]
+            values = []
+            for part, f in zip(parts, self._oracles, strict=True):
+                value = part[name]
+                if value is not None:
+                    # A shared quantity has one number for all rows.
+                    values.append(value.reshape(-1).expand(len(f.nodes)))
             if values:
                 rows = torch.cat(values).cpu().double()[:, None]
                 means[name] = float(total(rows, layout)[0]) / layout.n

@@ -30,6 +30,7 @@ class PerCell:
         return torch.tensor(self.values, dtype=torch.float64).repeat(self._n)[:, None]
 
     def _combined(self, operation: Callable[[Any, Any], Any], is_left: bool, other: Any) -> Any:
+        """Apply an operator with this number on its left or right, if every cell gets the same bits as alone."""
         if isinstance(other, torch.Tensor):
             # torch divides a number by a tensor with the reciprocal, and has special cases for powers.
             is_exact = operation is not operator.pow and not (operation is operator.truediv and is_left)

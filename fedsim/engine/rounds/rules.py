@@ -91,6 +91,7 @@ class CheckedPlayer(Player):
         return tensor.clone()
 
     def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
+        """Play the step as `Player` does. Watch the tensors meanwhile, and check the new states afterwards."""
         self._look_after_observations()
         self._when = "at the start" if step == START else f"in round {step}"
         self._watch_given(given)
@@ -102,6 +103,7 @@ class CheckedPlayer(Player):
             with self._downloads.watching() if self._downloads else nullcontext():
                 states = super().play(step, begin, given, oracles)
         except RuntimeError as error:
+            # A field of the wrong type is the likely cause of an error in torch.
             causes = [note for key, note in self.violations.items() if key.startswith("type of field")]
             if not causes:
                 raise
@@ -119,7 +121,8 @@ class CheckedPlayer(Player):
 
     def _look_after_observations(self) -> None:
         """Note changes of the state since the last round. Only observations run code of the algorithm in between."""
-        for name in dict.fromkeys(one.name for one in self._watched if one.counter._version != one.version):
+        changed = [watched.name for watched in self._watched if watched.counter._version != watched.version]
+        for name in dict.fromkeys(changed):
             self._note(
                 f"observed {name}",
                 f"{name} was changed in place by an observation such as local_model, after it was computed"
@@ -202,6 +205,7 @@ class CheckedPlayer(Player):
         """Remember the version counter of each tensor, which torch increases with every change in place."""
         for tensors in zip(*by_block, strict=True):
             first = tensors[0]
+            # A tensor that all blocks share is watched once.
             is_common = len(tensors) > 1 and first.numel() > 0 and first.data_ptr() == tensors[1].data_ptr()
             for tensor in tensors[:1] if is_common else tensors:
                 if not tensor.is_inference():
@@ -262,8 +266,9 @@ class CheckedPlayer(Player):
                     raise BrokenRule(f"algorithm: {field} differs between blocks of nodes {self._when}. {self._advice}")
                 self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
             # Other fields may be tables of the server. In several blocks, the rows of nodes would have differed.
-            has_row_per_client = len(states) == 1 and _rows_in(value) == len(oracles[0].nodes) < oracles[0].n
-            if (name == "x" or has_row_per_client) and _rows_in(value) > 1:
+            n_rows = _rows_in(value)
+            has_row_per_client = len(states) == 1 and n_rows == len(oracles[0].nodes) and n_rows < oracles[0].n
+            if (name == "x" or has_row_per_client) and n_rows > 1:
                 text = f"{field} has {len(value)} rows {self._when}, which only works with a single block of nodes"
                 self._note(f"rows of {name}", f"{text}. {self._advice}")
 
@@ -340,6 +345,7 @@ def _is_same(first: Any, other: Any) -> bool:
     if first.shape[1:] != other.shape[1:]:
         return False
     if first.shape != other.shape:
+        # The blocks have different numbers of rows, so all rows must equal the first one.
         other = torch.cat([first, other])
         first = first[:1].expand_as(other)
     if not first.is_floating_point():

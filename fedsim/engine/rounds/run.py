@@ -97,16 +97,15 @@ class Rounds(Runner):
         if algorithm.declared_batch is not None:
             check(algorithm.declared_batch, problem)
         by_cohort = algorithm.plays_in_cohorts
-        sizes = block, problem.block_bytes, max(2, problem.rows_at_once())
         if by_cohort:
             self._blocks = [slice(0, layout.rows)]
         else:
-            self._blocks = states.blocks_of(layout.rows, x0, *sizes)
-        parts = layout, self._blocks, matrices, self._costs
+            least_rows = max(2, problem.rows_at_once())
+            self._blocks = states.blocks_of(layout.rows, x0, block, problem.block_bytes, least_rows)
         if links is None:
-            self._network = LocalNetwork(*parts)
+            self._network = LocalNetwork(layout, self._blocks, matrices, self._costs)
         else:
-            self._network = DeviceNetwork(*parts, x0.device, links)
+            self._network = DeviceNetwork(layout, self._blocks, matrices, self._costs, x0.device, links)
         self._network.routes_anywhere = algorithm.routes_anywhere
         self._network.dtype = problem.dtype
         nodes = [layout.nodes[rows] for rows in self._blocks]
@@ -114,7 +113,8 @@ class Rounds(Runner):
         self._run = Run(
             algorithm, problem, layout, self.counts, self._costs, self._network, self._oracles, x0, stop or {}
         )
-        self.player = (Player if comes_with_fedsim(algorithm) else CheckedPlayer)(self._run, self._streams)
+        player_class = Player if comes_with_fedsim(algorithm) else CheckedPlayer
+        self.player = player_class(self._run, self._streams)
         self._clients = Clients(self._run, self.player, self._streams, block) if by_cohort else None
         self._features = Features(self._run, features)
         self._hooks = self._features.hooks
@@ -175,7 +175,7 @@ class Rounds(Runner):
         bound = self._features.reached_bound()
         if bound and bound.exceeded:
             raise exceeded_at_start(bound.name, self._run.stop.get(bound.name))
-        self.spent = bound and bound.name
+        self.spent = None if bound is None else bound.name
 
     def _start_states(self) -> list[Any]:
         algorithm = self._algorithm.in_round(0)
@@ -190,6 +190,7 @@ class Rounds(Runner):
         Raises:
             Diverged: a row is no longer finite.
         """
+        # After `open`, the features' contexts are already entered.
         with self._features.advancing() if self._until_close is None else nullcontext():
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
@@ -225,7 +226,8 @@ class Rounds(Runner):
         # A round is undone if it exceeds a bound. States are never modified, only replaced.
         before = self._states if has_bounds else []
         try:
-            if not (self._siblings and k >= TRIAL and self._take_round(k, self._siblings)):
+            is_stacked = self._siblings is not None and k >= TRIAL and self._take_round(k, self._siblings)
+            if not is_stacked:
                 with self._features.playing(k):
                     self._play_round(k)
         except Spent as end:
@@ -234,7 +236,8 @@ class Rounds(Runner):
             self.spent = end.bound
             self.reason = end.reason
             return False
-        return not (has_bounds and self._check_bounds(before))
+        is_undone = has_bounds and self._check_bounds(before)
+        return not is_undone
 
     def _take_round(self, k: int, siblings: Siblings) -> bool:
         """Take round k from the stack of the siblings. Return False if this run must continue alone."""
@@ -244,6 +247,7 @@ class Rounds(Runner):
         (f,) = self._oracles
         played = stack.after(k)
         if played and not self._stacked_cells:
+            # Before its first stacked round, a run checks that the stack has computed the same so far.
             before = stack.after(k - 1)
             assert before is not None
             # A resumed run also compares its state, which then has the effect of all earlier rounds.
@@ -302,7 +306,7 @@ class Rounds(Runner):
     def _check_bounds(self, state: list[Any]) -> bool:
         """If the round exceeds a bound, restore the state before it. Return whether it does."""
         bound = self._features.reached_bound()
-        self.spent = bound and bound.name
+        self.spent = None if bound is None else bound.name
         if bound is None or not bound.exceeded:
             return False
         self._features.call("discard_steps")
@@ -408,4 +412,4 @@ class Rounds(Runner):
         self.player.load(saved)
         # The saved round may have used up a budget. A further one would be undone, but its epsilon and queries not.
         bound = self._features.reached_bound()
-        self.spent = bound and bound.name
+        self.spent = None if bound is None else bound.name

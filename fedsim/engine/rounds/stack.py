@@ -150,8 +150,8 @@ def play_together(
     x0 = x0.repeat_interleave(len(cells), dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
     has_schedules = any(cell._changing for cell in cells)
-    room = min(MOST_BYTES, memory() // (8 * free_cores()))
-    so_far = _of_one_cell(counts, len(cells))
+    free_bytes = min(MOST_BYTES, memory() // (8 * free_cores()))
+    totals = _of_one_cell(counts, len(cells))
     for k in itertools.count():
         begun = time.perf_counter()
         if has_schedules:
@@ -159,15 +159,15 @@ def play_together(
         sent.clear()
         network.at_round(k)
         state = drive_one(algorithm.round(state, k, f, RoundDraws(streams, f.nodes, k)), network)
-        parts, stored = _by_cell(state, len(cells), n)
-        room -= sum(rows.nbytes + VIEW * len(cells) for rows in stored)
-        if room < 0:
+        by_cell, stored = _by_cell(state, len(cells), n)
+        free_bytes -= sum(rows.nbytes + VIEW * len(cells) for rows in stored)
+        if free_bytes < 0:
             return
-        before = so_far
-        so_far = _of_one_cell(counts, len(cells))
-        costs = {name: count - before[name] for name, count in so_far.items() if count > before[name]}
+        totals_before = totals
+        totals = _of_one_cell(counts, len(cells))
+        costs = {name: count - totals_before[name] for name, count in totals.items() if count > totals_before[name]}
         is_finite = all(map(states.is_finite, stored))
-        yield Played(parts, so_far, costs, f.draws, [*sent], is_finite, (time.perf_counter() - begun) / len(cells))
+        yield Played(by_cell, totals, costs, f.draws, [*sent], is_finite, (time.perf_counter() - begun) / len(cells))
 
 
 def _of_one_cell(counts: Counts, cells: int) -> dict[str, int]:

@@ -25,7 +25,8 @@ def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Ke
             large[name] = RowBlocks(value.blocks())
         elif is_rows and isinstance(value, torch.Tensor) and are_large(rows, value[:1].nbytes):
             large[name] = RowBlocks([getattr(state, name) for state in blocks])
-    return states.fields_of([replace(state, **dict.fromkeys(large)) for state in blocks]) | large
+    without_large = [replace(state, **dict.fromkeys(large, None)) for state in blocks]
+    return states.fields_of(without_large) | large
 
 
 def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
