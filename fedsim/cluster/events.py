@@ -259,10 +259,10 @@ class ClusterEvents(Events):
         for name in BY_ROW:
             array = saved[f"underway.{name}"].reshape(-1)
             getattr(self._underway, name)[: len(array)] = array
+        # Offers that wait on another rank are sent again: once for each offering node and each rank that answers it.
         pairs = np.unique(np.stack([self._starts, self._owner[self._others]]), axis=1)
-        # Offers that wait on another rank.
-        across = self._owner[pairs[0]] != pairs[1]
-        starts, receiver = pairs[:, across]
+        is_across = self._owner[pairs[0]] != pairs[1]
+        starts, receiver = pairs[:, is_across]
         self._trade(starts, np.zeros(len(starts), np.bool_), self._owner[starts], receiver)
 
 
@@ -317,11 +317,11 @@ class GossipTime:
         """float64 `[m]`, planned rates times the fraction that links and absences allow."""
         ticks = self.tried.progress.ticks
         done = self.tried.progress.done
-        mean = max(int(done.sum()), 1) / max(int(ticks.sum()), 1)
+        mean_fraction = max(int(done.sum()), 1) / max(int(ticks.sum()), 1)
         # An edge with few ticks gets the mean fraction of all edges.
-        served = np.where(ticks >= OFTEN, (done + 1) / np.maximum(ticks, 1), mean)
+        fraction = np.where(ticks >= OFTEN, (done + 1) / np.maximum(ticks, 1), mean_fraction)
         both_available = availability(self.platform.churn, self.layout.n)[self.layout.topology.edges].prod(axis=1)
-        return self.rates * np.where(served > KEPT, 1.0, served) * both_available
+        return self.rates * np.where(fraction > KEPT, 1.0, fraction) * both_available
 
     @property
     def keeps_up(self) -> bool:

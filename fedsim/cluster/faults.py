@@ -44,21 +44,22 @@ class Outages:
 
     def at(self, k: int) -> Mask:
         """Return the edges or nodes that fail in round k, bool `[count]`."""
-        g = self._given
-        if not isinstance(g, Bursts):
-            return self._drawn(k)[:, 0] < g
+        given = self._given
+        if not isinstance(given, Bursts):
+            return self._drawn(k)[:, 0] < given
+        # Each edge or node follows a Markov chain of a good and a bad state, which is replayed up to round k.
         if k < self._round:
             self._round = -1
         # The first state is sampled from the stationary distribution of the chain.
         while self._round < k:
             self._round += 1
-            turn = self._drawn(self._round)[:, 1]
+            draws = self._drawn(self._round)[:, 1]
             if self._round == 0:
-                begin = g.p / (g.p + g.r)
+                chance_of_bad = given.p / (given.p + given.r)
             else:
-                begin = np.where(self._bad, 1.0 - g.r, g.p)
-            self._bad = turn < begin
-        return self._drawn(k)[:, 0] < np.where(self._bad, g.bad, g.good)
+                chance_of_bad = np.where(self._bad, 1.0 - given.r, given.p)
+            self._bad = draws < chance_of_bad
+        return self._drawn(k)[:, 0] < np.where(self._bad, given.bad, given.good)
 
     def _drawn(self, k: int) -> NDArray[np.float64]:
         return self._streams.uniform(self._what, self._things, k, 2)

@@ -87,7 +87,7 @@ def _refuse_other_keys(cluster: Cluster, keys: SiteNetwork, links: Links) -> Non
 
 
 def _placed(keys: SiteNetwork, network: Network, topology: Topology) -> Ints:
-    """Return the site of each node."""
+    """Return the site of each node: as listed, or else the site with the node's name, or else that with its number."""
     key = "cluster.network.sites"
     listed = keys.sites and tuple(str(site) for site in keys.sites)
     if listed and topology.sites and listed != topology.sites:
@@ -113,6 +113,7 @@ def _placed(keys: SiteNetwork, network: Network, topology: Topology) -> Ints:
 
 
 def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | None:
+    """Return the network whose links are the edges of the topology, if `links.edges` gives them speeds."""
     # The platform applies a number to the connections of a server's clients.
     if links.edges is None or (topology.is_server and links.edges != "graph"):
         return None
@@ -125,7 +126,7 @@ def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | Non
                 "edge attribute mbit (Mbit/s) or LinkSpeedRaw (bit/s) to the graph file, or give one number for all "
                 "edges"
             )
-        speed = speed / 8
+        speed = speed / 8  # from bits to bytes
         latency = _latencies(topology)
     else:
         speed = np.full(topology.m, float(links.edges)) * MEGABIT

@@ -91,6 +91,7 @@ class Wiring:
         return self._routes(source, target, near, far, np.append(sites.of_nodes, site))
 
     def _routes(self, source: Ints, target: Ints, near: Reals, far: Reals, site_of: Ints | None) -> Routes:
+        """Return the routes over the sender's upload, the receiver's download, and the links between their sites."""
         first_download = self.inner_links + len(self.platform.upload) + 1
         path = np.column_stack([self.inner_links + source, first_download + target])
         sites = self.platform.sites

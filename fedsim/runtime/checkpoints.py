@@ -40,6 +40,7 @@ class Checkpoints:
         now = monotonic()
         if now - self._last < self._seconds:
             return False
+        # Without a setting, checkpoints may take only a share of the run's time.
         return not self._adapts or self._spent + self._cost <= SHARE * (now - self._start)
 
     @contextmanager

@@ -73,7 +73,13 @@ class Backlog:
         self._waiting = []
         if not waiting:
             return []
-        for (_, names), similar in groupby(waiting, lambda pair: (alike(as_tensor(pair[0].models)), pair[1])):
+
+        def kind_of(entry: tuple[Observation, Sequence[str]]) -> tuple[bool, Sequence[str]]:
+            """Return what the observations of one call must share: whether all rows are equal, and their metrics."""
+            observation, names = entry
+            return alike(as_tensor(observation.models)), names
+
+        for (_, names), similar in groupby(waiting, kind_of):
             _, rows, models, _ = zip(*(observation for observation, _ in similar), strict=True)
             for row, metrics in zip(rows, self._observer.of_group(models, names), strict=True):
                 row |= metrics

@@ -32,6 +32,7 @@ class CustomScore:
         """Return the score. The function gets copies, which it may change."""
         if len(labels) == 1 or labels.dim() != 1 or outputs.shape != (len(labels), 1):
             return self._value(outputs.clone(), labels.clone())
+        # Outputs `[N, 1]` and labels `[N]` may broadcast to `[N, N]`. If they do, the labels become a column.
         watched = labels.clone()
         with _Broadcasts(watched) as watch:
             value = self._value(outputs.clone(), watched)

@@ -57,7 +57,10 @@ class Growth:
         if value < self._lowest:
             self._lowest = value
             self._lowest_at = self._last_at
-        elif not self._place and not value <= max(self._first, self._lowest + (GROWN - 1) * abs(self._lowest)):
+            return
+        threshold = max(self._first, self._lowest + (GROWN - 1) * abs(self._lowest))
+        has_grown = not value <= threshold  # This includes NaN.
+        if has_grown and not self._place:
             self._place = self._locate(x, value)
 
     def _locate(self, x: Models, value: float) -> str:
@@ -115,6 +118,7 @@ def _advice(p: Prepared) -> str:
     chosen = p.scenario.provided.algorithm or p.scenario.make_algorithm()
     defaults = {field.name: field.default for field in fields(chosen)} if is_dataclass(chosen) else {}
     for key in ("eta", "gamma"):
+        # Only a step size that the user has changed from `auto` has a better default.
         if defaults.get(key) != "auto" or vars(chosen)[key] == "auto":
             continue
         with suppress(InputError):

@@ -39,20 +39,20 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     x = runner.models()
     mean = observer.mean_of(x)
     spread = observer.mean_square(x, mean)
-    size = float((mean[:, : p.problem.dim] ** 2).sum())
-    if spread <= size:
+    mean_squared_norm = float((mean[:, : p.problem.dim] ** 2).sum())
+    if spread <= mean_squared_norm:
         return []
-    first = start_rows(p.scenario, p.problem, p.layout)
-    first_spread = observer.mean_square(first, observer.mean_of(first))
-    if spread <= first_spread:
+    start = start_rows(p.scenario, p.problem, p.layout)
+    start_spread = observer.mean_square(start, observer.mean_of(start))
+    if spread <= start_spread:
         return []
     at_end = observer.own_loss(x)
-    at_start = observer.own_loss(x, first)
+    at_start = observer.own_loss(x, start)
     if math.isfinite(at_end) and at_end <= at_start + (WORSE - 1) * abs(at_start):
         return []
     return [
         "the nodes' models have drifted apart: their mean squared distance from the mean model grew from"
-        f" {first_spread:.3g} to {spread:.3g}, and on average they are worse than at the start. Metrics of the mean"
+        f" {start_spread:.3g} to {spread:.3g}, and on average they are worse than at the start. Metrics of the mean"
         " model may not show it."
         + _with_compressor(p, " The likely cause is a compressor that is too coarse for gamma and alpha: {}")
     ]

@@ -81,11 +81,13 @@ class Framer:
         self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
         self._offset = np.zeros(1)
         self._kept_stride = 0
+        # A cell of a sweep that runs to its horizon knows its number of observations, and so its final stride.
         rows = float(p.scenario.schedule["horizon"]) // every
         self._planned = rows if p.scenario.cell and not p.scenario.stop else 0
         if self._most and traffic is not None:
             self._offset = traffic - self._traffic()
-            if p.layout.rank == 0 and (saved := read_frames(folder)):
+            saved = read_frames(folder) if p.layout.rank == 0 else None
+            if saved:
                 frames = zip(saved.clock, saved.log_error, saved.bytes, strict=True)
                 self._frames = {int(row): frame for row, frame in zip(saved.rows, frames, strict=True) if row < done}
 
@@ -97,6 +99,7 @@ class Framer:
         row = self._count
         self._count = self._count + 1
         self._clock = clock
+        # The stride doubles whenever the frames would exceed their limit.
         while self._most and max(row, self._planned) // self._stride >= self._most - 1:
             self._stride *= 2
         if self._most and row % self._stride == 0:
@@ -136,8 +139,9 @@ class Framer:
         if errors is None:
             return None
         with np.errstate(all="ignore"):
-            arrays = np.log10(errors[self._p.topology.position]).astype(np.float16), traffic.astype(np.float32)
-        return Frame(self._count - 1, self._stride, self._clock, *arrays)
+            log_error = np.log10(errors[self._p.topology.position]).astype(np.float16)
+            short_traffic = traffic.astype(np.float32)
+        return Frame(self._count - 1, self._stride, self._clock, log_error, short_traffic)
 
     def write(self) -> None:
         """Replace the file. This needs no other rank. A full disk is left to the files that matter."""

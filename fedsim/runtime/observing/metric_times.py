@@ -27,6 +27,7 @@ class MetricTimes:
     has_advised = False  # A study needs the advice only once.
 
     def __init__(self, names: Sequence[str], intervals: Mapping[str, float], every: float) -> None:
+        # An interval applies to the metric of its name, and to those that add a suffix, such as `loss.worst`.
         families = {name: name if name in intervals else name.partition(".")[0] for name in names}
         for name, interval in intervals.items():
             if name not in families.values():
