@@ -24,13 +24,11 @@ def found(environment: Mapping[str, str] | None = None) -> dict[str, int]:
     launchers = {}
     if all(name in env for name in TORCH):
         launchers["torch"] = int(env["WORLD_SIZE"])
-    for name in MPI_SIZES:
-        if name in env:
-            launchers["mpi"] = int(env[name])
-            break
-    else:
-        if "PMIX_RANK" in env or ("SLURM_PROCID" in env and int(env.get("SLURM_STEP_NUM_TASKS", 1)) > 1):
-            launchers["mpi"] = int(env.get("SLURM_STEP_NUM_TASKS", 0))
+    size_variable = next((name for name in MPI_SIZES if name in env), None)
+    if size_variable is not None:
+        launchers["mpi"] = int(env[size_variable])
+    elif "PMIX_RANK" in env or ("SLURM_PROCID" in env and int(env.get("SLURM_STEP_NUM_TASKS", 1)) > 1):
+        launchers["mpi"] = int(env.get("SLURM_STEP_NUM_TASKS", 0))
     return launchers
 
 

@@ -127,6 +127,7 @@ class Watch:
         return {peer: _Peer(peer, *end) for peer, end in reached.items()}
 
     def _watch(self) -> None:
+        """The loop of the thread: send signs of life, read those of the peers, and judge them."""
         selector = selectors.DefaultSelector()
         for peer in self._peers.values():
             peer.connection.settimeout(2.0)
@@ -176,6 +177,7 @@ class Watch:
                 self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", peer)
             return False
         now = time.monotonic()
+        # A peer that waits is not stuck itself. But the job is stuck if all of them wait.
         if progress != peer.progress or waits or not self.playing:
             peer.moved = now
         if progress != peer.progress or not waits or not self.playing:
@@ -204,6 +206,7 @@ class Watch:
             )
 
     def _judge(self, peer: _Peer) -> None:
+        """End the job if a peer has been silent for too long, or has sent signs of life without any progress."""
         now = time.monotonic()
         if now - peer.seen > self._timeout:
             self._end_job(
@@ -229,6 +232,7 @@ class Watch:
             self._end_job(f"all ranks wait for each other: rank 0 in request {first}, {', '.join(others)}", None)
 
     def _end_job(self, message: str, culprit: _Peer | None) -> None:
+        """Record the failure, kill the culprit if it is on this host, and end all ranks, or else this one."""
         if self._done:
             return
         self._done = True

@@ -48,8 +48,9 @@ class Layout:
         self.n = topology.n
         self.rank = rank
         self.size = size
-        share, rest = divmod(self.n, size)
-        self.ranges: NDArray[np.int64] = np.cumsum([0] + [share + (r < rest) for r in range(size)]).astype(np.int64)
+        rows_each, n_longer = divmod(self.n, size)
+        rows_by_rank = [rows_each + 1] * n_longer + [rows_each] * (size - n_longer)
+        self.ranges: NDArray[np.int64] = np.cumsum([0, *rows_by_rank]).astype(np.int64)
         self.lo = int(self.ranges[rank])
         self.hi = int(self.ranges[rank + 1])
         self.rows = self.hi - self.lo

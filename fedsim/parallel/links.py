@@ -53,9 +53,10 @@ def own_device(devices: int, transport: Transport, name: Callable[[int], str]) -
         name: function that returns a name for device number i, unique on this host.
     """
     host = socket.gethostname()
-    mine = transport.gather_objects(host)[: transport.rank].count(host) % devices
-    taken = transport.gather_objects((host, name(mine)))
-    return mine, len(set(taken)) == len(taken)
+    earlier_hosts = transport.gather_objects(host)[: transport.rank]
+    own_number = earlier_hosts.count(host) % devices
+    chosen_by_all = transport.gather_objects((host, name(own_number)))
+    return own_number, len(set(chosen_by_all)) == len(chosen_by_all)
 
 
 def links_between(device: torch.device, transport: Transport) -> Links | None:

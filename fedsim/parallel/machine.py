@@ -162,8 +162,10 @@ def usable(device: str, transport: Transport) -> Device:
     torch.backends.cudnn.deterministic = True
     from fedsim.parallel.links import own_device
 
-    of = torch.cuda.get_device_properties
-    number, alone = own_device(torch.cuda.device_count(), transport, lambda i: str(getattr(of(i), "uuid", i)))
+    def identity(index: int) -> str:
+        return str(getattr(torch.cuda.get_device_properties(index), "uuid", index))
+
+    number, alone = own_device(torch.cuda.device_count(), transport, identity)
     torch.cuda.set_device(number)
     return Device(f"cuda:{number}", alone)
 

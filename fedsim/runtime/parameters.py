@@ -29,6 +29,7 @@ def parameters_of(algorithm: Algorithm) -> dict[str, Any]:
 
     Other objects in the algorithm, such as its problem, are left out.
     """
+    # The values of a schedule are stored for every round, unless there are too many.
     plain = _plain(algorithm) if is_dataclass(algorithm) else {}
     changing = algorithm._changing
     rounds = algorithm._rounds_planned
@@ -113,6 +114,7 @@ _OBJECT = object()
 
 
 def _has_object(plain: Any) -> bool:
+    """Return whether a result of `_plain` contains an object that it could not convert."""
     if isinstance(plain, Mapping):
         inner = plain.values()
     elif isinstance(plain, list):
@@ -161,7 +163,8 @@ def _of_class(now: Any, name: str | None) -> Any:
 
     Only classes of fedsim are imported, because a folder must not decide which code runs.
     """
-    if name is None or name == f"{type(now).__module__}:{type(now).__qualname__}" or not name.startswith("fedsim."):
+    is_unchanged = name == f"{type(now).__module__}:{type(now).__qualname__}"
+    if name is None or is_unchanged or not name.startswith("fedsim."):
         return now
     module, _, qualified = name.partition(":")
     try:

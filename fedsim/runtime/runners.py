@@ -98,8 +98,20 @@ def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
         x0 = moved(x0, p.device.name)
         links = transport.links(*p.device) or ThroughHost(transport)
     features = list(features_of(p))
-    parts = p.algorithm, p.problem, p.layout, matrices_of(p.setting), x0, p.scenario.seed, block
-    return Rounds(*parts, stop=p.scenario.stop, links=links, features=features, siblings=p.siblings)
+    matrices = matrices_of(p.setting)
+    return Rounds(
+        p.algorithm,
+        p.problem,
+        p.layout,
+        matrices,
+        x0,
+        p.scenario.seed,
+        block,
+        stop=p.scenario.stop,
+        links=links,
+        features=features,
+        siblings=p.siblings,
+    )
 
 
 def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
@@ -114,8 +126,9 @@ def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
     unit = s.schedule.get("unit")
     attack = p.setting.adversary
     adversary = Adversary(attack, s.base) if attack is not None and attack.forges_messages else None
-    parts = p.algorithm, p.problem, p.layout, separate(x0), common, s.seed, p.platform
-    return ServerEvents(*parts, unit, s.stop, adversary)
+    return ServerEvents(
+        p.algorithm, p.problem, p.layout, separate(x0), common, s.seed, p.platform, unit, s.stop, adversary
+    )
 
 
 def _gossip(runner: Callable[..., Runner], p: Prepared, x0: torch.Tensor, **options: Any) -> Runner:

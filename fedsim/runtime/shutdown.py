@@ -68,6 +68,7 @@ class GracefulShutdown:
                 self._piece = LIVE / runner.seconds_per_unit
                 self._since = 0.0
             before = runner.now
+            # `_piece` is the length of a piece, and `_since` the part of it that is done, in rounds or units of time.
             step = self._piece - self._since
             if whole:
                 step = max(1.0, math.floor(step))
@@ -97,6 +98,7 @@ class GracefulShutdown:
         """
         now = time.perf_counter()
         fitting = self._since * PIECE / max(now - self._clock, 1e-6)
+        # The length changes only by limited factors, since one measurement may be an outlier.
         wanted = min(max(fitting, self._piece / 4), 16 * self._piece)
         self._clock = now
         self._since = 0.0

@@ -52,7 +52,9 @@ def _equal_weights(p: Prepared) -> list[str]:
     is_custom = problem.kind == Formula.kind or not comes_with_fedsim(problem)
     if not (p.algorithm.weighs_samples and is_custom):
         return []
-    if not np.ptp(problem.records) or np.ptp(problem.scale):
+    has_equal_records = not np.ptp(problem.records)
+    has_own_weights = bool(np.ptp(problem.scale))
+    if has_equal_records or has_own_weights:
         return []
     return [
         "the clients of this custom problem have equal weights, although their numbers of records differ. To weight "

@@ -52,9 +52,10 @@ def hooks(names: Sequence[str]) -> Iterator[None]:
     try:
         yield
     finally:
-        if names:
+        if names and before is None:
             os.environ.pop(NAMED)
-            os.environ.update({} if before is None else {NAMED: before})
+        elif names and before is not None:
+            os.environ[NAMED] = before
 
 
 class Watchers:

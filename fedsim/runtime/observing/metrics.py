@@ -114,7 +114,8 @@ class Observer:
         self._models, scores, tuned_on, self._prediction = evaluation or Evaluation()
         # `prediction(model, inputs, ...)` names further models by its other arguments.
         self._predicts_with = tuple(signature(self._prediction).parameters)[2:] if self._prediction else ()
-        if unknown := [name for name in self._predicts_with if name not in self._models]:
+        unknown = [name for name in self._predicts_with if name not in self._models]
+        if unknown:
             raise InputError(
                 f"algorithm: its method `prediction` has the argument {unknown[0]}, but there is no such model. Return "
                 "one under this name from the method `models`"
@@ -146,6 +147,8 @@ class Observer:
         extra = problem.metrics() if own is None else own
         self._extra: Mapping[str, Callable[[torch.Tensor], float | None]] = extra
         self._local = {} if own is not None else dict(problem.local_metrics())
+        # `_extra` has metrics of the mean model, `_local` those of each node's model, and `client_metrics` those of
+        # each node's model on its own held-out records.
         self._notes += filter(None, map(direction_note, dict.fromkeys([*extra, *self._local])))
         of_own_records = {} if own is not None else problem.own_metrics()
         self.client_metrics = of_own_records
@@ -223,7 +226,9 @@ class Observer:
             return [tuned_on]
         reported = on_test_records(tuned_on)
         has_worst = with_worst and score["scope"] == "own_" and not score["over"]
-        return [tuned_on, reported, *([f"{reported}.worst"] if has_worst else [])]
+        if has_worst:
+            return [tuned_on, reported, f"{reported}.worst"]
+        return [tuned_on, reported]
 
     def _leave_out(self, bad: NDArray[np.bool_]) -> None:
         """Leave the Byzantine nodes out of metrics and optimum."""
@@ -258,7 +263,8 @@ class Observer:
         values: dict[str, float | None] = dict.fromkeys(self.names)
         if self._problem.node_states is not None:
             self._problem.node_states.share(self._layout)
-        if names := [name for name in self.names if name not in skipped]:
+        names = [name for name in self.names if name not in skipped]
+        if names:
             values |= self._values(names, x, self.common(x))
         return values
 
@@ -312,7 +318,8 @@ class Observer:
         }
         columns = {name: self.times.timed(name, *together[name]).tolist() for name in names if name in together}
         rows = [{name: column[observation] for name, column in columns.items()} for observation in range(len(xs))]
-        if others := [name for name in names if name not in columns]:
+        others = [name for name in names if name not in columns]
+        if others:
             rows = [row | self._values(others, x, mean[None]) for row, x, mean in zip(rows, xs, means, strict=True)]
         return rows
 
@@ -351,6 +358,7 @@ class Observer:
             return _perplexity(self._extra["test_loss"](common))
         if not self._is_provided(metric):
             return self._scores(metric, x, common, self._left_out, predictions)
+        # `common` may be the server's model, but consensus refers to the mean of these models.
         if metric == "consensus" and self._models:
             return self._metric(metric, x, self.mean_of(x))
         return self._metric(metric, x, common)
@@ -389,6 +397,7 @@ class Observer:
         return nullcontext() if self._is_builtin else seeded(0)
 
     def _metric(self, name: str, x: Models, mean: torch.Tensor) -> float | None:
+        """Return a built-in metric, one of the nodes' own models, or one of the problem at the `mean` model."""
         built_in = column_of(name).of
         if built_in is not None:
             value = built_in(self, x, self._with_private(mean, x))
@@ -412,11 +421,11 @@ class Observer:
         values = self._local[name](as_tensor(x)).double()
         if node in OVER_NODES:
             return self._scores.summary(f"{name}.{node}", node, values, ~self._left_out)
-        if node:
-            values = torch.where(torch.from_numpy(self._layout.nodes) == int(node), values, 0.0)
         if not node:
             return float(self.mean_of(values[:, None])[0, 0])
-        return float(total(values[:, None], self._layout)[0])
+        # The sum over all ranks brings the value of this node to each of them.
+        of_node = torch.where(torch.from_numpy(self._layout.nodes) == int(node), values, 0.0)
+        return float(total(of_node[:, None], self._layout)[0])
 
     def objective(self, mean: torch.Tensor) -> float:
         """Return `(1/n) sum f_i + r` at one point `[1, dim]`, or with private variables at one for each node."""
@@ -462,7 +471,9 @@ class Observer:
         if self._least is None:
             self._least = self.objective(self.optimum[None])
         gap = self.objective(mean) - self._least
-        if not gap < -ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._least), 1.0):
+        rounding = ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._least), 1.0)
+        is_clearly_negative = gap < -rounding
+        if not is_clearly_negative:
             return 0.0 if gap < 0 else gap
         self._notes = [note for note in self._notes if not note.startswith("suboptimality")] + [
             f"suboptimality is negative ({gap:.3g}), so the problem's optimum() is not its minimiser. Correct it, or"

@@ -47,8 +47,8 @@ class Keeper:
             self._sign = 1.0
         else:
             self._sign = -1.0
-        again = self._metric and observed and prepared.layout.rank == 0
-        if again:
+        # A resumed run must beat the best value that it has recorded so far.
+        if self._metric and observed and prepared.layout.rank == 0:
             known = read_metrics(folder)[self._metric].to_pylist()[:observed]
         else:
             known = []
@@ -79,11 +79,11 @@ class Keeper:
         # Under a launcher, every process runs the user's script, which may use the model at its end.
         remember(self._folder, p.problem.module, p.problem.node_states)
         if p.layout.rank == 0:
-            write_mean(self._folder, self._common(mean), tensors, fixed, p.layout.n * are_equal)
+            n_equal_nodes = p.layout.n if are_equal else 0
+            write_mean(self._folder, self._common(mean), tensors, fixed, n_equal_nodes)
         # A sweep has many runs, and nodes of a graph that approach one model would fill its disk.
-        is_wanted = not p.scenario.cell or (
-            (p.topology.is_server or has_personal_models(p)) and not p.scenario.is_tuning
-        )
+        are_personal = p.topology.is_server or has_personal_models(p)
+        is_wanted = not p.scenario.cell or (are_personal and not p.scenario.is_tuning)
         if is_wanted and not are_equal and p.layout.n * mean.nbytes <= LARGE:
             rows = gather_rows(as_tensor(models).numpy(), p.layout)
             if rows is not None:

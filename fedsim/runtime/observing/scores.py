@@ -63,8 +63,9 @@ def _has_several_labels(p: Predictions) -> bool:
 def _f1(p: Predictions) -> float:
     if _has_several_labels(p) and p.classes is not None:
         # Positions without a label count as a right no, which has no influence on the score.
-        yes = p.labels == 1, (p.classes == 1) & (p.labels != IGNORED)
-        return _of_sklearn("f1_score", *yes, average="macro")
+        is_positive = p.labels == 1
+        is_predicted = (p.classes == 1) & (p.labels != IGNORED)
+        return _of_sklearn("f1_score", is_positive, is_predicted, average="macro")
     return _of_sklearn("f1_score", *_labelled(p), average="macro")
 
 
@@ -84,6 +85,7 @@ def _auc(p: Predictions) -> float:
     scores = p.scores.nan_to_num()  # Masked classes have the score -inf.
     has_label = p.labels != IGNORED
     if _has_several_labels(p):
+        # Labels are `[records, columns]`, and scores `[records, columns, 2]`, for no and yes.
         binary_tasks = [(p.labels[rows, k] == 1, scores[rows, k, 1]) for k, rows in enumerate(has_label.T)]
     else:
         labels = p.labels[has_label].long()
@@ -357,6 +359,7 @@ class Scores:
     def _pooled(self, own: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:
         """Return the predictions of all nodes in the mask `counted`."""
         owners = np.repeat(self._layout.nodes, [len(one.labels) for one in own])
+        # Each field of the predictions, such as the labels, is joined over the nodes.
         fields: Any = []
         for of_nodes in zip(*own, strict=True):
             is_missing = of_nodes[0] is None
@@ -370,10 +373,11 @@ class Scores:
             parts = self._layout.transport.all_gather(as_bytes(array))
             return np.concatenate(parts).view(array.dtype).reshape(-1, *array.shape[1:])
 
-        every = of_all(owners)
+        all_owners = of_all(owners)
         values = of_all(rows.numpy())
-        order = np.argsort(every, kind="stable")
-        return torch.from_numpy(values[order[counted[every[order]]]])
+        order = np.argsort(all_owners, kind="stable")
+        is_counted = counted[all_owners[order]]
+        return torch.from_numpy(values[order[is_counted]])
 
 
 def _of_user(name: str, score: CustomScore, p: Predictions) -> float:

@@ -65,12 +65,13 @@ def _exchanges(p: Prepared, owner: np.ndarray, cut: np.ndarray, rows: np.ndarray
     assert p.rates is not None
     rates = p.rates.rates
     ranks = len(rows)
-    far = sum(np.bincount(owner[cut, side], weights=rates[cut], minlength=ranks) for side in (0, 1))
-    near = np.bincount(owner[~cut, 0], weights=rates[~cut], minlength=ranks)
-    return np.asarray(far), rows + near + far
+    with_other_ranks = sum(np.bincount(owner[cut, side], weights=rates[cut], minlength=ranks) for side in (0, 1))
+    within_rank = np.bincount(owner[~cut, 0], weights=rates[~cut], minlength=ranks)
+    return np.asarray(with_other_ranks), rows + within_rank + with_other_ranks
 
 
 def _verdict(share: float, size: int, rounds: bool) -> str:
+    """Judge a job by the largest `share` of a rank's work that involves others, and by the bytes of its models."""
     what = "models" if rounds else "events"
     if rounds and size / MOVED < MESSAGE:
         return (

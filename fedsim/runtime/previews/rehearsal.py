@@ -57,6 +57,7 @@ def rehearse(p: Prepared) -> None:
         # Starting the events would compile their loop, so only one gradient and one loss are tried.
         x = start_rows(p.scenario, p.problem, p.layout)[[0, 0]]
         nodes = p.layout.nodes[[0, 0]]
+        # A method without clocks for its nodes computes no gradients.
         if not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks:
             p.problem.gradient(x, nodes)
         elif p.scenario.record.get("metrics") is None:
