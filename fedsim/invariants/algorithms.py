@@ -84,11 +84,14 @@ class _Trials:
         self.prepared = self._prepared(engine)
         runner = self.prepared.runner()
         if isinstance(runner, Rounds):
-            if global_generators := runner.feature("global_generators"):
+            # The trials must see whether the algorithm uses the global generators, so these are not seeded.
+            global_generators = runner.feature("global_generators")
+            if global_generators:
                 global_generators.is_active = False
             if self._is_strict:
                 _watch_for_changes(runner.player)
         x0: Any = vars(runner)["_x0"]
+        # Rows of different sizes reveal results that depend on other rows.
         if self.start == "normal":
             x0.mul_(torch.from_numpy(_sizes(len(self.nodes))[self.nodes]).to(x0))
         before = _bits(x0)
@@ -112,7 +115,8 @@ class _Trials:
 
     def first_states(self, starts: Sequence[str | None], length: int) -> list[State]:
         """Return `states` from the first of these starts that the algorithm accepts, and from which it stays finite."""
-        for self.start in starts[:-1]:
+        for start in starts[:-1]:
+            self.start = start
             with suppress(InputError):
                 states = self.states(length)
                 if len(states) > length:
@@ -196,6 +200,7 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
 
 
 def _check_blocks(trials: _Trials, whole: list[State], report: Report, length: int, common: str | None) -> None:
+    """Check that small blocks give the states `whole`, which one block of all rows has given."""
     for block in BLOCKS:
         how = f"in blocks of {block} rows than in one of all rows{HINT}"
         _same(trials, whole, trials.states(length, block=block), how)
@@ -320,6 +325,7 @@ def _state(runner: Runner) -> State:
 
 
 def _same(trials: _Trials, expected: list[State], got: list[State], how: str) -> None:
+    """Raise an error at the first difference of two runs' states. `how` says in what the second run differs."""
     unit = "round" if trials.prepared.kind.in_rounds else "time"
     for now, (one, other) in enumerate(zip(expected, got, strict=False)):
         for name, value in one.items():

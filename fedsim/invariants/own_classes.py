@@ -61,7 +61,8 @@ def _separate(algorithm: AnyAlgorithm) -> AnyAlgorithm:
     for name, value in getattr(algorithm, "__dict__", {}).items():
         # The user's own objects may refuse to be copied.
         with suppress(Exception):
-            copies |= {name: deepcopy(value)} if isinstance(value, mutable) else {}
+            if isinstance(value, mutable):
+                copies[name] = deepcopy(value)
     return algorithm.derived(**copies)
 
 
@@ -104,11 +105,14 @@ def _of_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
     else:
         cheap_problems = []
     if isinstance(algorithm, EventAlgorithm):
-        on = (cheap_problems or [default_problem(ROWS)])[0]
-        return _words(lambda: [check_functions(algorithm, on, seed, min(ROWS, on.n)) for seed in range(SEEDS)])
+        tried = cheap_problems[0] if cheap_problems else default_problem(ROWS)
+        rows = min(ROWS, tried.n)
+        return _words(lambda: [check_functions(algorithm, tried, seed, rows) for seed in range(SEEDS)])
     if isinstance(algorithm, SyncAlgorithm):
-        findings = (_words(partial(check_rounds, algorithm, on, ROUNDS)) for on in (*cheap_problems, default_problem()))
-        return next((words for words in findings if words), None)
+        for tried in (*cheap_problems, default_problem()):
+            finding = _words(partial(check_rounds, algorithm, tried, ROUNDS))
+            if finding:
+                return finding
     return None
 
 
@@ -132,7 +136,8 @@ def _of_late_rounds(p: Prepared) -> str | None:
         begun = time.perf_counter()
         # Seven rows do not divide the nodes of the trial evenly.
         trial = partial(check_rounds, _separate(p.algorithm), default_problem(), rounds, blocks=(7,))
-        if finding := _words(trial):
+        finding = _words(trial)
+        if finding:
             return finding
         seconds_per_round = (time.perf_counter() - begun) / max(rounds, 1)
     return None

@@ -244,6 +244,7 @@ def _sizes(rows: torch.Tensor) -> torch.Tensor:
 
 
 def _derivative(s: _Subject) -> str | None:
+    """Compare the gradient with differences of the loss along a random direction. Return what holds, or None."""
     # The operator of an equilibrium is not a gradient.
     if s.problem.dtype != torch.float64 or goal_of(s.problem) == "equilibrium":
         return None
@@ -258,6 +259,7 @@ def _derivative(s: _Subject) -> str | None:
 
 
 def _hessian(s: _Subject) -> str | None:
+    """Compare Hessian products with differences of the gradient. Return what holds, or None."""
     if s.problem.dtype != torch.float64 or not s.problem.has_hessian:
         return None
     h = 1e-6 * (1 + s.x.norm(dim=1, keepdim=True)) / s.y.norm(dim=1, keepdim=True)
@@ -268,6 +270,7 @@ def _hessian(s: _Subject) -> str | None:
 
 
 def _all_records(s: _Subject) -> str | None:
+    """Check that gradients use their minibatch, and its weights. Return what holds, or None."""
     if s.sampled is None:
         return None
     place = np.arange(s.problem.records.max())[None]
@@ -282,6 +285,7 @@ def _all_records(s: _Subject) -> str | None:
 
 
 def _compiled(s: _Subject) -> str | None:
+    """Compare the compiled gradient, on all records, with the usual one. Return what holds, or None."""
     nodes = s.all[::-1][: max(1, len(s.all) - 1)].copy()  # in another order, and without one of the nodes
     objective = s.problem.compiled(nodes)
     if objective is None:
@@ -319,14 +323,19 @@ def _constants(s: _Subject) -> str | None:
 
 
 def _refuse_change(step: torch.Tensor, change: torch.Tensor, L: torch.Tensor, mu: torch.Tensor | None) -> None:
+    """Raise an error if a node's gradient changes along a step by more than L allows, or by less than mu needs."""
     size = step.norm(dim=1)
-    over = change.norm(dim=1) / size / L
-    if float(over.max()) > 1 + TIGHT:
-        raise AssertionError(f"L of node {int(over.argmax())} is too small: its gradient changes {over.max():.6g} L")
+    ratio_to_L = change.norm(dim=1) / size / L
+    if float(ratio_to_L.max()) > 1 + TIGHT:
+        raise AssertionError(
+            f"L of node {int(ratio_to_L.argmax())} is too small: its gradient changes {ratio_to_L.max():.6g} L"
+        )
     if mu is not None:
-        curvature = (change * step).sum(dim=1) / size**2 - mu
-        if float((curvature / L).min()) < -TIGHT:
-            raise AssertionError(f"mu of node {int(curvature.argmin())} is too large, by {-curvature.min():.3g}")
+        excess_curvature = (change * step).sum(dim=1) / size**2 - mu
+        if float((excess_curvature / L).min()) < -TIGHT:
+            raise AssertionError(
+                f"mu of node {int(excess_curvature.argmin())} is too large, by {-excess_curvature.min():.3g}"
+            )
 
 
 def _optimum(s: _Subject) -> str | None:
@@ -341,6 +350,7 @@ def _optimum(s: _Subject) -> str | None:
     else:
         step = 1.0 / float(np.mean(s.problem.L))
     common = s.problem.dim - private_dim(s.problem)
+    # Common variables follow the mean gradient, and private ones the node's own.
     direction = torch.cat([gradients[:, :common].mean(dim=0).expand(len(x), -1), gradients[:, common:]], dim=1)
     moved = s.problem.prox(x - step * direction, step)
     scale = step * float(_sizes(gradients).max()) + float(best.abs().max())

@@ -76,6 +76,7 @@ class MpiTransport(Transport):
         offsets = np.concatenate([[0], np.cumsum(lengths)])
         everything = np.empty(int(offsets[-1]), np.uint8)
         buffers = [everything[a:b] for a, b in pairwise(offsets.tolist())]
+        # The collective operation cannot count so many bytes.
         if len(everything) > PIECE:
             others = [rank for rank in range(self.size) if rank != self.rank]
             self.exchange(dict.fromkeys(others, mine), {rank: buffers[rank] for rank in others})
@@ -89,11 +90,14 @@ class MpiTransport(Transport):
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
         """Send every part as a message, because the collective operation of MPI cannot count large ones."""
         arrived = np.empty(sum(expected), np.uint8)
-        away = _parts(sends, lengths)
-        here = _parts(arrived, expected)
-        if self.rank in here:
-            here.pop(self.rank)[:] = away.pop(self.rank)
-        self.start(away, here, tag=1)()
+        outgoing = _parts(sends, lengths)
+        incoming = _parts(arrived, expected)
+        # This rank's own part is copied, and not sent.
+        if self.rank in incoming:
+            own_part = incoming.pop(self.rank)
+            own_part[:] = outgoing.pop(self.rank)
+        wait = self.start(outgoing, incoming, tag=1)
+        wait()
         return arrived
 
     def broadcast(self, buffer: Bytes | None) -> Bytes:

@@ -44,7 +44,11 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
         port = server.getsockname()[1]
         contacts = transport.gather_objects((os.getpid(), host, port, addresses))
         hello = HELLO.pack(token, transport.rank)
-        called = {rank: _call(hello, *contacts[rank][1:]) for rank in peers if rank < transport.rank}
+        called = {}
+        for rank in peers:
+            if rank < transport.rank:
+                _, peer_host, peer_port, peer_addresses = contacts[rank]
+                called[rank] = _call(hello, peer_host, peer_port, peer_addresses)
         called |= _callers(server, {rank for rank in peers if rank > transport.rank}, token)
     # No process continues, and becomes silent, while another one still listens.
     transport.barrier()
@@ -115,7 +119,7 @@ def _of_cards() -> Iterator[str]:
             # The card may have no address.
             with contextlib.suppress(OSError):
                 answer = fcntl.ioctl(asking, SIOCGIFADDR, struct.pack("256s", card.encode()))
-                yield socket.inet_ntoa(answer[20:24])
+                yield socket.inet_ntoa(answer[20:24])  # the place of the address in `struct ifreq`
 
 
 def near(connection: socket.socket) -> bool:

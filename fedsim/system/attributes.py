@@ -55,7 +55,9 @@ class Attributes:
         self._tables: dict[str, dict[Any, Any]] = {}  # attributes by name
         self._containers: dict[str, Any] = {}
         self._values: dict[str, Any] = {}  # arrays and generators
-        if isinstance(model := roots.get("model"), torch.nn.Module):
+        model = roots.get("model")
+        if isinstance(model, torch.nn.Module):
+            # Parameters and buffers are registered first, so that `_find` leaves their values alone.
             for path, tensor in chain(model.named_parameters("model"), model.named_buffers("model")):
                 self._is_new(tensor, path)
             self._values["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
@@ -71,6 +73,7 @@ class Attributes:
         self._items = list(chain.from_iterable(self._views))
 
     def _is_new(self, value: Any, path: str) -> bool:
+        """Register an object under its path. Return False for plain values, and for objects that are known."""
         if isinstance(value, ATOMS) or id(value) in self._by_id:
             return False
         self.objects[path] = self._by_id[id(value)] = value
@@ -104,6 +107,7 @@ class Attributes:
                 self._find(part, f"{path}.{name}")
 
     def _find_in_module(self, module: torch.nn.Module, path: str) -> None:
+        """Register the attributes of a module, torch's tables of hooks and parts, and everything in them."""
         self._tables[path] = vars(module)
         for name in _TABLES:
             table = getattr(module, name)
@@ -130,6 +134,7 @@ class Attributes:
         for path in self.changed():
             holder = self._holders[path]
             initial = self._initial[path]
+            # The changes of a table are stored by attribute, and any other holder as a whole, under the name "".
             if path in self._tables:
                 for name in holder | initial:
                     value = holder.get(name, REMOVED)
@@ -232,6 +237,7 @@ def _has_content(holder: Any, content: Any) -> bool:
 
 
 def _are_equal(one: Any, other: Any) -> bool:
+    """Return whether two snapshots of arrays or generators are equal, bit for bit."""
     if isinstance(one, dict):
         return all(map(_are_equal, one.values(), other.values()))
     if isinstance(one, tuple):
@@ -242,6 +248,7 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 
 def _write(holder: Any, content: Any) -> None:
+    """Give an object the content of a snapshot, in place. This is the inverse of `_content`."""
     if isinstance(holder, _Fields):
         for (owner, name), value in zip(holder.pairs, content, strict=True):
             if getattr(owner, name) is not value:

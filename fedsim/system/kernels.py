@@ -76,12 +76,10 @@ def _cache_is_known() -> bool:
     """Return whether numba's cache has the private names that `_Cache` relies on. Say so once if it does not."""
     probe: Any = numba.njit(_hash.__wrapped__)
     methods = {*vars(caching.Cache), *vars(caching.IndexDataCacheFile)}
-    fields = caching.Cache.__init__.__code__.co_names
-    if (
-        "_cache" in vars(probe)
-        and {"_index_key", "_load_index"} <= methods
-        and {"_cache_file", "_py_func"} <= {*fields}
-    ):
+    fields = set(caching.Cache.__init__.__code__.co_names)
+    has_methods = {"_index_key", "_load_index"} <= methods
+    has_fields = {"_cache_file", "_py_func"} <= fields
+    if "_cache" in vars(probe) and has_methods and has_fields:
         return True
     print(f"fedsim: numba {numba.__version__} has an unknown cache, so every run compiles its code", file=sys.stderr)
     return False
@@ -132,6 +130,7 @@ def is_saved(function: Any) -> bool:
     """Return whether the cache has current machine code of a compiled function, for arguments of any type."""
     if not _cache_is_known():
         return False
+    # The first part of a key is the signature. The others identify the machine and the code.
     current = function._cache._index_key(None, function.targetctx.codegen())[1:]
     with suppress(OSError):
         return any(key[1:] == current for key in function._cache._cache_file._load_index())

@@ -37,13 +37,15 @@ def can_lock(folder: Path) -> bool:
     """Return whether locks work in a writable folder. If they do not, say so once."""
     device = folder.stat().st_dev
     if device not in _can_lock:
-        _can_lock[device] = not ONLY_LOCAL & _mount_options(device) and _locks_new_file(folder)
+        has_local_locks = bool(ONLY_LOCAL & _mount_options(device))
+        _can_lock[device] = not has_local_locks and _locks_new_file(folder)
         if not _can_lock[device]:
             print(f"fedsim: {folder}: this file system cannot lock files, so commands share no runs", file=sys.stderr)
     return _can_lock[device]
 
 
 def _locks_new_file(folder: Path) -> bool:
+    """Return whether the system really locks a new file in this folder."""
     file = folder / f"{LOCK}-{uuid.uuid4().hex}"
     lock = FileLock(file, timeout=0)
     try:
@@ -61,6 +63,7 @@ def _locks_new_file(folder: Path) -> bool:
 
 
 def _mount_options(device: int) -> set[str]:
+    """Return the options of the file system on a device. In `mountinfo`, the third field is the device."""
     with suppress(OSError):  # Only Linux has this file.
         for line in Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines():
             fields = line.split()
@@ -81,6 +84,7 @@ def holding(folder: Path, seconds: float = 0.0, lends: bool = False) -> Iterator
         RunError: the file system cannot lock, and another process has left its marker.
     """
     key = folder.resolve(), os.getpid(), threading.get_ident()
+    # An outer context lends its lock. It is offered again when this one ends.
     if key in _offered:
         _offered.remove(key)
         try:
@@ -102,6 +106,7 @@ def holding(folder: Path, seconds: float = 0.0, lends: bool = False) -> Iterator
 
 
 def _acquired(folder: Path, seconds: float) -> BaseFileLock | None:
+    """Return the acquired lock of a folder, or None after the timeout. Without real locks, a file marks the folder."""
     if can_lock(folder):
         lock = FileLock(folder / LOCK, thread_local=False)
         with suppress(Timeout):

@@ -29,6 +29,7 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
     Args:
         share_frozen: whether the frozen parameters of both modules use the same memory until one of them is written.
     """
+    # `deepcopy` takes an object from its memo instead of copying it. So the memo decides what is shared.
     memo: dict[int, Any] = {}
     for p in model.parameters():
         is_frozen = not p.requires_grad and type(p) is torch.nn.Parameter
@@ -47,14 +48,14 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
         twin, twin_loss, twin_hooks = deepcopy((model, loss, hooks), memo)
         for function in functions:
             _fill(memo[id(function)], function, memo)
-    for p, (before, after) in zip(twin.parameters(), twin_hooks, strict=True):
+    for p, (gradient_hooks, accumulation_hooks) in zip(twin.parameters(), twin_hooks, strict=True):
         if not p.is_leaf:
             # TorchScript copies parameters by an operation that has a gradient.
             p.detach_().requires_grad_()
         p.grad = None
-        for hook in before.values():
+        for hook in gradient_hooks.values():
             p.register_hook(hook)
-        for hook in after.values():
+        for hook in accumulation_hooks.values():
             p.register_post_accumulate_grad_hook(hook)
     return twin, twin_loss
 

@@ -68,6 +68,7 @@ class NodeStates:
             self._set(node, state)
 
     def _set(self, node: int, state: State) -> None:
+        """Replace the state of a node, and remember the names of its attributes for the note."""
         if state:
             self._states[node] = state
         else:
@@ -139,23 +140,28 @@ class NodeStates:
     def _encoded(self, nodes: Iterable[int]) -> Bytes:
         """Return the states of these nodes, and the names that could not be encoded, as the bytes of JSON."""
         entries = []
-        if ordered := sorted(nodes):
+        ordered = sorted(nodes)
+        if ordered:
             paths = {id(value): path for path, value in self.attributes.objects.items()}
             entries = [(node, self._entries(self.of(node), paths)) for node in ordered]
         text = json.dumps([entries, list(self._unsent)])
         return np.frombuffer(text.encode(), np.uint8).copy()
 
     def _entries(self, state: State, paths: dict[int, str]) -> list[Any]:
+        """Return `[path, name, encoded value]` for each entry of a state, and remember those without an encoding."""
         # Libraries install hooks in their first pass, and set a flag. Without its hooks, a model must lose the flag.
         has_hooks = any(path.endswith(HOOKS) for path, _ in state)
         entries = []
         for key, value in state.items():
+            path, name = key
+            is_hook = path.endswith(HOOKS)
+            if has_hooks and not is_hook:
+                self._unsent[name_of(key)] = None
+                continue
             try:
-                if has_hooks and not key[0].endswith(HOOKS):
-                    raise TypeError
-                entries.append([*key, _encoded(value, paths)])
+                entries.append([path, name, _encoded(value, paths)])
             except TypeError:
-                if not key[0].endswith(HOOKS):
+                if not is_hook:
                     self._unsent[name_of(key)] = None
         return entries
 
@@ -198,6 +204,7 @@ def _encoded(value: Any, paths: dict[int, str]) -> Any:
 
 
 def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
+    """Return a container as a list of its type's name and its items. A mapping alternates keys and values."""
     kind = type(value)
     if kind is SimpleNamespace:
         return ["namespace", _encoded(vars(value), paths)]

@@ -91,7 +91,12 @@ class Child:
             TimeoutError: there was no answer within `timeout` seconds, and the process has been ended.
         """
         expired = threading.Event()
-        timer = threading.Timer(timeout or 0.0, lambda: (expired.set(), end(self.process)))
+
+        def expire() -> None:
+            expired.set()
+            end(self.process)
+
+        timer = threading.Timer(timeout or 0.0, expire)
         timer.daemon = True
         if timeout is not None:
             timer.start()

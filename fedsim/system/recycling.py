@@ -65,6 +65,9 @@ def _take_back(owner: weakref.ref[Recycler], block: NDArray[np.uint8]) -> None:
 def empty_array(shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:
     """Return an array like `np.empty`. A large one has recycled memory if a `Recycler` is serving."""
     recycler = _ACTIVE.get()
-    if recycler is None or (size := math.prod(shape) * np.dtype(dtype).itemsize) < LARGE:
+    if recycler is None:
+        return np.empty(shape, dtype)
+    size = math.prod(shape) * np.dtype(dtype).itemsize
+    if size < LARGE:
         return np.empty(shape, dtype)
     return recycler.block(size).view(dtype).reshape(shape)

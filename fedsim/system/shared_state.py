@@ -41,7 +41,7 @@ class SharedState:
         self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
         # Remember the global and enclosed variables that the model, the functions and the data can reach.
         reached = [*own.values(), *functions, *self._datasets.objects.values()]
-        self._variables = [(variable, _value(*variable[1:])) for variable in _variables_of(reached)]
+        self._variables = [((name, scope, key), _value(scope, key)) for name, scope, key in _variables_of(reached)]
         # Also remember the contents of those that do not belong to the model.
         known = set(map(id, own.values()))
         outer = [(name, value) for (name, *_), value in self._variables if id(value) not in known]

@@ -23,6 +23,7 @@ def wrapped(text: str, stream: TextIO, indent: int | None = None) -> str:
 
 def _wrapped_line(line: str, width: int, indent: int | None) -> str:
     if indent is None:
+        # The first column ends after two or more spaces. Without one, the line's own indentation counts.
         first_column = re.match(r".*?\S  +|\s*", line)
         indent = first_column.end() if first_column else 0
     margin = " " * min(indent, width // 3)
