@@ -70,7 +70,7 @@ def test_the_memory_limit_of_a_job_is_found_in_a_parent_group(entry, tree, name,
 def test_names_stay_text_in_tables_of_clients_and_of_rates(tmp_path):
     """Spreadsheets see no formula, LaTeX sees no code after a line break, and the rates can be read again."""
     frame = pd.DataFrame({"records": [3], "tests": [1], "=1+1": [0.5]}, index=pd.Index(["@a"], name="client"))
-    frame.attrs = {"alone": "=1+1", "metric": "loss", "notes": ["a\n\\input{b}"]}
+    frame.attrs = {"baselines": {"=1+1": "=1+1"}, "metric": "loss", "notes": ["a\n\\input{b}"]}
     assert clients.written(frame, "csv").splitlines() == ["client,records,tests,'=1+1", "'@a,3,1,0.5"]
     assert clients.written(frame, "latex").endswith("% a \\input{b}")
     (tmp_path / "graph.csv").write_text("u,v\n=1+1,@b\n@b,c\n")
