@@ -37,8 +37,9 @@ def _in_source(records: NDArray[np.int64], places: NDArray[np.int64] | None) -> 
     """Return the numbers that records had before some were removed. `places` has the new number of each, or -1."""
     if places is None:
         return records
-    kept = np.flatnonzero(places >= 0)
-    return kept[np.argsort(places[kept])][records]
+    old_numbers = np.flatnonzero(places >= 0)
+    old_by_new = old_numbers[np.argsort(places[old_numbers])]
+    return old_by_new[records]
 
 
 def held_out_arrays(folder: Path) -> dict[str, NDArray[np.int64]]:
@@ -65,6 +66,7 @@ def read_held_out(folder: Path, node: int, split: str) -> NDArray[np.int64]:
     ends = arrays[f"{key} ends"]
     if not isinstance(node, int | np.integer) or not 0 <= node < len(ends) - 1:
         raise InputError(f"node {node!r}: the run has nodes 0 to {len(ends) - 2}")
+    # The records of all nodes are concatenated. `ends [n + 1]` starts with 0 and delimits those of each node.
     return np.sort(arrays[key][ends[node] : ends[node + 1]])
 
 

@@ -47,19 +47,20 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     """
     results = several(folders)
     groups = grouped("compare", results)[""]
-    ended = {name: [run for run in runs if run.status == "finished"] for name, runs in groups.items()}
-    kinds = {name: runs[0].facts.get("algorithm") for name, runs in ended.items() if runs}
+    finished = {name: [run for run in runs if run.status == "finished"] for name, runs in groups.items()}
+    kinds = {name: runs[0].facts.get("algorithm") for name, runs in finished.items() if runs}
     alone = _alone(kinds)
-    by_seed = {name: {run.seed: run.clients for run in ended[name]} for name in kinds}
-    first = next(iter(by_seed[alone].values()))
-    _refuse_other_clients(first, by_seed)
-    chosen = _client_metric(metric, first, results)
+    by_seed = {name: {run.seed: run.clients for run in finished[name]} for name in kinds}
+    first_table = next(iter(by_seed[alone].values()))
+    _refuse_other_clients(first_table, by_seed)
+    metric_name = _client_metric(metric, first_table, results)
+    # For each variant and seed, the metric of all clients.
     values = {}
     for name, tables_by_seed in by_seed.items():
-        values[name] = {seed: table[chosen].to_numpy(float) for seed, table in tables_by_seed.items()}
-    columns: dict[str, Any] = {"records": first["records"], "tests": first["tests"]}
-    baselines = _baselines(ended, kinds, alone)
-    sizes = _sample_sizes(ended[alone][0], chosen)
+        values[name] = {seed: table[metric_name].to_numpy(float) for seed, table in tables_by_seed.items()}
+    columns: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}
+    baselines = _baselines(finished, kinds, alone)
+    sizes = _sample_sizes(finished[alone][0], metric_name)
     benefits = {}
     for name, of_seeds in values.items():
         columns[name] = np.mean(list(of_seeds.values()), axis=0)
@@ -72,12 +73,12 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         columns[f"{name}_vs"] = difference
         columns[f"{name}_vs_error"] = error
         if kinds[name] not in (ALONE, CENTRAL):
-            lead = difference if is_maximised(ended[name], chosen) else -difference
-            benefits[name] = _count(chosen, lead, error, sizes, len(common))
-    frame = pd.DataFrame(columns, index=first.index)
-    frame.attrs = {"metric": chosen, "alone": alone, "baselines": baselines, "benefits": benefits}
+            lead = difference if is_maximised(finished[name], metric_name) else -difference
+            benefits[name] = _count(metric_name, lead, error, sizes, len(common))
+    frame = pd.DataFrame(columns, index=first_table.index)
+    frame.attrs = {"metric": metric_name, "alone": alone, "baselines": baselines, "benefits": benefits}
     conclusions = [_conclusion(name, count, len(frame), baselines[name]) for name, count in benefits.items()]
-    frame.attrs["notes"] = [*_caveats(groups, chosen), *conclusions]
+    frame.attrs["notes"] = [*_caveats(groups, metric_name), *conclusions]
     return frame
 
 
@@ -105,10 +106,11 @@ def _caveats(groups: Lines, metric: str) -> list[str]:
     finished = []
     for name, runs in groups.items():
         finished += [run for run in runs if run.status == "finished"]
-        if lost := [run for run in runs if run.status != "finished"]:
-            notes.append(f"{name}: runs that did not finish are left out ({outcomes(lost)} of {len(runs)})")
-    stored = filter(None, (held_out_arrays(run.folder) for run in finished))
-    if len({tuple(array.tobytes() for array in arrays.values()) for arrays in stored}) > 1:
+        if unfinished := [run for run in runs if run.status != "finished"]:
+            notes.append(f"{name}: runs that did not finish are left out ({outcomes(unfinished)} of {len(runs)})")
+    stored = [held_out_arrays(run.folder) for run in finished]
+    distinct_splits = {tuple(array.tobytes() for array in arrays.values()) for arrays in stored if arrays}
+    if len(distinct_splits) > 1:
         notes.append(
             "the held-out records of a client differ between the runs, so a row may mix different clients. Set"
             " problem.partition.seed, so that a client has the same records in all runs"

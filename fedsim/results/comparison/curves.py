@@ -87,6 +87,7 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
         if column_of(metric).kind == "metric":
             curves = [np.interp(grid, costs, curve) for costs, curve in pairs]
         else:
+            # A step function has the value of the last observation at or before each cost.
             curves = [curve[np.searchsorted(costs, grid, side="right") - 1] for costs, curve in pairs]
     levels = [0.25, 0.5, 0.75] if len(runs) > 2 else [0.0, 0.5, 1.0]
     quantiles = np.quantile(curves, levels, axis=0)
@@ -132,7 +133,8 @@ def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
     # This is `np.quantile`, bit for bit, whose overhead would dominate the tables of a large study.
     ordered = sorted(values)
     ends = []
-    for place, share in (divmod((len(values) - 1) * quarter / 4, 1) for quarter in (1, 2, 3)):
+    for quarter in (1, 2, 3):
+        place, share = divmod((len(values) - 1) * quarter / 4, 1)
         low, high = ordered[int(place) : int(place) + 2]
         ends.append(low + (high - low) * share if share < 0.5 else high - (high - low) * (1 - share))
     return ends[0], ends[1], ends[2]
@@ -140,9 +142,12 @@ def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
 
 def final_value(runs: Sequence[Result], column: str) -> Spread:
     """Return the last value of a column. If a run broke off, the variant has no final metric."""
-    if column_of(column).kind == "metric" and (lost := [run for run in runs if broke_off(run)]):
-        return lost[0].outcome if len(runs) == 1 else outcomes(lost)
-    ends = [float(values[-1]) for run in runs if len(values := known(run, column))]
+    if column_of(column).kind == "metric":
+        broken = [run for run in runs if broke_off(run)]
+        if broken:
+            return broken[0].outcome if len(runs) == 1 else outcomes(broken)
+    curves = [known(run, column) for run in runs]
+    ends = [float(curve[-1]) for curve in curves if len(curve)]
     if ends:
         return quartiles(ends)
     if column == "epsilon" and observed(runs):
@@ -198,14 +203,14 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
     If a study reports several values of an axis, each method has one line for all of them.
     """
     reported = {run.variant: run.facts.get("reported_as") for run in result.runs}
-    places: dict[tuple[str, str], list[str]] = {}
+    values_by_edge: dict[tuple[str, str], list[str]] = {}
     for name, edges in at_edges(result).items():
         names = reported.get(name) or {"method": name, "value": ""}
-        places.setdefault((names["method"], ", ".join(edges)), []).append(names["value"])
+        values_by_edge.setdefault((names["method"], ", ".join(edges)), []).append(names["value"])
     space = "range" if result.facts.get("select", {}).get("trials") else "grid"
     notes = []
     unsettled = []
-    for (method, edges), values in places.items():
+    for (method, edges), values in values_by_edge.items():
         label = f"{method} ({'; '.join(values)})" if any(values) else method
         if UNSETTLED in edges:
             unsettled.append(label)
@@ -256,7 +261,8 @@ def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
     """Raise an error if one of the runs did not record this column."""
     for run in runs:
         if not run.has(column):
-            hint = did_you_mean(str(column), names := run.columns)
+            names = run.columns
+            hint = did_you_mean(str(column), names)
             if column in FAMILIES:
                 hint = f" (to record it, add '{column}.*' to record.metrics)"
             raise InputError(f"{command}: {run.folder} did not record {column!r}{hint}. It has {', '.join(names)}")

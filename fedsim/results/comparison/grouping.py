@@ -173,7 +173,9 @@ def nested(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, A
 def _titles(by: str, values: Mapping[Path, Leaves]) -> dict[Path, str]:
     """Return `n = 8`, or `ring`: the leaves that differ between runs, texts without their names."""
     names = list(dict.fromkeys(name for leaves in values.values() for name in leaves))
-    differing = [name for name in names if len({repr(leaves.get(name)) for leaves in values.values()}) > 1] or names
+    differing = [name for name in names if len({repr(leaves.get(name)) for leaves in values.values()}) > 1]
+    if not differing:
+        differing = names
 
     def title(leaves: Leaves) -> str:
         parts = []
@@ -202,6 +204,7 @@ def _without_titles(
     That is a part between commas or colons that mentions the group's value, and that all names of this group share and
     none of another.
     """
+    # The split has texts at its even places, and the separators between them.
     parts = {title: [set(SEPARATOR.split(line.name)[::2]) for line in lines] for title, lines in groups.items()}
     shorter = {}
     for title, lines in groups.items():
@@ -219,7 +222,8 @@ def _without_titles(
 def _without(name: str, redundant: set[str]) -> str:
     """Return a name without some of its parts and their separators, unless nothing would remain."""
     pieces = SEPARATOR.split(name)  # texts, with a separator between two
-    kept = [place for place in range(0, len(pieces), 2) if pieces[place] not in redundant]
-    if not kept:
+    kept_places = [place for place in range(0, len(pieces), 2) if pieces[place] not in redundant]
+    if not kept_places:
         return name
-    return pieces[kept[0]] + "".join(pieces[k - 1] + pieces[k] for k in kept[1:])
+    first, *later = kept_places
+    return pieces[first] + "".join(pieces[place - 1] + pieces[place] for place in later)

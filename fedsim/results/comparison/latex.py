@@ -113,7 +113,9 @@ def _character(c: str) -> str:
         return f"\\{ACCENTS[marks[0]]}{{{base}}}"
     name = unicodedata.name(c, "")
     if letter := re.fullmatch(r"GREEK (SMALL|CAPITAL) LETTER (FINAL )?(\w+)", name):
-        return _greek(letter[3].lower().replace("lamda", "lambda"), letter[1] == "CAPITAL", bool(letter[2]))
+        case, final, letter_name = letter.groups()
+        # Unicode spells lambda without its b.
+        return _greek(letter_name.lower().replace("lamda", "lambda"), capital=case == "CAPITAL", final=bool(final))
     if unicodedata.category(c) in ("Cf", "Mn"):  # invisible, or a second accent
         return ""
     plain = unicodedata.normalize("NFKD", c).replace("\N{FRACTION SLASH}", "/").encode("ascii", "ignore").decode()
@@ -127,13 +129,15 @@ def _character(c: str) -> str:
 
 
 def _greek(name: str, capital: bool, final: bool) -> str:
+    """Return LaTeX code for a Greek letter. `final` selects the form at the end of a word, as in the final sigma."""
     if capital:
         if name not in LATIN_CAPITALS:
             return f"$\\{name.capitalize()}$"
         return f"$\\mathrm{{{LATIN_CAPITALS[name]}}}$"
     if name == "omicron":
         return "$o$"
-    return rf"$\{'var' * final}{name}$"
+    prefix = "var" if final else ""
+    return rf"$\{prefix}{name}$"
 
 
 def tabular(section: Section) -> list[str]:
@@ -142,6 +146,7 @@ def tabular(section: Section) -> list[str]:
     head = [_lines(lines) for lines in _headings(section)]
     lines = [rf"\begin{{tabular}}{{@{{}}l{'r' * (len(head) - 1)}@{{}}}}", r"\toprule"]
     if spans:
+        # LaTeX counts columns from 1, and the first one has the names.
         first = 2
         rules = []
         for _, width in spans:
@@ -212,10 +217,12 @@ def _headings(section: Section) -> list[list[str]]:
     else:
         columns = ([""] for _ in section.head)
     widths = [max(map(len, column)) for column in columns]
-    return [
-        textwrap.wrap(head, max(width, *map(len, head.split()), 8), break_long_words=False) if head else [""]
-        for head, width in zip(section.head, widths, strict=True)
-    ]
+    headings = []
+    for head, width in zip(section.head, widths, strict=True):
+        # A line has room for the longest word, and for at least eight letters.
+        letters = max(width, *map(len, head.split()), 8)
+        headings.append(textwrap.wrap(head, letters, break_long_words=False) if head else [""])
+    return headings
 
 
 def _lines(lines: Sequence[str]) -> str:
