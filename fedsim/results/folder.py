@@ -95,30 +95,30 @@ class RunFolder:
 
         root = self.path / CHECKPOINT
         root.mkdir(exist_ok=True)
-        before = self.checkpoints()
+        existing = self.checkpoints()
         # The number is new even if nothing was observed since the last checkpoint: the manifest still names that file.
-        used_names = [*(checkpoint["file"] for checkpoint in before), *(file.name for file in root.glob("state-*"))]
+        used_names = [*(checkpoint["file"] for checkpoint in existing), *(file.name for file in root.glob("state-*"))]
         used_numbers = [int(match[1]) for name in used_names if (match := STATE.match(name))]
         number = 1 + max(used_numbers, default=0)
         name = f"state-{number:08d}.npz"
-        previous = (self._resumed or before)[:1]
+        previous = (self._resumed or existing)[:1]
         growing = {name: array for name, array in arrays.items() if name in growing_arrays.NAMES}
         grown = growing_arrays.save(root, number, growing, previous[0].get("grown", {}) if previous else {})
         with whole(root / name) as file:
-            rest = {name: array for name, array in arrays.items() if name not in growing}
-            np.savez(file, **rest)  # type: ignore[arg-type]
+            fixed_arrays = {name: array for name, array in arrays.items() if name not in growing}
+            np.savez(file, **fixed_arrays)  # type: ignore[arg-type]
             file.flush()
             os.fsync(file.fileno())
             sha256 = sha256_of(Path(file.name))
         # Both checkpoints have the same parameters, of which there may be one for each client.
         older = [{name: fact for name, fact in checkpoint.items() if name != "parameters"} for checkpoint in previous]
-        kept = [{**facts, "file": name, "sha256": sha256, "grown": grown}, *older]
-        self.write_manifest(kept)
+        manifest_entries = [{**facts, "file": name, "sha256": sha256, "grown": grown}, *older]
+        self.write_manifest(manifest_entries)
         self._resumed = []
         for old in root.glob("state-*"):
-            if old.name not in [checkpoint["file"] for checkpoint in kept]:
+            if old.name not in [checkpoint["file"] for checkpoint in manifest_entries]:
                 patiently(old.unlink)
-        growing_arrays.remove_others(root, [checkpoint.get("grown", {}) for checkpoint in kept])
+        growing_arrays.remove_others(root, [checkpoint.get("grown", {}) for checkpoint in manifest_entries])
 
     def write_manifest(self, checkpoints: Sequence[Mapping[str, Any]]) -> None:
         """Write the facts of the valid checkpoints, the newest first."""
@@ -150,10 +150,10 @@ class RunFolder:
         metrics = read_metrics(self.path)
         for facts in self.checkpoints():
             place = self.path / CHECKPOINT / facts["file"]
-            others = [name for name, value in inputs.items() if facts.get(name) != value]
-            if others:
+            changed_inputs = [name for name, value in inputs.items() if facts.get(name) != value]
+            if changed_inputs:
                 raise InputError(
-                    f"{place}: it belongs to a run with other {' and '.join(others)}, so the result "
+                    f"{place}: it belongs to a run with other {' and '.join(changed_inputs)}, so the result "
                     f"would differ from an uninterrupted run. Remove {place.parent} to start the run "
                     "again"
                 )
@@ -236,6 +236,7 @@ def from_json(text: str) -> Any:
 
 
 def _in_words(value: Any) -> Any:
+    """Return a copy in which inf, -inf and nan are texts, since standard JSON lacks these numbers."""
     if isinstance(value, dict):
         return {key: _in_words(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
@@ -246,6 +247,7 @@ def _in_words(value: Any) -> Any:
 
 
 def _as_number(key: str, value: Any) -> Any:
+    """Undo `_in_words` for the value of a key. Under the keys in `NAMES`, a text such as "nan" stays a text."""
     if isinstance(value, list):
         return [_as_number(key, inner) for inner in value]
     if isinstance(value, str) and value in WORDS and key not in NAMES:

@@ -72,6 +72,7 @@ class Frames:
 
         It leaves out Byzantine nodes, rounding errors, and the huge values of a run that diverges.
         """
+        # `log_error` is `[frames, nodes]`.
         errors = np.delete(self.log_error, self.byzantine, axis=1).astype(float)
         known = errors[np.isfinite(errors)]
         if not len(known):
@@ -111,6 +112,8 @@ def layout_of(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
             pivot = 0
         distances.append(shortest_path(matrix, directed=False, unweighted=True, indices=pivot))
     hops = np.array(distances).T
+    # `hops` is `[n, pivots]`. Nodes without a path to a pivot count as one hop beyond the largest distance.
     squares = np.minimum(hops, hops[np.isfinite(hops)].max() + 1) ** 2
     centred = squares - squares.mean(0) - squares.mean(1, keepdims=True) + squares.mean()
-    return centred @ np.linalg.svd(centred, full_matrices=False)[2][:2].T
+    _, _, principal_axes = np.linalg.svd(centred, full_matrices=False)
+    return centred @ principal_axes[:2].T

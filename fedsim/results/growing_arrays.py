@@ -36,22 +36,23 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
 
     facts: Facts = {}
     for name, array in arrays.items():
+        # All sizes and offsets below count bytes.
         content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
         old = before.get(name)
-        size = _size(old) if old else 0
-        sha256 = hashlib.sha256(content[:size])
+        old_size = _size(old) if old else 0
+        sha256 = hashlib.sha256(content[:old_size])
         file = root / f"grown-{number:08d}-{name.rpartition('.')[2]}.bin"
         kept_bytes = 0
-        if old is not None and len(content) >= size and sha256.hexdigest() == old["sha256"]:
+        if old is not None and len(content) >= old_size and sha256.hexdigest() == old["sha256"]:
             file = root / old["file"]
             if file.exists():
-                kept_bytes = size
+                kept_bytes = old_size
         with file.open("r+b" if kept_bytes else "wb") as opened:
             opened.seek(kept_bytes)
             opened.write(content[kept_bytes:])
             opened.flush()
             os.fsync(opened.fileno())
-        sha256.update(content[size:])
+        sha256.update(content[old_size:])
         facts[name] = {"file": file.name, "type": array.dtype.str, "shape": array.shape, "sha256": sha256.hexdigest()}
     return facts
 
@@ -66,20 +67,20 @@ def load(root: Path, facts: Facts) -> dict[str, np.ndarray]:
     import numpy as np
 
     arrays = {}
-    for name, one in facts.items():
-        if not FILE.fullmatch(one["file"]):
-            raise ValueError(f"it names {one['file']!r}")
-        with (root / one["file"]).open("rb") as file:
-            content = file.read(_size(one))
-        if hashlib.sha256(content).hexdigest() != one["sha256"]:
-            raise ValueError(f"{one['file']} is not what was written")
-        arrays[name] = np.frombuffer(content, np.dtype(one["type"])).reshape(one["shape"])
+    for name, entry in facts.items():
+        if not FILE.fullmatch(entry["file"]):
+            raise ValueError(f"it names {entry['file']!r}")
+        with (root / entry["file"]).open("rb") as file:
+            content = file.read(_size(entry))
+        if hashlib.sha256(content).hexdigest() != entry["sha256"]:
+            raise ValueError(f"{entry['file']} is not what was written")
+        arrays[name] = np.frombuffer(content, np.dtype(entry["type"])).reshape(entry["shape"])
     return arrays
 
 
 def remove_others(root: Path, kept: list[Facts]) -> None:
     """Remove the files that no checkpoint needs any more."""
-    needed = {one["file"] for facts in kept for one in facts.values()}
+    needed = {entry["file"] for facts in kept for entry in facts.values()}
     for file in root.glob("grown-*"):
         if file.name not in needed:
             patiently(file.unlink)

@@ -47,10 +47,11 @@ class Journal:
         self._writing = threading.Lock()
         self._recorder: Recorder | None = None
         self._parameters: dict[str, Any] = {}
-        # Default checkpoints are removed at the end, since a sweep may have thousands of runs.
         data = (scenario.problem or {}).get("data")
         is_raw = isinstance(data, Mapping) and data.get("normalise") in (None, "none")
+        # This hint is appended to the note on a run that diverges.
         self._scaling = ". If the features have different scales, set problem.data.normalise" if is_raw else ""
+        # Default checkpoints are removed at the end, since a sweep may have thousands of runs.
         self._drops_checkpoints = scenario.checkpoint is None
         self._held = _held(root)
         if not again:  # The folder can now be read and resumed, even if the process is killed.
@@ -121,7 +122,9 @@ class Journal:
         last = self._recorder.last
         for name, factor in FAR.items():
             begin, end = first.get(name), last.get(name)
-            if begin is not None and end is not None and end > factor * abs(begin) > 0 and math.isfinite(end):
+            if begin is None or end is None:
+                continue
+            if end > factor * abs(begin) > 0 and math.isfinite(end):
                 return [f"{name} grew from {begin:.3g} to {end:.3g}: the run diverges{self._scaling}"]
         return []
 
@@ -153,6 +156,7 @@ class Journal:
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:
+        """Report errors of the file system as a folder that cannot be written."""
         try:
             yield
         except OSError as error:
@@ -169,6 +173,7 @@ def note_lost_writer(folder: Path, facts: Mapping[str, Any]) -> None:
 
 
 def _made(root: Path) -> RunFolder:
+    """Return the folder of a run, and create it if necessary."""
     try:
         return RunFolder(root)
     except OSError as error:

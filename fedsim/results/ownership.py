@@ -133,17 +133,17 @@ def needed_again(
 
     needed = objects_of(found)
     passed = {name: {**given, **variants.get(str(name), {})} for name in needed}
-    missing = any(set(names) - set(objects_in(passed[name], found.folder).names) for name, names in needed.items())
+    has_missing = any(set(names) - set(objects_in(passed[name], found.folder).names) for name, names in needed.items())
     object_keys = dict.fromkeys(name for names in needed.values() for name in names)
     of_variants = [key for sections in variants.values() for key in sections]
     unneeded = {*given, *of_variants} - object_keys.keys()
     unknown_variants = variants.keys() - set(map(str, needed))
-    if missing or unneeded or unknown_variants:
+    if has_missing or unneeded or unknown_variants:
         if object_keys:
             what = f"{_objects([*object_keys])}, which the folder does not contain"
         else:
             what = "no section was an object"
-        if unneeded and not missing:
+        if unneeded and not has_missing:
             what = f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
         raise InputError(f"{found.folder}: {what}. To resume, call {resuming(repr(str(found.folder)), needed)}")
     return {name: {key: passed[name][key] for key in names} for name, names in needed.items()}
@@ -199,6 +199,7 @@ def _in_sections(sections: Any) -> Iterator[str]:
 
 
 def _named(value: Any, key: str = "") -> Iterator[str]:
+    """Yield the texts in a nested value that may refer to code. `key` is the last part of the value's key."""
     if isinstance(value, Mapping):
         for name, inner in value.items():
             if name != "name" or not isinstance(inner, str):

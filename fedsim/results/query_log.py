@@ -55,6 +55,7 @@ def read_queries(folder: Path) -> pd.DataFrame:
         raise InputError(f"{folder}: this run has no log of function values, because its problem is not a black box")
     table = pq.read_table(folder / FILE)
     log = table.to_pandas()
+    # Logs without this metadata are from earlier versions, which saved the points relative to the box.
     if "x" in log and len(log) and UNITS.encode() not in (table.schema.metadata or {}):
         log["x"] = list(from_unit_box(folder, np.stack(log["x"].to_list())))
     return log

@@ -85,6 +85,7 @@ class Result(_Folder):
     def metrics(self) -> pd.DataFrame:
         """A data frame with one row per observation. Its columns are the metrics and the cumulative counts."""
         frame = self._table.to_pandas(use_threads=False)
+        # The further arrays are the derived columns that `has` has added.
         for name in list(self._arrays)[self._table.num_columns :]:
             frame[name] = self._arrays[name]
         return frame
@@ -126,8 +127,10 @@ class Result(_Folder):
     def has(self, column: str) -> bool:
         """Return whether `metrics` has a column. `tokens`, and columns such as `gradients_per_node`, are added here."""
         columns = self._columns
-        if column not in columns and (count := count_of(str(column))) in columns:
-            columns[column] = columns[count] / self.facts["topology"]["n"]
+        if column not in columns:
+            count = count_of(str(column))
+            if count in columns:
+                columns[column] = columns[count] / self.facts["topology"]["n"]
         if column == "tokens" and column not in columns and column in self.facts.get("problem", ()):
             columns[column] = columns["samples"] * self.facts["problem"][column]
         return column in columns
@@ -274,7 +277,8 @@ class StudyResult(_Folder):
             InputError: the file is damaged.
         """
         facts = read_facts(self.folder / STUDY, ("name", "runs"))
-        if not all(Path(run).name == run not in ("", "..") for run in facts["runs"]):
+        are_plain_names = all(Path(run).name == run and run not in ("", "..") for run in facts["runs"])
+        if not are_plain_names:
             raise InputError(f"{self.folder / STUDY}: it lists runs that are not in its folder")
         return facts
 
@@ -366,7 +370,8 @@ def with_runs(
     if isinstance(result, Result):
         return choose(result)
     tuning = result.tuning
-    tuning = tuning and Subset(tuning.folder, tuple(map(choose, tuning.runs)), tuning)
+    if tuning:
+        tuning = Subset(tuning.folder, tuple(map(choose, tuning.runs)), tuning)
     return Subset(result.folder, tuple(map(choose, result.runs)), result, tuning)
 
 

@@ -36,6 +36,7 @@ def notes_on_continuation(facts: Mapping[str, Any]) -> list[str]:
 
 def notes_on_versions(runs: Iterable[Result]) -> list[str]:
     """Return a note for every other version that has started some of these runs, with the names of their variants."""
+    # The inner dictionaries serve as ordered sets of names.
     variants: dict[str, dict[str, None]] = {}
     for run in runs:
         if has_started(run.facts) and version_of(run.facts) != __version__:

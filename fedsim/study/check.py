@@ -238,15 +238,16 @@ def as_text(facts: dict[str, Any]) -> str:
 
 
 def _table_line(table: dict[str, Any]) -> str:
+    """Describe a data table in one line: its size, its label, and its numeric and one-hot columns."""
     numbers = table["numbers"]
-    text = [f"{name} ({count} values)" for name, count in table["one_hot"].items()]
+    one_hot = [f"{name} ({count} values)" for name, count in table["one_hot"].items()]
     if numbers:
         numeric = f"{len(numbers)} numeric: {few(numbers)}"
     else:
         numeric = "no numeric columns"
     label = f"label {table['label']} ({table['task']})"
     return "; ".join(
-        [f"{table['name']}: {table['records']} records", label, numeric, f"one-hot: {few(text) or 'none'}"]
+        [f"{table['name']}: {table['records']} records", label, numeric, f"one-hot: {few(one_hot) or 'none'}"]
     )
 
 

@@ -55,6 +55,7 @@ def events(folder: str | Path, until: float | None = None) -> pd.DataFrame:
 
 
 def _table(runner: Events, end: float, nodes: np.ndarray) -> pd.DataFrame:
+    """Return the events up to the time `end`. `nodes` maps the runner's rows to the numbers of the topology."""
     import pandas as pd
 
     batch = runner.clocks().until(end)

@@ -79,7 +79,8 @@ def draw_partition(result: Result | StudyResult, out: Path, width: Width | None 
         axis = axes[0, 0]
         bottom = np.zeros(len(table))
         for index, counts in enumerate(table.T):
-            axis.bar(np.arange(len(table)), counts, 0.9, bottom, color=CLASS_COLOURS[index % len(CLASS_COLOURS)])
+            colour = CLASS_COLOURS[index % len(CLASS_COLOURS)]
+            axis.bar(np.arange(len(table)), counts, width=0.9, bottom=bottom, color=colour)
             bottom += counts
         axis.set(xlabel="node", ylabel="records", xlim=(-0.7, len(table) - 0.3))
         axis.xaxis.set_major_locator(MaxNLocator(integer=True))
@@ -94,6 +95,7 @@ def draw_partition(result: Result | StudyResult, out: Path, width: Width | None 
 
 
 def _graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: NDArray[np.float64]) -> None:
+    """Draw the nodes at `places [n, 2]`, and the edges with widths in proportion to `rates [m]`."""
     from matplotlib.collections import LineCollection
 
     relative = rates / max(rates.mean(), np.finfo(float).tiny)

@@ -35,8 +35,10 @@ TERMS = {"gap": "D(p) - OPT", "benefit": "rise: switching benefits", "penalty": 
 def draws(result: Result | StudyResult, metric: str) -> bool:
     """Return whether `metric` is a family of columns (`load.0.3`, ...) or the Lagrangian with its terms."""
     columns = result.runs[0].columns
-    if metric in ("lagrangian", "regret"):
-        return {"lagrangian": "benefit", "regret": "regret"}[metric] in columns
+    if metric == "lagrangian":
+        return "benefit" in columns
+    if metric == "regret":
+        return "regret" in columns
     return metric not in columns and any(c.startswith(f"{metric}.") for c in columns)
 
 
@@ -94,14 +96,16 @@ def _heat(axis: Axes, frame: pd.DataFrame) -> Any:
     from matplotlib.colors import TwoSlopeNorm
 
     family = _family(frame, "load")
+    # The columns are called `load.LAYER.EXPERT`, and `values` is `[columns, observations]`.
     layers = [column.split(".")[1] for column in family]
     values = family.to_numpy(float).T.copy()
     for layer in set(layers):
         in_layer = np.array([name == layer for name in layers])
         values[in_layer] /= np.maximum(values[in_layer].mean(axis=0), 1e-12)
     time = frame["round"].to_numpy(float)
-    norm = TwoSlopeNorm(1.0, 0.0, 3.0)
+    norm = TwoSlopeNorm(vcenter=1.0, vmin=0.0, vmax=3.0)
     heat_map = axis.pcolormesh(time, np.arange(len(values)), values, cmap="RdBu_r", norm=norm, rasterized=True)
+    # A line separates the experts of two layers.
     for place in np.flatnonzero(np.array(layers[1:]) != np.array(layers[:-1])):
         axis.axhline(place + 0.5, color="black", linewidth=0.8)
     axis.set_ylabel("expert" if len(set(layers)) == 1 else "experts of each layer")
@@ -109,6 +113,7 @@ def _heat(axis: Axes, frame: pd.DataFrame) -> Any:
 
 
 def _lines(axis: Axes, frame: pd.DataFrame, name: str) -> None:
+    """Plot every column of a family, such as the bias of each expert, against the round."""
     family = _family(frame, name)
     shades = np.linspace(0.15, 0.9, max(2, family.shape[1]))
     import matplotlib
@@ -148,6 +153,7 @@ def predicted(law: dict[str, Any], steps: np.ndarray, start: float) -> np.ndarra
 
 
 def _terms(axis: Axes, frame: pd.DataFrame) -> None:
+    """Plot the terms of the Lagrangian on a logarithmic axis, without the start."""
     later = frame.iloc[1:]
     for place, (column, title) in enumerate(TERMS.items()):
         if column in later:

@@ -88,6 +88,7 @@ class Look:
     @property
     def line(self) -> dict[str, Any]:
         """Options for matplotlib's `plot`. From the ninth variant on, markers are hollow."""
+        # Each pass through the colours shifts the markers, and has another line style.
         turn = self.index // len(COLOURS)
         return {
             "color": self.colour,
@@ -167,6 +168,7 @@ def _legend_width(widths: Sequence[float], columns: int, paper: bool) -> float:
     handle = (rc["legend.handlelength"] + rc["legend.handletextpad"]) * size
     gap = rc["legend.columnspacing"] * size
     parts = np.array_split(widths, columns)  # as matplotlib fills them
+    # The last `size` is for the margins, and an inch has 72 points.
     return (sum(handle + part.max(initial=0.0) for part in parts) + gap * (columns - 1) + size) / 72
 
 

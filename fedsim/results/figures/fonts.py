@@ -55,19 +55,19 @@ def _others(missing: str) -> tuple[str, ...]:
     from matplotlib import font_manager
 
     names = []
-    left = set(missing)
+    uncovered = set(missing)
     files = sorted(font_manager.findSystemFonts(), key=lambda file: ("Regular" not in file, file))
-    if left:
+    if uncovered:
         for file in files:  # matplotlib's list of fonts may be outdated.
-            covered = left & _characters(file)
+            covered = uncovered & _characters(file)
             if covered:
                 font_manager.fontManager.addfont(file)
                 names.append(font_manager.get_font(file).family_name)
-                left -= covered
-    if left:
-        shown = "".join(sorted(left)[:10])
-        eastern = any(unicodedata.name(c, "").startswith(EAST_ASIAN) for c in left)
-        LOG.warning("No installed font has the characters %s. Install %s.", shown, PACKAGES[eastern])
+                uncovered -= covered
+    if uncovered:
+        shown = "".join(sorted(uncovered)[:10])
+        is_east_asian = any(unicodedata.name(c, "").startswith(EAST_ASIAN) for c in uncovered)
+        LOG.warning("No installed font has the characters %s. Install %s.", shown, PACKAGES[is_east_asian])
     return tuple(dict.fromkeys(names))
 
 
@@ -79,6 +79,7 @@ def _file(usual: tuple[str, ...]) -> str:
 
 @cache
 def _characters(file: str) -> frozenset[str]:
+    """Return the characters that a font file contains."""
     from matplotlib import font_manager
 
     try:

@@ -106,9 +106,11 @@ def _draw(
     else:
         inches = inches_of("plot", width)
     panel_inches = (inches - 0.9) / columns
+    # Each row has the lowest and the highest logarithm of a variant's errors.
     spans = np.array([frames.span() for frames, _ in graphs.values()])
     scale = LogNorm(10 ** spans.min(), 10 ** max(spans.max(), spans.min() + 0.1))
     with panels(rows, columns, (inches, rows * (panel_inches + 0.4)), width is not None) as (figure, axes):
+        # `grid` and `updates` are indexed by variant and then by clock, however the panels are arranged.
         grid = axes.T if len(at) == 1 else axes
         updates = [
             [_panel(axis, name, *graphs[name], scale, panel_inches) for axis in row]
@@ -173,6 +175,7 @@ def _animate(figure: Any, show: Callable[..., None], graphs: dict[str, tuple[Fra
         figure.draw_without_rendering()
         figure.set_layout_engine("none")  # The panels must not move between frames.
         with writer.saving(figure, file, dpi=110):
+            # Eight repetitions of the last frame are a pause of one second.
             for clock in [*clocks, *[clocks[-1]] * 8]:
                 show([clock])
                 writer.grab_frame()

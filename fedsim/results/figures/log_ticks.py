@@ -28,7 +28,8 @@ class FewDecades(LogLocator):
             ticks = np.asarray(MaxNLocator(5, steps=[1, 2, 2.5, 5, 10]).tick_values(low, high))
             return ticks[ticks > 0]
         steps = [1, 2, 5] if high < 30 * low else [1, 3]
-        return np.outer(10.0 ** np.arange(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1), steps).ravel()
+        decades = 10.0 ** np.arange(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1)
+        return np.outer(decades, steps).ravel()
 
 
 class Numbers(Formatter):

@@ -84,8 +84,9 @@ class Panel:
             # Clipped, the point at cost 0 would look like a long constant line.
             axis.set_xscale("log", nonpositive="mask")
             # Some methods exchange a message before the start. Its tiny cost would take most of the axis.
-            firsts = [run.column(self.cost)[1:2] for runs in self.lines.values() for run in observed(runs)]
-            if starts := [float(first[0]) for first in firsts if first.any()]:
+            first_costs = [run.column(self.cost)[1:2] for runs in self.lines.values() for run in observed(runs)]
+            starts = [float(first[0]) for first in first_costs if first.any()]
+            if starts:
                 axis.set_xlim(left=min(starts) / 1.2)
         else:
             whole = column_of(self.cost).name in (*COUNTS, "round")
@@ -96,13 +97,15 @@ class Panel:
 
     def references(self) -> list[Reference]:
         """Return the bounds of all variants that have one, and the floor if it was recorded next to the metric."""
-        groups = {name: seen for name, runs in self.lines.items() if (seen := observed(runs))}
+        groups = {name: observed(runs) for name, runs in self.lines.items()}
+        groups = {name: runs for name, runs in groups.items() if runs}
         references = []
         if self.theory:
             bounds = (guarantee(runs, self.metric, self.cost, self.looks[name].colour) for name, runs in groups.items())
             references = [bound for bound in bounds if bound is not None]
         first = next((runs[0] for runs in groups.values()), None)
-        if first and first.has(floor := f"{self.metric}_floor"):
+        floor = f"{self.metric}_floor"
+        if first and first.has(floor):
             references.append(Reference("floor", ":", "grey", first.column(self.cost), first.column(floor)))
         return references
 
@@ -182,7 +185,8 @@ def guarantee(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Re
 
     If the runs have different data and therefore different bounds, the weakest one is used, which holds for all.
     """
-    bounds = [bound for run in runs if (bound := run.facts.get("guarantee")) and bound["metric"] == metric]
+    guarantees = [run.facts.get("guarantee") for run in runs]
+    bounds = [bound for bound in guarantees if bound and bound["metric"] == metric]
     if len(bounds) < len(runs):
         return None
     time = runs[0].column(next(filter(runs[0].has, CLOCKS)))
