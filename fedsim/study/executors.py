@@ -102,12 +102,13 @@ class Workers:
         if not runs:
             return
         waiting = list(runs)
-        fruitless = 0
+        fruitless_attempts = 0
         # An error of an earlier call may have been corrected.
         for folder in waiting:
             _change_status(folder, ("failed",), status="waiting")
 
         def collect() -> bool:
+            """Report the runs that have ended, and return whether none is left."""
             for folder in [folder for folder in waiting if _is_settled(folder, until)]:
                 waiting.remove(folder)
                 ended(folder)
@@ -122,14 +123,14 @@ class Workers:
                     time.sleep(PAUSE)
                     collect()
                     continue
-                before = _saved_work(waiting)
+                work_before = _saved_work(waiting)
                 # Runs that were lost come last, so that one that kills its worker does not hold up the others.
                 free.sort(key=lambda folder: RunFolder(folder).read_run()["status"] != "waiting")
                 for folder in free:
                     _change_status(folder, ("interrupted", "failed"), error=None)
                 errors = _wait_for(self._submit(free, until, shipment), collect)
-                fruitless = fruitless + 1 if _saved_work(waiting) == before else 0
-                if fruitless == 2:
+                fruitless_attempts = fruitless_attempts + 1 if _saved_work(waiting) == work_before else 0
+                if fruitless_attempts == 2:
                     raise _given_up(waiting, errors)
 
     def _submit(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
@@ -180,15 +181,16 @@ def _wait_for(futures: Sequence[Any], collect: Callable[[], bool]) -> list[str]:
                 future.cancel()
 
     waiter = threading.Thread(target=wait, daemon=True)
-    seconds = 0.0
+    collect_seconds = 0.0
     waiter.start()
     try:
         while waiter.is_alive():
-            waiter.join(max(PAUSE, 10 * seconds))  # The disk may be shared with a whole cluster.
-            begun = time.perf_counter()
+            # The disk may be shared with a whole cluster, so at most about a tenth of the time is spent on reading it.
+            waiter.join(max(PAUSE, 10 * collect_seconds))
+            start_time = time.perf_counter()
             if collect():
                 break
-            seconds = time.perf_counter() - begun
+            collect_seconds = time.perf_counter() - start_time
     finally:
         # Tasks that have just finished their last run need a moment to return.
         waiter.join(PAUSE)
@@ -214,8 +216,10 @@ def _change_status(folder: Path, statuses: Sequence[str], **facts: Any) -> bool:
     """Change the facts of a run that is free and has one of these statuses. Return whether it is free."""
     with claim(folder) as state:
         files = RunFolder(folder)
-        if state is State.FREE and (before := files.read_run())["status"] in statuses:
-            files.write_run({**before, **facts})
+        if state is State.FREE:
+            before = files.read_run()
+            if before["status"] in statuses:
+                files.write_run({**before, **facts})
         return state is State.FREE
 
 

@@ -47,14 +47,16 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
         raise InputError(f"{others[0]}: a resumed run can only change {HORIZON}. Start a new run with this value")
     short = read_pending_run(run.folder, objects)
     study = load_study(run.folder / SCENARIO, overrides={**objects, **overrides}, base=run.base)
-    kept = {"variant": short.variant, "warnings": short.warnings, "reported_as": short.reported_as}
-    long = replace(study.runs[0], **kept, weights=short.weights, tuned_on=short.tuned_on)
-    before = short.schedule["horizon"]
-    now = long.schedule["horizon"]
-    if now == before:
+    inherited = {"variant": short.variant, "warnings": short.warnings, "reported_as": short.reported_as}
+    long = replace(study.runs[0], **inherited, weights=short.weights, tuned_on=short.tuned_on)
+    old_horizon = short.schedule["horizon"]
+    new_horizon = long.schedule["horizon"]
+    if new_horizon == old_horizon:
         return None
-    if now < before:
-        raise InputError(f"{HORIZON}: got {now:g}, but the run has the horizon {before:g}. Give a larger one")
+    if new_horizon < old_horizon:
+        raise InputError(
+            f"{HORIZON}: got {new_horizon:g}, but the run has the horizon {old_horizon:g}. Give a larger one"
+        )
     if reason := _obstacle(run, short):
         raise InputError(f"{run.folder}: {reason}")
     _refuse_other_parameters(run, short, long)
@@ -62,6 +64,7 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
 
 
 def _obstacle(run: Result, scenario: Scenario) -> str:
+    """Return the reason why a run cannot be extended, or an empty text."""
     if scenario.cell:
         return "the folders of a sweep are named by their content, with the horizon. Repeat the sweep with the new one"
     if run.status != "finished":
@@ -99,7 +102,9 @@ def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> No
         if value is not other and fingerprint(value) != fingerprint(other):
             raise InputError(f"algorithm.{name.lstrip('_')}: {old.called} derives it from the horizon. {ANEW}")
     parameters = from_json(to_json(parameters_of(old)))
-    for name, recorded, value in _differences(run.facts.get("parameters", {}), parameters):
+    difference = next(_differences(run.facts.get("parameters", {}), parameters), None)
+    if difference is not None:
+        name, recorded, value = difference
         raise InputError(f"algorithm.{name}: it is now {value}, but the run had {recorded}. {ANEW}")
 
 
@@ -135,8 +140,8 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
     shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
     files = RunFolder(copy)
     # The longer run may lack the last row, or some of its metrics. That row may have had the best model.
-    count = run.settings["schedule"]["horizon"] / scenario.record["every"]
-    has_same_row = abs(count - round(count)) < 1e-9 and not scenario.record.get("intervals")
+    n_intervals = run.settings["schedule"]["horizon"] / scenario.record["every"]
+    has_same_row = abs(n_intervals - round(n_intervals)) < 1e-9 and not scenario.record.get("intervals")
     has_other_best = scenario.keep is not None and not has_same_row
     if has_other_best:
         usable = []
@@ -148,11 +153,12 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
     else:
         shutil.rmtree(copy / CHECKPOINT, ignore_errors=True)
         print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
-    kept = {name: run.facts[name] for name in ("topology", "problem", "versions")}
-    files.write_pending(scenario, **kept, started_with=version_of(run.facts) if usable else __version__)
+    inherited = {name: run.facts[name] for name in ("topology", "problem", "versions")}
+    files.write_pending(scenario, **inherited, started_with=version_of(run.facts) if usable else __version__)
 
 
 def _swap(folder: Path, copy: Path) -> None:
+    """Replace the finished run in `folder` by the longer one in `copy`, which records where it came from."""
     short = Result(folder)
     files = RunFolder(copy)
     origin = {"horizon": short.settings["schedule"]["horizon"], "digest": short.digest}

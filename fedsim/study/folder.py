@@ -130,6 +130,7 @@ def attach_folder_to_errors(root: Path, own: bool) -> Iterator[None]:
         if isinstance(error, Diverged):
             with suppress(InputError):  # The folder may be on the disk of another rank.
                 error.result = load(root)
+        # `own` says that fedsim has chosen the folder. `rmdir` fails unless it is empty.
         if own and isinstance(error, InputError) and connected().rank == 0:
             with suppress(OSError):
                 root.rmdir()

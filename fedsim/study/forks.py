@@ -35,6 +35,7 @@ class Fork:
     _pipes: ClassVar[list[IO[bytes]]] = []  # of all copies; one that stayed open in another copy would never end
 
     def __init__(self, main: Callable[[], None]) -> None:
+        # Each pipe is a pair of its reading and its writing end. The copy uses `questions` and `answers`.
         questions, to_copy = os.pipe()
         from_copy, answers = os.pipe()
         self.stdin = os.fdopen(to_copy, "wb")
@@ -43,7 +44,8 @@ class Fork:
         self._waiting = threading.Lock()
         Fork._pipes = [pipe for pipe in (*Fork._pipes, self.stdin, self.stdout) if not pipe.closed]
         self.pid = os.fork()
-        if not self.pid:
+        is_copy = self.pid == 0
+        if is_copy:
             self._serve(main, questions, answers)
         os.close(questions)
         os.close(answers)
@@ -65,8 +67,8 @@ class Fork:
                 os.dup2(descriptor, standard)
                 os.close(descriptor)
             sys.stdin = os.fdopen(0)
-            sys.stdout = os.fdopen(1, "w", 1)
-            sys.stderr = os.fdopen(2, "w", 1)
+            sys.stdout = os.fdopen(1, "w", buffering=1)
+            sys.stderr = os.fdopen(2, "w", buffering=1)
             main()
             code = 0
         except BaseException:

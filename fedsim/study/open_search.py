@@ -105,6 +105,7 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
     try:
         yield from load_study(**study.source, cells={variant: [cell] for variant, cell in cells.items()}).tuning
     except InputError:
+        # The error does not say which cell was rejected, so each one is loaded alone.
         if len(cells) > 1:
             for variant, cell in cells.items():
                 yield from _tuning_runs(study, {variant: cell})
@@ -124,7 +125,17 @@ def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_conver
         (choice,) = choose(select, {name: runs}, {name: tuning.axes})
     except RunError:
         failed = sum(broke_off(run) for _, run in runs)
-        choice = Choice(name, runs[0][0], math.nan, len(tuning.history), failed, [], [], "", select.judged)
+        choice = Choice(
+            name,
+            runs[0][0],
+            math.nan,
+            cells=len(tuning.history),
+            failed=failed,
+            edges=[],
+            ties=[],
+            decided="",
+            judged=select.judged,
+        )
     # A search with few trials ends before it has changed every key.
     tried = {key: {repr(cell[key]) for cell, _ in tuning.history} for key in tuning.axes}
     is_complete = all(len(tried[key]) > 1 for key, axis in tuning.axes.items() if count_values(axis) > 1)

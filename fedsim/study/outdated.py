@@ -29,6 +29,7 @@ def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
     current = {run.folder for run in runs}
     earlier = [run.facts for run in StudyResult(root).runs if run.folder.name not in current]
     by_name = {(facts["variant"], facts["seed"]): facts for facts in earlier}
+    # One list of changed files for each run, which may be empty.
     changes = []
     for run in runs:
         folder = root / run.folder
@@ -37,21 +38,24 @@ def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
         elif files := user_code.changed(RunFolder(folder).read_run().get("loaded", {}), run.base):
             start_again(run, folder)
             changes.append(files)
-    if count := sum(map(bool, changes)):
+    count = sum(1 for files in changes if files)
+    if count:
         names = few(dict.fromkeys(name for files in changes for name in files))
         say("repeat", f"{names} changed since the last sweep in this folder, so {count} runs are repeated")
 
 
 def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:
+    """Return the files and modules whose hash differs from that in the facts of an earlier run."""
     if not facts:
         return []
-    now = run.marks()
-    return [
-        name
-        for kind in ("files", "modules")
-        for name, known in facts.get(kind, {}).items()
-        if now.get(kind, {}).get(name, known) != known
-    ]
+    marks = run.marks()
+    changed = []
+    for kind in ("files", "modules"):
+        new_hashes = marks.get(kind, {})
+        for name, old_hash in facts.get(kind, {}).items():
+            if name in new_hashes and new_hashes[name] != old_hash:
+                changed.append(name)
+    return changed
 
 
 def file_guard(runs: Sequence[Scenario]) -> Callable[[], None]:

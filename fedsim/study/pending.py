@@ -163,7 +163,8 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     )
     if changed := user_code.changed(facts.get("loaded", {}), scenario.base):
         raise _changed(folder, ", ".join(changed))
-    if all(facts.get(name) == now for name, now in from_json(to_json(scenario.marks())).items()):
+    current_marks = from_json(to_json(scenario.marks()))
+    if all(facts.get(name) == now for name, now in current_marks.items()):
         return replace(scenario, started_as=facts["scenario_digest"])
     # A later version may have added defaults, which the folder does not have.
     written = read_yaml(folder / SCENARIO)[0]
@@ -219,6 +220,7 @@ def is_settled(folder: Path, until: Until | None = None) -> bool:
 
 
 def _was_observed_at(folder: Path, until: Until | None) -> bool:
+    """Return whether the last observation of a run has reached the budget `until`."""
     run = Result(folder)
     return (
         until is not None
@@ -255,6 +257,7 @@ def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
 
 @contextmanager
 def _locked(folder: Path, until: Until | None = None) -> Iterator[State]:
+    """Lock the folder of a run in this context if possible, and yield the state of the run."""
     # The run borrows this lock (see `Journal`).
     with holding(folder, lends=True) as is_held:
         if is_held:

@@ -69,6 +69,7 @@ def _firsts(study: Study) -> dict[str | None, Scenario]:
 
 
 def _scales(run: Scenario, shared: dict[str, Any]) -> Scales:
+    """Return the constants of a run's problem and graph, around which the search spaces are placed."""
     if len(shared) > KEPT:
         shared.clear()
     topology, _, problem = prepare_problem(run, shared)
@@ -167,16 +168,16 @@ def study_notes(study: Study) -> list[str]:
 
 def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
     """Yield labels and lines that say what a study will run."""
-    seeds = len({run.seed for run in study.runs})
+    n_seeds = len({run.seed for run in study.runs})
     select = study.select
     if select is None:
-        yield "plan", f"{len(study.runs)} runs, with {seeds} seed{'s' * (seeds > 1)}"
+        yield "plan", f"{len(study.runs)} runs, with {n_seeds} {_seed_word(n_seeds)}"
     else:
-        cells = max(map(select.cells_of, study.axes.values()))
-        tuning = len({run.seed for run in study.tuning})
+        n_cells = max(map(select.cells_of, study.axes.values()))
+        n_tuning_seeds = len({run.seed for run in study.tuning})
         yield "question", str(Question.of(select))
-        effort = f"at most {cells} cells each on {tuning} seed{'s' * (tuning > 1)}"
-        yield "plan", f"tune {len(study.axes)} variants with {effort}, and report {seeds} other seed{'s' * (seeds > 1)}"
+        effort = f"at most {n_cells} cells each on {n_tuning_seeds} {_seed_word(n_tuning_seeds)}"
+        yield "plan", f"tune {len(study.axes)} variants with {effort}, and report {n_seeds} other {_seed_word(n_seeds)}"
     swept = [(variant or study.name, axes) for variant, axes in study.axes.items() if axes or select]
     for name, axes in swept[:LISTED]:
         keys = ", ".join(f"{key.removeprefix('algorithm.')} {_described(axis)}" for key, axis in axes.items())
@@ -185,6 +186,10 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
         yield "", f"and {len(swept) - LISTED} more"
     for reason, names in by_reason(study.baselines.get("left_out", {})).items():
         yield "left out", f"{', '.join(names)}: {reason}"
+
+
+def _seed_word(count: int) -> str:
+    return "seeds" if count > 1 else "seed"
 
 
 def _described(axis: Axis) -> str:

@@ -49,15 +49,16 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     first = parts[0]
     for rank, other in enumerate(parts):
         place = f"rank {rank}" + (f" ({other['host']})" if other["host"] != first["host"] else "")
-        for name, on_first, on_other in _differences(first["files"], other["files"]):
-            if on_first and on_other:
-                how = "has another content"
-            else:
-                how = "is missing"
+        file_difference = next(_differences(first["files"], other["files"]), None)
+        if file_difference is not None:
+            name, on_first, on_other = file_difference
+            how = "has another content" if on_first and on_other else "is missing"
             where = "rank 0" if on_other and not on_first else place
             raise RunError(f"ranks disagree: {name} {how} on {where}. Every host needs the same file")
-        for where, on_first, on_other in _differences(first["same"], other["same"]):
-            raise RunError(f"ranks disagree: {where} is {on_first!r} on rank 0 and {on_other!r} on {place}")
+        setting_difference = next(_differences(first["same"], other["same"]), None)
+        if setting_difference is not None:
+            key, on_first, on_other = setting_difference
+            raise RunError(f"ranks disagree: {key} is {on_first!r} on rank 0 and {on_other!r} on {place}")
 
 
 def _differences(a: Any, b: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:

@@ -181,9 +181,9 @@ def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Stud
             raise InputError(
                 f"{folder}: finished runs cannot get new seeds or sweeps. Run the original scenario with them"
             )
-        kept = {"variant": facts["variant"], "reported_as": facts.get("reported_as", {})}
-        kept["tuned_on"] = facts.get("tuned_on", "")
-        runs.append(replace(changed.runs[0], **kept, folder=result.folder.name))
+        inherited = {"variant": facts["variant"], "reported_as": facts.get("reported_as", {})}
+        inherited["tuned_on"] = facts.get("tuned_on", "")
+        runs.append(replace(changed.runs[0], **inherited, folder=result.folder.name))
         earlier[result.folder.name] = result
     select = results.facts.get("select") or results.facts.get("question") or {}
     question = {key: select[key] for key in ("metric", "best", "at", "to", "cost") if key in select}
@@ -244,7 +244,8 @@ def _resume(
         results = load(place)
         _refuse_sweep(results, changes)
         is_unfinished = any(run.status != "finished" for run in results.runs)
-        objects = needed_again(results, given, own) if any((given, own, changes, is_unfinished)) else {}
+        needs_objects = bool(given or own or changes or is_unfinished)
+        objects = needed_again(results, given, own) if needs_objects else {}
 
         def located(scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
             """Return a run with its name and its real folder. Runs of a study are named after their folders."""
@@ -260,15 +261,15 @@ def _resume(
             return Result(root) if isinstance(results, Result) else end_study(root, ())
         if isinstance(results, Result) and results.status == "finished":
             return Result(root)
-        swept = None
+        sweep_source = None
         if isinstance(results, StudyResult) and "source" in results.facts:
-            swept = results.facts["source"] | {"base": str(results.cells[0].base)}
+            sweep_source = results.facts["source"] | {"base": str(results.cells[0].base)}
         else:
             pending = [run for run in results.runs if isinstance(results, Result) or not has_ended(run.folder)]
             for run in pending:
                 waiting.append(located(read_pending_run(run.folder, objects[run.facts.get("variant")]), run))
-    if swept:
-        return continue_sweep(swept, root, progress)
+    if sweep_source:
+        return continue_sweep(sweep_source, root, progress)
     refuse_disagreement([scenario for scenario, _ in waiting], transport)
     with attach_folder_to_errors(root, own=False), using_threads(_idle_cores()):
         if isinstance(results, Result):

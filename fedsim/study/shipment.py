@@ -36,6 +36,7 @@ class Shipment:
         content = Path(self.file).read_bytes() if self.file else b""
         if self.file and hashlib.sha256(content).hexdigest() != self.sha256:
             raise RunError(f"{self.file}: this file has changed since the command wrote it. Repeat the command")
+        # The objects are pickled separately, because loading them needs the user's code.
         sources, objects = pickle.loads(content) if content else ({}, b"")
         del content
         with user_code.pinned_as(sources):

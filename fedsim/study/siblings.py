@@ -31,10 +31,13 @@ def families(cells: Iterable[tuple[Scenario, Path]], workers: int) -> dict[Path,
             continue
         sections = {**run.sections, "algorithm": _without_reals(run.algorithm)}
         similar[json.dumps([run.seed, run.data_seed, sections], sort_keys=True, default=str)].append(folder)
-    most = min(MOST, math.ceil(sum(map(len, similar.values())) / workers))
+    n_cells = sum(map(len, similar.values()))
+    largest_size = min(MOST, math.ceil(n_cells / workers))
     family_of = {}
     for folders in similar.values():
-        size = math.ceil(len(folders) / math.ceil(len(folders) / most))
+        # Similar cells are split into as few families as possible, of about equal size.
+        n_families = math.ceil(len(folders) / largest_size)
+        size = math.ceil(len(folders) / n_families)
         for begin in range(0, len(folders), size):
             family = folders[begin : begin + size]
             family_of |= dict.fromkeys(family, family)

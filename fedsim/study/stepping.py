@@ -116,6 +116,7 @@ def _state(p: Prepared, runner: Runner) -> Any:
     if not isinstance(runner, Rounds | PooledRounds):
         return SimpleNamespace(**values)
     template = runner.first_state
+    # The constructor is bypassed, and `object.__setattr__` also works for a frozen class.
     state = object.__new__(type(template))
     for field in fields(template):
         value = getattr(template, field.name)

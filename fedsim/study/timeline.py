@@ -62,11 +62,16 @@ def timeline(
         raise InputError(
             f"timeline: got the period from {begin:g} s to {last:g} s. The end must be later than the start"
         )
-    shown = [(what, node, max(a, begin), min(b, last)) for what, node, a, b in spans if b > begin and a < last]
+    shown = [
+        (what, node, max(start, begin), min(stop, last))
+        for what, node, start, stop in spans
+        if stop > begin and start < last
+    ]
     return _draw(shown, begin, last, out or run.folder / "plots" / "timeline", width)
 
 
 def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
+    """Return the activities of a run in rounds, and the end of the plot in simulated seconds."""
     if run.status == "finished" and scenario.make_algorithm().pools_records:
         return _of_pooled_records(run, prepare(scenario), end)
     if not (run.folder / ACTIVITY).exists():
@@ -94,6 +99,7 @@ def _of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tu
 
 
 def _of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
+    """Return the activities of an asynchronous run, and the end of the plot in simulated seconds."""
     prepared = prepare(scenario)
     time = prepared.gossip
     if time is None:
@@ -103,6 +109,7 @@ def _of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float
 
 
 def _of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
+    """Return the same for an asynchronous run with a server, which is simulated again without gradients."""
     runner = replace(prepared, problem=without_gradients(prepared.problem)).runner()
     assert isinstance(runner, ServerEvents)
     spans, runner.watch = _watched()
@@ -124,16 +131,21 @@ def _watched() -> tuple[list[Span], Watch]:
 
 def _spans(gossip, until: float, unit: float) -> Iterator[Span]:
     """Yield a node's gradients, and the exchanges that it has started, from offer to answer."""
-    begun: dict[tuple[int, int], float] = {}
-    while len((entries := gossip.until(until)).time):
+    # The start of each open activity, by its node and first event. Times are in units of `unit` seconds.
+    start_times: dict[tuple[int, int], float] = {}
+    while True:
+        entries = gossip.until(until)
+        if not len(entries.time):
+            break
         for node, kind, t, _ in zip(*(column.tolist() for column in entries), strict=True):
             if kind in (READ, OFFER):
-                begun[node, kind] = t
+                start_times[node, kind] = t
             elif kind == APPLY:
-                yield "computing", node, begun.pop((node, READ)) * unit, t * unit
+                yield "computing", node, start_times.pop((node, READ)) * unit, t * unit
             elif kind == ANSWER:
-                yield "communicating", node, begun.pop((node, OFFER)) * unit, t * unit
-    for (node, kind), t in begun.items():
+                yield "communicating", node, start_times.pop((node, OFFER)) * unit, t * unit
+    # Activities that are still open last until the end.
+    for (node, kind), t in start_times.items():
         yield ("computing" if kind == READ else "communicating"), node, t * unit, until * unit
 
 

@@ -68,7 +68,7 @@ def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = Fal
     for run in study.tuning or study.runs:
         variants.setdefault(run.of or run.variant, {}).setdefault(repr(run.cell), run)
     errors = ValidationErrors()
-    every: list[str] = []
+    all_notes: list[str] = []
     for cells in variants.values():
         refusals = []
         for scenario in cells.values():
@@ -76,18 +76,19 @@ def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = Fal
                 prepared = prepare(scenario, shared)
                 refuse_unrecorded(study, prepared)
                 prepared.runner()
-                every += notes(prepared) if with_notes else []
+                all_notes += notes(prepared) if with_notes else []
                 break
             except InputError as error:
                 refusals.append(error)
         else:
+            # No cell of this variant is valid.
             value = next(iter(cells.values())).reported_as.get("value")
             if value:
                 refusals[0].args = (f"{refusals[0]} (for {value}, see report)",)
             with errors.collecting():
                 raise refusals[0]
     errors.raise_if_any()
-    return every
+    return all_notes
 
 
 def refuse_unrecorded(study: Study, prepared: Prepared) -> None:
@@ -122,8 +123,10 @@ def notes(p: Prepared) -> list[str]:
     meant = registry.in_full("algorithm", kind)
     lines = [f"{kind} is {meant}"] if meant else []
     lines += [*p.scenario.warnings, *unused_keys(p), *p.topology.notes, *p.problem.notes]
-    if score_in(p.scenario.tuned_on) and (overlap := overlap_note(p.scenario.tuned_on, p.problem.facts())):
-        lines.append(overlap)
+    if score_in(p.scenario.tuned_on):
+        overlap = overlap_note(p.scenario.tuned_on, p.problem.facts())
+        if overlap:
+            lines.append(overlap)
     lines += [*_numbers_of_named_nodes(p), *p.algorithm.notes(p.setting)]
     lines += [*_same_phase(p), *_fixed_graphs_only(p), *_exactly_scaled(p)]
     if p.platform is not None and isinstance(p.algorithm, OwnClient):

@@ -201,6 +201,7 @@ def main() -> None:
             family = Family(folders, shared)
         try:
             with Shipment(*code).opened():
+                # JSON has turned the pair `until` into a list.
                 state = family.simulate(folder, until and tuple(until))
         except Stopped:
             return
@@ -226,23 +227,24 @@ def _lines_of_parent(pipe: IO[bytes]) -> Iterator[bytes]:
 def _note_death(folder: Path, worker: Worker) -> None:
     """Write how the process of a run ended, unless another command has locked the run in the meantime."""
     code = worker.wait()
-    name = signal.Signals(-code).name if code < 0 else ""
-    if name:
-        how = f"was killed ({name})"
+    signal_name = signal.Signals(-code).name if code < 0 else ""
+    if signal_name:
+        how = f"was killed ({signal_name})"
     else:
         how = f"ended with code {code}"
-    if name == "SIGKILL":
-        memory = ", possibly because memory ran out"
+    if signal_name == "SIGKILL":
+        memory_hint = ", possibly because memory ran out"
     else:
-        memory = ""
+        memory_hint = ""
     files = RunFolder(folder)
     with claim(folder) as state:
         if state is State.FREE:
-            files.write_run({**files.read_run(), "status": "killed", "error": f"its process {how}{memory}"})
+            files.write_run({**files.read_run(), "status": "killed", "error": f"its process {how}{memory_hint}"})
 
 
 @contextmanager
 def _worker(gpu: str) -> Iterator[Worker]:
+    """Start a worker process, and stop it at the end. If `gpu` is not empty, a new interpreter only sees this GPU."""
     start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
     command = [sys.executable, "-m", "fedsim.study.worker_pool"]
     environment = os.environ | ({"CUDA_VISIBLE_DEVICES": gpu} if gpu else {})
@@ -273,6 +275,7 @@ def _ask(worker: Worker, question: list[Any], answers: SimpleQueue[Answer]) -> N
     answer = worker.stdout.readline()
     if not answer:
         worker.wait()
+    # A worker that has died leaves its run free.
     state, has_stack = map(int, answer.split() or (State.FREE, False))
     answers.put((worker, State(state), bool(has_stack)))
 
