@@ -50,6 +50,7 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
     _refuse_keys_of_other_clocks(sections, kind, errors)
     if has_rounds:
         _refuse_parts_of_rounds(sections, errors)
+    # The sections that this algorithm does not use, each with the reason.
     unused = {}
     if has_rounds or meets_server:
         unused["rates"] = "has no gossip rates"
@@ -128,6 +129,7 @@ def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObj
 
 
 def _refuse_parts_of_rounds(sections: dict[str, Any], errors: ValidationErrors) -> None:
+    """Add an error for each number of rounds that is not whole."""
     for section, key in (("schedule", "horizon"), ("record", "every"), ("checkpoint", "every"), ("stop", "round")):
         count = (sections.get(section) or {}).get(key)
         if isinstance(count, float) and count % 1:
@@ -176,6 +178,7 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
 
 
 def _refuse_parts_of_methods(scenario: Scenario, topology: Topology, problem: Problem) -> None:
+    """Reject the parts of a scenario that a Flower app cannot use, because it brings its own problem and method."""
     from fedsim.flower.scenario import FlowerProblem
 
     if not isinstance(problem, FlowerProblem):
@@ -190,11 +193,14 @@ def _refuse_parts_of_methods(scenario: Scenario, topology: Topology, problem: Pr
 def _refuse_not_private(algorithm: Algorithm, base: Path) -> None:
     if not isinstance(algorithm, PrivateAlgorithm):
         classes = {kind: registry.find("algorithm", kind, base) for kind in registry.kinds("algorithm")}
-        have = [kind for kind, cls in classes.items() if issubclass(cls, PrivateAlgorithm)]
-        raise InputError(f"privacy: {algorithm.called} is not differentially private. Use one of {', '.join(have)}")
+        private_kinds = [kind for kind, cls in classes.items() if issubclass(cls, PrivateAlgorithm)]
+        raise InputError(
+            f"privacy: {algorithm.called} is not differentially private. Use one of {', '.join(private_kinds)}"
+        )
 
 
 def _refuse_network(cluster: Cluster, algorithm: Algorithm) -> None:
+    """Reject a physical network that needs something which this algorithm cannot provide."""
     network = cluster.network
     if network is None:
         return
@@ -275,10 +281,12 @@ def refuse_revealing_absences(scenario: Scenario, algorithm: Algorithm, setting:
 
 def _refuse_no_prox(problem: Problem, algorithm: Algorithm, base: Path) -> None:
     if problem.has_composite and not algorithm.proximal:
-        have = [k for k in registry.kinds("algorithm") if registry.find("algorithm", k, base).proximal]
+        proximal_kinds = [
+            kind for kind in registry.kinds("algorithm") if registry.find("algorithm", kind, base).proximal
+        ]
         raise InputError(
             f"problem.composite: {algorithm.called} has no proximal step and would ignore the term. "
-            f"Use one of {', '.join(have)}. Custom methods declare this by `proximal: ClassVar[bool] "
+            f"Use one of {', '.join(proximal_kinds)}. Custom methods declare this by `proximal: ClassVar[bool] "
             "= True`"
         )
 
@@ -294,7 +302,9 @@ def _refuse_what_stays(problem: Problem, algorithm: Algorithm, privacy: Privacy 
     """
     name = algorithm.called
     sync = isinstance(algorithm, SyncAlgorithm)
-    if not sync and problem.buffers > (problem.local_buffers if virtual else 0):
+    # Only simulated clocks let running statistics stay on their nodes.
+    allowed_buffers = problem.local_buffers if virtual else 0
+    if not sync and problem.buffers > allowed_buffers:
         if virtual:
             way = "Keep them on their nodes (local: [BatchNorm2d]), or use"
         else:

@@ -40,7 +40,10 @@ def _takes_weights(part: Part, base: Path) -> bool:
     problem = part.merged.get("problem")
     if isinstance(problem, Provided):
         return getattr(problem.value, "_weights", "") is None
-    return isinstance(problem, Mapping) and with_weights(problem, "uniform", base).keys() != problem.keys()
+    if not isinstance(problem, Mapping):
+        return False
+    # `with_weights` only adds a key if the problem has weights, and the section does not set them.
+    return with_weights(problem, "uniform", base).keys() != problem.keys()
 
 
 def _names(parts: Sequence[Part]) -> str:
@@ -54,8 +57,8 @@ def with_weights(section: Mapping[str, Any], weights: str | None, base: Path) ->
     if ":" in kind or "weights" in problem or weights is None:
         return problem
     cls = _found("problem", kind, base)
-    knows = is_dataclass(cls) and "weights" in {field.name for field in fields(cls)}
-    return {**problem, "weights": weights} if knows else problem
+    has_weights = is_dataclass(cls) and "weights" in {field.name for field in fields(cls)}
+    return {**problem, "weights": weights} if has_weights else problem
 
 
 def weighs_samples(sections: Mapping[str, Any], base: Path) -> bool:
@@ -73,6 +76,7 @@ def weighs_samples(sections: Mapping[str, Any], base: Path) -> bool:
 
 
 def _found(section: str, kind: str, base: Path) -> Any:
+    """Return the class of a kind, or None if it is unknown."""
     try:
         return registry.find(section, kind, base)
     except InputError:

@@ -28,13 +28,14 @@ def fingerprint(value: Any) -> str:
 
     If the object cannot be read, such as an open file, the result is random, and thus equals no other one.
     """
-    whole = hashlib.sha256()
-    file: Any = SimpleNamespace(write=whole.update)
+    sha256 = hashlib.sha256()
+    # The pickler writes into the hash, so that the pickle is never held in memory.
+    file: Any = SimpleNamespace(write=sha256.update)
     try:
         _Content(file, protocol=5).dump(value)
     except (pickle.PicklingError, TypeError, AttributeError, ValueError, RuntimeError):
         return uuid.uuid4().hex
-    return whole.hexdigest()
+    return sha256.hexdigest()
 
 
 class _Content(pickle.Pickler):
@@ -50,9 +51,9 @@ class _Content(pickle.Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         content = _content(obj)
-        # As the state of an object, the content may refer to this object again.
         if content is None:
             return NotImplemented
+        # As the state of an empty list, the content may refer to this object again.
         return (list, (), content)
 
 
@@ -74,8 +75,9 @@ def _content(obj: Any) -> Any:
     if isinstance(obj, ModuleType):
         return obj.__name__, _own_modules([obj.__name__]) or None
     if isinstance(obj, CodeType):
+        parts = (obj.co_code, obj.co_consts, obj.co_names)
         imported = _own_modules(_imported_by(obj))
-        return obj.co_code, obj.co_consts, obj.co_names, *([imported] if imported else [])
+        return (*parts, imported) if imported else parts
     if isinstance(obj, FunctionType):
         return _of_function(obj)
     if isinstance(obj, type):

@@ -38,11 +38,9 @@ def scenario_of(
             changes |= flat(read_toml(Path(text), "problem.config"))
         else:
             changes |= parsed([text])
-    options = {"processes": processes} if processes > 1 else {}
-    if client_timeout is None:
-        options |= {}
-    else:
-        options |= {"client_timeout": client_timeout}
+    options: dict[str, Any] = {"processes": processes} if processes > 1 else {}
+    if client_timeout is not None:
+        options["client_timeout"] = client_timeout
     app_folder = read(app, changes)
     return {
         "name": app_folder.name,

@@ -26,9 +26,9 @@ def still_meaningful(before: Mapping[str, Any], now: Any, base: Path) -> dict[st
     Defaults with the value `auto` do not count, because every method computes them differently.
     """
     cls = class_of(now, base)
-    defaults = {one.name: one.default for one in fields(cls)} if cls else {}
-    kept = {key: value for key, value in before.items() if defaults.get(key, value) not in ("auto", value)}
-    return {"kind": before.get("kind"), **kept}
+    defaults = {field.name: field.default for field in fields(cls)} if cls else {}
+    meaningful = {key: value for key, value in before.items() if defaults.get(key, value) not in ("auto", value)}
+    return {"kind": before.get("kind"), **meaningful}
 
 
 def dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Iterator[str]:
@@ -63,8 +63,10 @@ def replaced_by_axes(merged: Mapping[str, Any], origin: Origin, axes: Mapping[st
         for axis, values in axes.items():
             if key.startswith(f"{axis}."):
                 yield f"{'.'.join(where)}: {key} has no effect, since the sweep replaces {axis}. Set it on that axis"
-            elif key == axis and where == ("short",) and values != (section_at(merged, path[:-1]).get(path[-1]),):
-                yield f"short: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in short"
+            elif key == axis and where == ("short",):
+                short_value = section_at(merged, path[:-1]).get(path[-1])
+                if values != (short_value,):
+                    yield f"short: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in short"
 
 
 def lost_in_sweep(

@@ -70,7 +70,10 @@ def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) 
     with errors.at("report"):
         axes = _axes(section, parts, base) if section else {}
         if axes and _fits(parts, [*axes], errors, base):
-            return [one for part in parts for one in _each(part, axes, replace(errors, origin=part.origin), base)]
+            expanded = []
+            for part in parts:
+                expanded += _each(part, axes, replace(errors, origin=part.origin), base)
+            return expanded
     return list(parts)
 
 
@@ -81,13 +84,17 @@ def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str
     axes = {}
     for key, given in section.items():
         axes[str(key)] = _labelled(str(key), given, partial(_unswept, str(key), parts, base))
-    if (count := math.prod(map(len, axes.values())) * len(parts)) > MOST_RUNS:
+    count = math.prod(map(len, axes.values())) * len(parts)
+    if count > MOST_RUNS:
         raise InputError(f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
     return axes
 
 
 def _each(part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path) -> Iterator[Part]:
-    shown = [len(values) > 1 or all(len(own) == 1 for own in axes.values()) for values in axes.values()]
+    """Yield a variant once for each combination of the reported values."""
+    # A title leaves out the keys with a single value, unless all keys have only one.
+    are_all_single = all(len(values) == 1 for values in axes.values())
+    shown = [len(values) > 1 or are_all_single for values in axes.values()]
     for labels in itertools.product(*axes.values()):
         merged = dict(part.merged)
         changes = {key: values[label] for (key, values), label in zip(axes.items(), labels, strict=True)}
@@ -101,7 +108,7 @@ def _each(part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErro
 
 def _fits(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors, base: Path) -> bool:
     """Return whether the reported keys are set nowhere else, and add an error for each one that is."""
-    count = len(errors.found)
+    n_earlier_errors = len(errors.found)
     for key in keys:
         if key.partition(".")[0] in NOT_REPORTED:
             errors.add(("report", key), "cannot be reported. Choose a key of a section, such as topology.n")
@@ -110,7 +117,7 @@ def _fits(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors, 
         else:
             for part in parts:
                 _check_key(key, part, errors, base)
-    return len(errors.found) == count
+    return len(errors.found) == n_earlier_errors
 
 
 def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> None:
@@ -120,9 +127,10 @@ def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> No
         return tuple((own_name(name, part.merged.get("algorithm"), base) or name).split("."))
 
     path = path_of(key)
-    whole = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
+    # A reported kind replaces its whole section.
+    replaced = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
     for other, (where, source) in part.origin.changed.items():
-        if other[: len(whole)] == whole:
+        if other[: len(replaced)] == replaced:
             advice = f"Use report.{key}=..." if where == ("override",) else "Remove it here, or from report"
             errors.add(source, f"{key} is in report, which gives its values. {advice}")
     swept = part.merged.get("sweep")
@@ -197,7 +205,9 @@ def _differences(key: str, values: Sequence[Any]) -> list[str]:
     for of_value in leaves:
         shown = {name: of_value[name] for name in differing if of_value.get(name) is not None}
         text = ", ".join(leaf if isinstance(leaf, str) else f"{name} = {written(leaf)}" for name, leaf in shown.items())
-        text = printable(text or next((leaf for leaf in of_value.values() if isinstance(leaf, str)), key))
+        if not text:
+            text = next((leaf for leaf in of_value.values() if isinstance(leaf, str)), key)
+        text = printable(text)
         if text in labels:
             text = f"{text} ({len(labels) + 1})"
         labels.append(text)
@@ -205,6 +215,7 @@ def _differences(key: str, values: Sequence[Any]) -> list[str]:
 
 
 def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the innermost values of a nested value, each with its last key. An object is described by its name."""
     if isinstance(value, Provided):
         described = getattr(value.value, "name", None) or type(value.value).__name__
         yield name, str(described)

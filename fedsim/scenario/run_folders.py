@@ -21,15 +21,17 @@ def with_folders(runs: list[Scenario], title: str, sweep: bool) -> tuple[Scenari
 def _slugs(variants: Iterable[str | None]) -> dict[str | None, str]:
     """Return a name for the folders of each variant. Equal names are numbered."""
     slugs: dict[str | None, str] = {None: ""}
-    taken = {""}
+    used = {""}
+    # For each name that was needed twice, the numbers that are still free.
     numbers: dict[str, itertools.count[int]] = {}
     for variant in variants:
         if variant not in slugs:
             plain = slug = _slug(str(variant))
-            while slug in taken:
-                slug = f"{plain}-{next(numbers.setdefault(plain, itertools.count(2)))}"
+            while slug in used:
+                free_numbers = numbers.setdefault(plain, itertools.count(2))
+                slug = f"{plain}-{next(free_numbers)}"
             slugs[variant] = slug
-            taken.add(slug)
+            used.add(slug)
     return slugs
 
 

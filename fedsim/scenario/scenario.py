@@ -128,11 +128,11 @@ class Scenario:
         if self.started_as:
             return self.started_as
         excluded = NOT_IN_DIGEST if self.depends_on_cluster else (*NOT_IN_DIGEST, "cluster")
-        kept = {key: value for key, value in self._content().items() if key not in excluded}
+        relevant = {key: value for key, value in self._content().items() if key not in excluded}
         objects = self.objects
         if objects and self.variant:  # Variants may have different objects.
             objects = (*objects, self.variant)
-        text = json.dumps({**kept, "sources": dict(self.sources), "live": objects}, sort_keys=True, default=str)
+        text = json.dumps({**relevant, "sources": dict(self.sources), "live": objects}, sort_keys=True, default=str)
         return hashlib.sha256(text.encode()).hexdigest()
 
     @property
@@ -187,7 +187,8 @@ class Scenario:
         engine = {name: value for name, value in (self.engine or {}).items() if name not in NOT_IN_KEY}
         parts = [self.digest(), dict(self.record or {}), engine, self._hashes(), __version__]
         tuned_score = self.tuned_on if score_in(self.tuned_on) else None
-        parts += filter(None, [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code()])
+        optional_parts = [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code()]
+        parts += [part for part in optional_parts if part]
         if self.given:
             parts += [content_of(self.given), self.weights]
         return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()
@@ -201,6 +202,7 @@ class Scenario:
         return {name: _place(name, self.base) for name in self.named_files}
 
     def _hashes(self) -> dict[str, str]:
+        """Return the hash of each file that the scenario uses."""
         try:
             return {name: user_code.hash_of(place) for name, place in self.files().items()}
         except OSError as error:
@@ -262,6 +264,7 @@ def files_of_section(key: str, values: Any, component: Any, base: Path) -> tuple
 
 
 def _graph_files(values: Any, base: Path) -> Iterator[str]:
+    """Yield the files of graphs that a section names, at any depth, if they are in the folder `base`."""
     if isinstance(values, Mapping):
         for key, value in values.items():
             yield from _graph_files(value, base)
@@ -282,6 +285,7 @@ def named_files(value: Any, base: Path) -> Iterator[str]:
         elif len(value) < 100:
             inner = value
         else:
+            # Such a long list is taken to be data.
             inner = ()
         for part in inner:
             yield from named_files(part, base)

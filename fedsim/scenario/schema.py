@@ -178,24 +178,25 @@ def _choice(kind: str, cls: type, summary: str, definitions: dict[str, Any], **m
 
 
 def _component(section: str, definitions: dict[str, Any]) -> dict[str, Any]:
+    """Return the schema of a section with a `kind`: a registered one, an alias, or custom code (`module:name`)."""
     choices = []
     for kind in registry.kinds(section):
         cls = registry.find(section, kind, Path())
         traits = getattr(cls, "traits", None)
-        beside = {"x-traits": traits.columns()} if traits else {}
-        choices.append(_choice(kind, cls, _summary(cls), definitions, **beside))
+        trait_keys = {"x-traits": traits.columns()} if traits else {}
+        choices.append(_choice(kind, cls, _summary(cls), definitions, **trait_keys))
     for kind, alias in registry.ALIASES.get(section, {}).items():
-        whole = next(choice for choice in choices if choice["title"] == alias.kind)
-        properties = {name: value for name, value in whole["properties"].items() if name not in alias.keys}
-        named = {"title": kind, "description": registry.in_full(section, kind)}
-        named["required"] = [name for name in whole["required"] if name not in alias.keys]
-        choices.append({**whole, **named, "properties": {**properties, "kind": {"const": kind}}})
-    pattern = {"type": "object", "properties": {"kind": {"type": "string", "pattern": ":"}}, "required": ["kind"]}
+        original = next(choice for choice in choices if choice["title"] == alias.kind)
+        properties = {name: value for name, value in original["properties"].items() if name not in alias.keys}
+        alias_keys = {"title": kind, "description": registry.in_full(section, kind)}
+        alias_keys["required"] = [name for name in original["required"] if name not in alias.keys]
+        choices.append({**original, **alias_keys, "properties": {**properties, "kind": {"const": kind}}})
+    custom = {"type": "object", "properties": {"kind": {"type": "string", "pattern": ":"}}, "required": ["kind"]}
     if section in registry.LISTS:
         lists = [{"type": "array", "items": {"type": "array"}}]
     else:
         lists = []
-    return {"anyOf": [*choices, pattern, *lists]}
+    return {"anyOf": [*choices, custom, *lists]}
 
 
 def _models() -> tuple[dict[str, Any], list[dict[str, Any]]]:

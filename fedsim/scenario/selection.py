@@ -87,6 +87,7 @@ class Select:
         """Raise an error if the keys of a search do not fit each other."""
         if self.trials is None:
             for key in OF_SEARCH:
+                # The attributes of the class are the defaults.
                 if vars(self)[key] != vars(Select)[key]:
                     raise refusal([((key,), "is for a search. Add the number of its cells, such as trials: 36")])
             return
@@ -98,7 +99,8 @@ class Select:
         if self.to is not None:
             raise refusal([(("halving",), "does not go with to, which needs whole runs. Remove one of them")])
         cost, amounts = next(iter(self.halving.items()), ("", []))
-        if len(self.halving) != 1 or cost not in COSTS_OF_SELECTION or not amounts or amounts != sorted({*amounts}):
+        has_one_known_cost = len(self.halving) == 1 and cost in COSTS_OF_SELECTION
+        if not has_one_known_cost or not amounts or amounts != sorted(set(amounts)):
             text = f"got {self.halving}. Give one cost with increasing budgets, such as {{round: [3, 9]}}"
             raise refusal([(("halving",), text)])
 
@@ -146,16 +148,13 @@ class Select:
     @property
     def goal(self) -> tuple[str, float] | None:
         """The metric and the value of `to`; None if it is missing, or is not one metric with a finite number."""
-        if isinstance(self.to, str):
-            name, _, value = self.to.partition("=")
-        else:
-            name = ""
-            _ = ""
-            value = ""
         if isinstance(self.to, dict):
             pairs = [*self.to.items()]
-        else:
+        elif isinstance(self.to, str):
+            name, _, value = self.to.partition("=")
             pairs = [(name.strip(), value)]
+        else:
+            return None
         try:
             goal = pairs[0][0], float(pairs[0][1])
         except (IndexError, ValueError):
@@ -207,14 +206,14 @@ def overlap_note(metric: str, problem: Mapping[str, Any], data_seeds: int = 1) -
     if score is None or not problem.get("held_out"):
         return None
     if score["records"] == "test":
-        cure = metric.replace("test_perplexity", "test_loss").replace("test_", "validation_", 1)
+        validation_metric = metric.replace("test_perplexity", "test_loss").replace("test_", "validation_", 1)
         if problem.get("validation"):
-            key = ""
+            missing_key = ""
         else:
-            key = "problem.partition.validation: 0.2 and "
+            missing_key = "problem.partition.validation: 0.2 and "
         return (
             f"select tunes on {metric}, which uses the test records that the study reports, so its results are too "
-            f"optimistic. Set {key}select.metric: {cure}"
+            f"optimistic. Set {missing_key}select.metric: {validation_metric}"
         )
     if problem.get("tests_follow_seed") and data_seeds > 1:
         return (

@@ -27,6 +27,7 @@ def summaries(short: bool = False) -> dict[str, str]:
     if short:
         return dict.fromkeys(shipped(), "")
     claims = {name: " ".join(str(read_yaml(file)[0].get("claim", "")).split()) for name, file in shipped().items()}
+    # A sentence ends at a semicolon, or at a full stop before a capital letter, except after "et al".
     return {name: re.split(r"(?<!et al)\. (?=[A-Z])|; ", claim)[0].rstrip(".") for name, claim in claims.items()}
 
 

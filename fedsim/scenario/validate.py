@@ -63,6 +63,7 @@ class Origin:
         return self.changed.get(tuple(section), ((), ("",)))[1][-1] == ".".join(section)
 
     def _changed(self, parts: Path_) -> tuple[Path_, Path_]:
+        """Return what has changed a key or the nearest section above it (empty if nothing), and its path in the file."""
         for length in range(len(parts), 0, -1):
             if parts[:length] in self.changed:
                 where, source = self.changed[parts[:length]]
@@ -76,6 +77,7 @@ class Origin:
             yield
         except InputError as error:
             if not error.placed:
+                # A message may begin with a dotted key, as in `problem.data: ...`.
                 head = re.match(r"(\w+(?:\.[\w-]+)*): ", str(error))
                 if error.mistakes:
                     named = error.mistakes[0][0]
@@ -120,7 +122,9 @@ class ValidationErrors:
         if path[-1:] == ("kind",) and message.startswith(MISSING) and self.origin.is_replaced(path[:-1]):
             section = ".".join(path[:-1])
             message += f". The override replaces the whole section {path[0]}. To change a single key, use {section}.KEY"
-        self.add_text(f"{place if line is None else f'{self.origin.file}:{line}'}: {key}: {message}")
+        if line is not None:
+            place = f"{self.origin.file}:{line}"
+        self.add_text(f"{place}: {key}: {message}")
 
     def add_text(self, text: str) -> None:
         """Add an error. Very long messages are shortened in the middle."""
@@ -133,10 +137,11 @@ class ValidationErrors:
         try:
             yield
         except InputError as error:
-            for path, text in () if error.placed else error.mistakes:
-                self.add(path, text)
             if error.placed or not error.mistakes:
                 self.add_text(str(error))
+            else:
+                for path, text in error.mistakes:
+                    self.add(path, text)
 
     @contextmanager
     def at(self, *path: str) -> Iterator[None]:
@@ -149,10 +154,10 @@ class ValidationErrors:
     @contextmanager
     def in_variant(self, variant: str | None) -> Iterator[None]:
         """Name the variant in errors about unknown keys of overrides, since other variants may have these keys."""
-        count = len(self.found)
+        n_earlier_errors = len(self.found)
         yield
         if variant:
-            for text in list(self.found)[count:]:
+            for text in list(self.found)[n_earlier_errors:]:
                 if text.startswith("override: ") and ": unknown key" in text:
                     self.found[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
 
