@@ -101,10 +101,12 @@ def describe(section: str, kind: str) -> str:
         documented = maker(kind)
         keys_class = keys_of_kind(kind)
     else:
-        if section in PLAIN and kind not in (known := names_of()[section]):
-            raise InputError(
-                f"{section}.kind: {kind!r} is not known{did_you_mean(kind, known)}; known: {', '.join(known)}"
-            )
+        if section in PLAIN:
+            kinds = names_of()[section]
+            if kind not in kinds:
+                raise InputError(
+                    f"{section}.kind: {kind!r} is not known{did_you_mean(kind, kinds)}; known: {', '.join(kinds)}"
+                )
         if (section, kind) == ("problem", apps.KIND):
             component = apps.KEYS
         else:

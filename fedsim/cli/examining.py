@@ -118,10 +118,10 @@ def verify(
     """Run a scenario with several launchers, and compare digests and metrics. The exit code is 1 if they differ."""
     from fedsim.tools import verify as module
 
-    numbers = count()
+    outcome_numbers = count()
 
     def tell(outcome: module.Outcome) -> None:
-        is_reference = next(numbers) == 0
+        is_reference = next(outcome_numbers) == 0
         verdict = outcome.difference or ("" if is_reference else "same")
         digests = " ".join(digest[:16] for digest in list(outcome.digests.values())[:3])
         print(f"{outcome.entry!s:<10} {outcome.seconds:6.1f} s  {digests:<20} {verdict}", flush=True)
@@ -131,8 +131,8 @@ def verify(
     if as_json:
         print(to_json(summary))
     elif summary["same"]:
-        runs = len(outcomes[0].digests)
-        digests = "one digest" if runs == 1 else f"the same {runs} digests"
+        n_runs = len(outcomes[0].digests)
+        digests = "one digest" if n_runs == 1 else f"the same {n_runs} digests"
         print(f"{digests} and the same metrics everywhere")
     if not summary["same"]:
         raise typer.Exit(1)

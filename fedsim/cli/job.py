@@ -40,8 +40,8 @@ def left_behind(error: BaseException) -> str:
         return ""
     if isinstance(error, Diverged):
         return f"\nresults  {folder}\nreport   fedsim report {shell_word(folder)}"
-    on = continuation(Path(folder))
-    return f"\nresults  {folder}; {on}" if on else ""  # Otherwise, nothing was written.
+    resume_hint = continuation(Path(folder))
+    return f"\nresults  {folder}; {resume_hint}" if resume_hint else ""  # Otherwise, nothing was written.
 
 
 def leave_job(error: BaseException | None) -> None:

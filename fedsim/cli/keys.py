@@ -45,17 +45,22 @@ def keys_of_section(cls: type) -> list[Key]:
         return []
     types = get_type_hints(cls, include_extras=True)
     has_one_kind = len(get_args(types.get("kind"))) == 1
-    arguments = [f for f in fields(cls) if f.init and not (f.name == "kind" and has_one_kind)]
+    arguments = [field for field in fields(cls) if field.init and not (field.name == "kind" and has_one_kind)]
     meanings = {}
     for base in filter(is_dataclass, reversed(cls.__mro__)):
-        meanings |= _meanings(base, [f.name for f in arguments])  # pyright: ignore[reportArgumentType]
+        meanings |= _meanings(base, [field.name for field in arguments])  # pyright: ignore[reportArgumentType]
     keys = []
-    for f in arguments:
-        meaning = meanings.get(f.name, "")
+    for field in arguments:
+        meaning = meanings.get(field.name, "")
         # Some methods inherit a key that they do not support.
         if not meaning.startswith("not available"):
             keys.append(
-                Key(_name_in_scenarios(f.name, types[f.name]), default_of(f), values_of(types[f.name]), meaning)
+                Key(
+                    _name_in_scenarios(field.name, types[field.name]),
+                    default_of(field),
+                    values_of(types[field.name]),
+                    meaning,
+                )
             )
     return sorted(keys, key=lambda key: bool(key.default))
 
@@ -79,16 +84,18 @@ def _meanings(cls: type, names: list[str]) -> dict[str, str]:
     described = inspect.cleandoc(cls.__doc__ or "").partition("Attributes:\n")[2].partition("\n\n")[0]
     # The indentation shows where an entry starts, also for attributes that a subclass has removed.
     parts = re.split(r"^    (\w+(?:, \w+)*): ", described, flags=re.MULTILINE)
-    return {
-        name: " ".join(meaning.split()).rstrip(";.")
-        for heads, meaning in zip(parts[1::2], parts[2::2], strict=True)
-        for name in heads.split(", ")
-        if name in names
-    }
+    # After the text before the first entry, the parts alternate between the names of an entry and its meaning.
+    meanings = {}
+    for heads, meaning in zip(parts[1::2], parts[2::2], strict=True):
+        for name in heads.split(", "):
+            if name in names:
+                meanings[name] = " ".join(meaning.split()).rstrip(";.")
+    return meanings
 
 
 def values_of(type_: Any) -> str:
     """Describe the values that a key accepts, such as `number > 0 or auto`."""
+    # An alias that a `type` statement has defined holds its type in `__value__`.
     type_ = getattr(type_, "__value__", type_)
     if members := _members(type_):
         return _alternatives(members)
@@ -161,12 +168,11 @@ def _bounds(marks: list[Any]) -> list[str]:
     limits = []
     for mark in marks:
         limits += mark.metadata if isinstance(mark, FieldInfo) else [mark]
-    bounds = [
-        f"{sign} {getattr(limit, name):g}"
-        for name, sign in BOUNDS.items()
-        for limit in limits
-        if hasattr(limit, name) and getattr(limit, name) < LARGEST_BOUND
-    ]
+    bounds = []
+    for name, sign in BOUNDS.items():
+        for limit in limits:
+            if hasattr(limit, name) and getattr(limit, name) < LARGEST_BOUND:
+                bounds.append(f"{sign} {getattr(limit, name):g}")
     return [", ".join(bounds)] if bounds else []
 
 

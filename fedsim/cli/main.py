@@ -103,9 +103,9 @@ def main() -> None:
 
 def _after_typer(trace: TracebackType | None) -> TracebackType | None:
     """Return the part of a traceback that starts in the command."""
-    kept = trace
+    after_typer = trace
     while trace is not None:
         if "typer" in Path(trace.tb_frame.f_code.co_filename).parts:
-            kept = trace.tb_next
+            after_typer = trace.tb_next
         trace = trace.tb_next
-    return kept
+    return after_typer

@@ -49,7 +49,8 @@ def export(
     with writing(file), file.open("wb") as opened:
         torch.save(tensors, opened)
     print(f"{len(tensors)} tensors, {sum(t.numel() for t in tensors.values()):,} numbers: {file}")
-    if run.classes != list(map(str, range(len(run.classes)))):
+    are_only_numbered = run.classes == [str(number) for number in range(len(run.classes))]
+    if not are_only_numbered:
         names = file.with_name(f"{file.name}.classes.json")
         with writing(names):
             names.write_text(json.dumps(run.classes, ensure_ascii=False), encoding="utf-8")
@@ -222,8 +223,8 @@ def watch(
     from fedsim.report.watch import watch as serve
 
     with closing(serve(folder, port)) as page, suppress(KeyboardInterrupt):
-        number = page.url.split(":")[2].partition("/")[0]
+        used_port = page.url.split(":")[2].partition("/")[0]
         print(f"open     {page.url}")
-        print(f"tunnel   ssh -L {number}:127.0.0.1:{number} {platform.node()}   (if your browser is elsewhere)")
+        print(f"tunnel   ssh -L {used_port}:127.0.0.1:{used_port} {platform.node()}   (if your browser is elsewhere)")
         print("Ctrl-C ends this.", flush=True)
         page.wait()

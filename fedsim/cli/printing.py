@@ -26,7 +26,8 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
     from fedsim.parallel.collectives import connected
 
     files = _write_files(result) if pictures else []
-    if (size := connected().size) > 1 and "algorithm" in result.facts:
+    size = connected().size
+    if size > 1 and "algorithm" in result.facts:
         print(f"{result.facts['algorithm']} on {size} processes, digest {result.digest}")
     is_sweep = "sweep" in result.facts
     is_study = is_sweep or len(result.runs) > 1

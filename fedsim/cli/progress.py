@@ -114,19 +114,20 @@ class _SweepDisplay:
 
 def _cell_lines(pause: float = 30.0) -> Progress:
     """Return a callback for logs of batch jobs. It prints progress and remaining time every `pause` seconds."""
-    begun = last = time.perf_counter()
-    first: float | None = None
+    start_time = last_printed = time.perf_counter()
+    ended_at_start: float | None = None
 
     def draw(name: str, now: float, total: float, row: dict[str, Any]) -> None:
         nonlocal last, first
-        first = now if first is None else first
+        ended_at_start = now if ended_at_start is None else ended_at_start
         clock = time.perf_counter()
-        if clock - last >= pause:
-            left = (clock - begun) * (total - now) / max(now - first, 1)
+        if clock - last_printed >= pause:
+            # Runs that had ended before the first call say nothing about the speed.
+            seconds_left = (clock - start_time) * (total - now) / max(now - ended_at_start, 1)
             values = ", ".join(f"{value:.3g} ({variant})" for variant, (_, value) in row.get("best", {}).items())
             best = f"; best {row['metric']}: {values}" if values else ""
-            print(f"{_cells(now, total, row)}; about {left:.0f} s left{best}", file=sys.stderr, flush=True)
-            last = clock
+            print(f"{_cells(now, total, row)}; about {seconds_left:.0f} s left{best}", file=sys.stderr, flush=True)
+            last_printed = clock
 
     return draw
 

@@ -36,7 +36,8 @@ def run(
     with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
         import fedsim.study.run  # On a new installation, this import compiles code.
 
-        if requeued and (started := _started(folder)):
+        started = _started(folder) if requeued else None
+        if started:
             result = fedsim.study.run.resume(started, progress=progress)
         else:
             result = fedsim.study.run.run(

@@ -86,22 +86,22 @@ def _ending(said: Answer, count: int, width: int) -> Group:
     """Return the end of a study with the `count` best variants."""
     parts: list[Text | Table] = [Text()]
     sentences = said.sentences
-    shown = 0
+    n_shown = 0
     if len(said.views) > 1:
         # The question is the title of the table.
         sentences = [sentence.replace(f"{said.question}: ", "", 1) for sentence in sentences]
         heads, rows = said.overview(count)
         parts += [Text(str(said.question)), *_side_by_side(heads, rows, width)]
-        shown = len(rows)
+        n_shown = len(rows)
     elif said.views:
         heads, rows = said.table(said.views[0], count)
         parts.append(_with_selection(said, heads, rows, width))
-        shown = len(rows)
+        n_shown = len(rows)
     notes = [*said.notes[:1], *said.caveats]
-    variants = max((len(view.lines) for view in said.views), default=0)
-    if variants > shown:
+    n_variants = max((len(view.lines) for view in said.views), default=0)
+    if n_variants > n_shown:
         # If there are variants, the first note counts their seeds.
-        notes[0] += f" {shown} of {variants} variants; `fedsim compare` shows all."
+        notes[0] += f" {n_shown} of {n_variants} variants; `fedsim compare` shows all."
     parts += [Text(printable(note), "dim") for note in notes]
     parts.append(Text())
     parts += [Text(printable(sentence), "bold") for sentence in sentences]

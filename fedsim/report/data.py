@@ -51,6 +51,7 @@ class _Pool:
     _places: dict[bytes, int] = field(default_factory=dict)
 
     def add(self, values: NDArray[np.floating]) -> int:
+        """Store numbers as little-endian float64, and return their index in `lists`."""
         raw = np.asarray(values, "<f8").tobytes()
         if raw not in self._places:
             self._places[raw] = len(self.lists)
@@ -93,6 +94,7 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
             }
             variant["clients"] = _clients(its_runs, pool) if place < COLOURED else None
             variant["graph"] = None
+            # Only the first variants of each view get a graph, so that the views share the limit `GRAPHS`.
             if graphs_left and place < max(3, GRAPHS // len(said.views) // 2):
                 variant["graph"] = _graph(its_runs, said.cost)
             if variant["graph"]:
@@ -113,8 +115,8 @@ def _menus(said: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]]:
     def has_grown(run: Result, cost: str) -> bool:
         return run.has(cost) and run.column(cost)[-1] > run.column(cost)[0]
 
-    moving = [cost for cost in (*CLOCKS, *COSTS) if any(has_grown(run, cost) for run in runs)]
-    costs = [*dict.fromkeys([said.cost, *moving])]
+    growing_costs = [cost for cost in (*CLOCKS, *COSTS) if any(has_grown(run, cost) for run in runs)]
+    costs = [*dict.fromkeys([said.cost, *growing_costs])]
     return metrics, costs
 
 
@@ -127,13 +129,15 @@ def _looks(said: Answer) -> dict[str, int]:
     """Return the number of each method's colour. Of many methods, the user's own and the best ones get colours."""
     lines = [(_look_key(name, runs), runs[0]) for view in said.views for name, runs in view.lines.items()]
     of_user = own_variants(said.result)[: COLOURED // 2]
-    if len(dict(lines)) <= COLOURED:
+    n_methods = len({name for name, _ in lines})
+    if n_methods <= COLOURED:
         # Few methods keep the colours that they have in figures, which follow the order of the scenario.
         places = {id(run): k for k, run in enumerate(said.result.runs)}
         lines.sort(key=lambda line: places[id(line[1])])
     else:
         lines.sort(key=lambda line: line[1].variant not in of_user)
-    return {name: k for k, name in enumerate(dict(lines))}
+    methods = dict.fromkeys(name for name, _ in lines)
+    return {name: look for look, name in enumerate(methods)}
 
 
 def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
@@ -158,6 +162,7 @@ def _numbers(said: Answer, view: View, runs: Sequence[Result], metrics: list[str
     """Return the cells of a variant's row for every choice in the menus."""
 
     def cell(spread: Spread) -> list[Any]:
+        """Return the median as a number (None if it is missing or not finite), and the texts of the cell."""
         has_number = not isinstance(spread, str) and math.isfinite(spread[1])
         return [spread[1] if has_number else None, *texts(spread)]
 
@@ -179,26 +184,30 @@ def _curves(
         """Add evenly spaced points of these arrays to the pool, and return their numbers in it."""
         count = len(arrays[0])
         if count <= points:
-            kept = slice(None)
+            shown = slice(None)
         else:
-            kept = np.linspace(0, count - 1, points).round().astype(int)
-        return [pool.add(array[kept]) for array in arrays]
+            shown = np.linspace(0, count - 1, points).round().astype(int)
+        return [pool.add(array[shown]) for array in arrays]
 
     for cost in costs:
-        seen = [run for run in runs if run.has(metric) and run.has(cost)]
-        line = band([run for run in seen if not broke_off(run)], metric, cost, is_log)
-        broken = [stored(*visible_part(run, metric, cost)) for run in seen if broke_off(run)]
+        recorded_runs = [run for run in runs if run.has(metric) and run.has(cost)]
+        line = band([run for run in recorded_runs if not broke_off(run)], metric, cost, is_log)
+        broken = [stored(*visible_part(run, metric, cost)) for run in recorded_runs if broke_off(run)]
         yield cost, {"line": line and stored(*line), "broken": broken}
 
 
 def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
     """Return the frames of a variant's first run that has some."""
-    with_frames = ((run, frames) for run in runs if (frames := read_frames(run.folder)))
-    run, frames = next(with_frames, (None, None))
+    run = frames = None
+    for run in runs:
+        frames = read_frames(run.folder)
+        if frames:
+            break
     if run is None or frames is None or not run.observations:
         return None
     arrays = {"places": frames.layout(), "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
     packed = {name: base64.b64encode(array.astype("<f4").tobytes()).decode() for name, array in arrays.items()}
+    # The row of the metrics that belongs to each frame.
     rows = np.minimum(frames.rows, run.observations - 1)
     # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
     is_timed = cost == "cluster_seconds"

@@ -108,16 +108,16 @@ def live_data(said: Answer, details: str) -> dict[str, Any]:
     name = result.facts.get("name") or result.folder.name
     has_ended = bool(result.runs) and all(run.status in ENDED for run in all_runs)
     standing = _standing(result)
-    is_fine = runs.standing(result.runs)[1]
-    shown = said
+    _, is_fine = runs.standing(result.runs)
+    shown_answer = said
     notes = [*said.notes[:1], *said.caveats]
     if tuning and not said.views and "select" in result.facts:
-        shown = answer(sweeps.best_so_far(tuning, result.facts["select"]))
+        shown_answer = answer(sweeps.best_so_far(tuning, result.facts["select"]))
         seeds = ", ".join(map(str, result.facts["select"]["seeds"]))
         notes = [f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."]
     notes += [*notes_of(result), *overlap_notes(result)]
     swept = _swept(result)
-    data = page_data(shown, swept, result.facts.get("select") or {})
+    data = page_data(shown_answer, swept, result.facts.get("select") or {})
     if len(all_runs) != 1:
         status = f"{len(all_runs)} runs: {outcomes(all_runs)}"
     else:
@@ -189,33 +189,33 @@ def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
     result = said.result
     tuning = said.result.tuning
     swept = _swept(said.result)
-    everything = [*result.runs, *(tuning.runs if tuning else [])]
-    first = runs.first_of_each(result)
+    all_runs = [*result.runs, *(tuning.runs if tuning else [])]
+    first_runs = runs.first_of_each(result)
     if result.runs:
-        compared, why_not = comparison.comparisons(result)
+        compared, compared_notes = comparison.comparisons(result)
     else:
-        compared, why_not = [], []
-    graphs, no_graphs = pictures.topologies(first) if with_figures else ([], [])
+        compared, compared_notes = [], []
+    graphs, no_graphs = pictures.topologies(first_runs) if with_figures else ([], [])
     return {
         "sentence": _standing(result),
         "figures": with_figures and pictures.families(result),
         "compared": compared,
-        "compared_notes": why_not,
+        "compared_notes": compared_notes,
         "costs": runs.costs(result),
         "axes": swept and sweeps.axes(swept),
         "left_out": sweeps.left_out(result),
         "unfinished_cells": tuning and runs.not_finished(tuning.runs, "Tuning runs that did not finish"),
-        "settings": runs.settings(first),
+        "settings": runs.settings(first_runs),
         "graphs": graphs,
         "graph_notes": no_graphs,
-        "partitions": pictures.partitions(first),
+        "partitions": pictures.partitions(first_runs),
         "constants": runs.constants(result),
         "sources": sources.sources(result),
-        "machine": runs.machine(everything),
-        "listed": runs.listed(everything),
+        "machine": runs.machine(all_runs),
+        "listed": runs.listed(all_runs),
         "digest": result.digest,
         "tuning_digest": tuning.digest if tuning else None,
-        "is_study": len(everything) > 1,
+        "is_study": len(all_runs) > 1,
         "again": reproduce.again(result),
     }
 

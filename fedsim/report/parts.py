@@ -51,14 +51,14 @@ class Table:
         if self.prose or self.words or sum(self._widths) <= PAGE:
             return [self]
         heads, *body = zip(self.columns, *self.rows, strict=True)
-        turned = replace(self, columns=list(heads), rows=[list(row) for row in body])
-        if sum(turned._widths) <= PAGE:
-            return [turned]
+        transposed = replace(self, columns=list(heads), rows=[list(row) for row in body])
+        if sum(transposed._widths) <= PAGE:
+            return [transposed]
         if len(self.columns) > len(self.rows) + 1:
-            whole = turned
+            to_split = transposed
         else:
-            whole = self
-        parts = [whole._part(columns) for columns in split_columns(whole._widths, PAGE)]
+            to_split = self
+        parts = [to_split._part(columns) for columns in split_columns(to_split._widths, PAGE)]
         return [replace(parts[0], caption=self.caption), *parts[1:]]
 
     def _part(self, columns: list[int]) -> Table:

@@ -27,7 +27,8 @@ METADATA = re.compile(r"<metadata>.*?</metadata>", re.S)
 def embedded(draw: Callable[[Path], object], alt: str, caption: str, wide: bool = False) -> Picture:
     """Call `draw(file)`, and return the SVG that it has written as an embedded figure."""
     with tempfile.TemporaryDirectory() as folder:
-        draw(file := Path(folder) / "picture.svg")
+        file = Path(folder) / "picture.svg"
+        draw(file)
         text = METADATA.sub("", file.read_text(encoding="utf-8"), count=1)
     return Picture(f"data:image/svg+xml;base64,{base64.b64encode(text.encode()).decode()}", alt, caption, wide)
 
@@ -45,7 +46,8 @@ def families(result: Result | StudyResult) -> list[Picture]:
     pictures = []
     for name in [name for name in names if experts.draws(shown, name)]:
         alt = f"{name} of every expert over the rounds, one panel per variant."
-        pictures.append(embedded(lambda file, n=name: shown.plot(metric=n, out=file), alt, f"{name} over rounds", True))
+        caption = f"{name} over rounds"
+        pictures.append(embedded(lambda file, name=name: shown.plot(metric=name, out=file), alt, caption, wide=True))
     return pictures
 
 
@@ -86,16 +88,19 @@ def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
         rates = run.settings.get("rates") or ({"kind": "uniform"} if run.has("time") else None)
         if (run.folder / FRAMES).exists():
             notes.append("{name}: {n} nodes, {edges} edges.".format_map(run.facts["topology"]))
-        elif len(figures) < 4 and (key := repr((run.settings.get("topology"), rates))) not in seen:
-            seen.add(key)
-            try:
-                drawn = _topology(run, rates)
-            except (FedsimError, OSError, ValueError, KeyError) as error:
-                drawn = f"The graph of {name} is not drawn: {error}"
-            if isinstance(drawn, str):
-                notes.append(drawn)
-            else:
-                figures.append(drawn)
+            continue
+        graph_key = repr((run.settings.get("topology"), rates))
+        if len(figures) >= 4 or graph_key in seen:
+            continue
+        seen.add(graph_key)
+        try:
+            drawn = _topology(run, rates)
+        except (FedsimError, OSError, ValueError, KeyError) as error:
+            drawn = f"The graph of {name} is not drawn: {error}"
+        if isinstance(drawn, str):
+            notes.append(drawn)
+        else:
+            figures.append(drawn)
     return figures, [*dict.fromkeys(notes)]
 
 
@@ -109,10 +114,10 @@ def _topology(run: Result, rates: dict[str, Any] | None) -> Picture | str:
     degrees = np.bincount(graph.edges.ravel(), minlength=graph.n)
     low, high = degrees.min(), degrees.max()
     if low == high:
-        each = f"every node has {low} neighbours"
+        degree_text = f"every node has {low} neighbours"
     else:
-        each = f"nodes have {low} to {high} neighbours"
-    caption = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {each}"
+        degree_text = f"nodes have {low} to {high} neighbours"
+    caption = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {degree_text}"
     shown = {graph.name: np.ones(graph.m)}
     if graph.n > NODES:
         return f"{caption}: too many nodes to draw."

@@ -79,6 +79,7 @@ def _value(value: Any) -> str:
 
 
 def _source(result: Result | StudyResult) -> list[tuple[str, str]]:
+    """Return the name and the text of the scenario of a whole study, as a list with at most one entry."""
     if isinstance(result, Result):
         source = {}
     else:
@@ -90,6 +91,7 @@ def _source(result: Result | StudyResult) -> list[tuple[str, str]]:
 
 
 def _lines(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:
+    """Return a shell command for each run, or one loop over all folders if there are many runs."""
     if len(runs) > EACH:
         root = _quoted(result.folder)
         loop = f'for s in {root}/*/{SCENARIO}; do {command} "$s" --folder "again/$(basename "$(dirname "$s")")"; done'

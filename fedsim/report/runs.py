@@ -93,6 +93,7 @@ def listed(runs: list[Result]) -> Table:
 
 def costs(result: Result | StudyResult) -> Table | None:
     """Return the total costs of each variant: medians and quartiles over its runs."""
+    # The totals of each run by variant, without the runs that have none.
     groups = {name: [*filter(None, map(_spent, runs))] for name, runs in variants(result).items()}
     totals = [of_run for runs in groups.values() for of_run in runs]
     names = list(dict.fromkeys(cost for of_run in totals for cost, amount in of_run.items() if amount))
@@ -100,7 +101,7 @@ def costs(result: Result | StudyResult) -> Table | None:
         return None
     rows = []
     for name, runs in groups.items():
-        paid = [spread([run.get(c, 0.0) for run in runs]) if runs else "–" for c in names]
+        paid = [spread([of_run.get(cost, 0.0) for of_run in runs]) if runs else "–" for cost in names]
         rows.append([name, str(len(runs)), *paid])
     notes = [
         "Totals over all nodes, median over runs [lower, upper quartile]. Bytes are the encoded messages between nodes;"
@@ -135,16 +136,16 @@ def first_of_each(result: Result | StudyResult) -> dict[str, Result]:
 
 def constants(result: Result | StudyResult) -> list[Table]:
     """Return the constants with their formulas. Variants with equal constants share a column."""
-    first = first_of_each(result)
+    first_runs = first_of_each(result)
     groups = dict[str, list[str]]()
-    for name, run in first.items():
+    for name, run in first_runs.items():
         if run.constants:
             groups.setdefault(repr(run.constants), []).append(name)
-    every = "value" if len(first) == 1 else "all variants"
+    common_title = "value" if len(first_runs) == 1 else "all variants"
     columns = []
     for names in groups.values():
-        title = every if len(names) == len(first) else few(names, 4)
-        columns.append((title, first[names[0]].constants))
+        title = common_title if len(names) == len(first_runs) else few(names, 4)
+        columns.append((title, first_runs[names[0]].constants))
     return [_constants(columns[k : k + COLUMNS]) for k in range(0, len(columns), COLUMNS)]
 
 
@@ -163,14 +164,14 @@ def settings(runs: dict[str, Result]) -> list[Table]:
     """Return a table of the settings that all variants share, and one of those in which they differ."""
     flat = {name: _flat(run.settings) for name, run in runs.items()}
     keys = list(dict.fromkeys(key for of_variant in flat.values() for key in of_variant))
-    same = [key for key in keys if len({repr(of_variant.get(key)) for of_variant in flat.values()}) == 1]
+    shared_keys = [key for key in keys if len({repr(of_variant.get(key)) for of_variant in flat.values()}) == 1]
     first = next(iter(flat.values()), {})
-    shared = [[key, text_of(first[key])] for key in same if first.get(key) is not None]
-    tables = [Table("Settings of all runs" if len(flat) > 1 else "Settings", ["key", "value"], shared, prose=True)]
-    other = [key for key in keys if key not in same]
-    if other:
-        rows = [[name, *(text_of(of_variant.get(key)) for key in other)] for name, of_variant in flat.items()]
-        tables.append(Table("Differences between the variants", ["variant", *other], rows))
+    shared_rows = [[key, text_of(first[key])] for key in shared_keys if first.get(key) is not None]
+    tables = [Table("Settings of all runs" if len(flat) > 1 else "Settings", ["key", "value"], shared_rows, prose=True)]
+    differing_keys = [key for key in keys if key not in shared_keys]
+    if differing_keys:
+        rows = [[name, *(text_of(of_variant.get(key)) for key in differing_keys)] for name, of_variant in flat.items()]
+        tables.append(Table("Differences between the variants", ["variant", *differing_keys], rows))
     return tables
 
 

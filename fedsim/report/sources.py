@@ -57,6 +57,7 @@ def sources(result: Result | StudyResult) -> list[Source]:
 
 
 def _source(kind: str, runs: dict[str, Result]) -> Source:
+    """Describe an algorithm, given the first run of each variant that uses it."""
     facts = next(iter(runs.values())).facts
     text = _documentation(kind)
     paragraphs = [" ".join(p.split()) for p in text.split("\n\n")]
@@ -88,6 +89,7 @@ def _documentation(kind: str) -> str:
 
 
 def _bound(g: dict[str, Any] | None) -> list[str]:
+    """Return the line about a guarantee in `run.json`, or no line if the run has none."""
     if not g:
         return []
     formula = f"{g['metric']}(t) ≤ {g['prefactor']:.4g} · {g['metric']}(0) · exp(-{g['rate']:.6g} t), {g['source']}"
@@ -102,8 +104,8 @@ def _by_text(lines: dict[str, list[str]]) -> list[str]:
     for name, of_variant in lines.items():
         for line in of_variant:
             groups.setdefault(line, []).append(name)
-    every = len(lines)
-    return [line if len(names) == every else f"{few(names)}: {line}" for line, names in groups.items()]
+    n_variants = len(lines)
+    return [line if len(names) == n_variants else f"{few(names)}: {line}" for line, names in groups.items()]
 
 
 def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
@@ -132,14 +134,15 @@ def _together(p: dict[str, Any]) -> list[str]:
     pair = f"({p['epsilon_of_private_runs']:.4g}, {p['delta']:g})-DP"
     spent = f"{p['runs']} private runs on the same data are together {pair}"
     unit = f"when one {p['unit']} {RELATIONS[p['relation']]}"
-    other = p["unprotected_runs"]
-    return [
-        f"{spent}, {unit}."
-        + (f" Runs without privacy: {other}. The study as a whole therefore has no guarantee." if other else "")
-    ]
+    text = f"{spent}, {unit}."
+    n_unprotected = p["unprotected_runs"]
+    if n_unprotected:
+        text += f" Runs without privacy: {n_unprotected}. The study as a whole therefore has no guarantee."
+    return [text]
 
 
 def _promises(private: dict[str, Result]) -> Table:
+    """Return a table of the privacy guarantees, with a column for each variant. Rows without values are left out."""
     shown = {
         "epsilon": "ε against an observer of the broadcasts",
         "epsilon_server": "ε against the server",

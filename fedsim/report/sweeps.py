@@ -50,14 +50,14 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
         return None, [*lines, "No cell has been selected yet, because the tuning has not finished."]
     rows = [
         [
-            c["variant"] + (EDGE if c["edges"] else ""),
-            text_of(c["cell"]),
-            f"{c.get('judged', select['metric'])}: {text_of(float(c['value']))}",
-            str(c["cells"]),
-            str(c["failed"]),
-            "; ".join(c["edges"]) or "no",
+            entry["variant"] + (EDGE if entry["edges"] else ""),
+            text_of(entry["cell"]),
+            f"{entry.get('judged', select['metric'])}: {text_of(float(entry['value']))}",
+            str(entry["cells"]),
+            str(entry["failed"]),
+            "; ".join(entry["edges"]) or "no",
         ]
-        for c in picked
+        for entry in picked
     ]
     columns = ["variant", "cell", "value on tuning seeds", "cells", "failed runs", "at the edge"]
     return Table("Selected cells", columns, rows), lines

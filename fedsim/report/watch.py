@@ -64,6 +64,7 @@ class Watch:
     def _update(self) -> None:
         """Compute the data again if files have changed. Runs whose files are unchanged are not read again."""
         if not any((self.folder / name).exists() for name in (RUN, STUDY)):
+            # The state `()` marks that the page already shows a folder without results.
             if self._state != ():
                 self._data = no_data(self.folder)
                 self._state = ()
@@ -71,6 +72,7 @@ class Watch:
             return
         result = with_runs(load(self.folder), self._kept)
         runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
+        # For each run, this is the state of its files and its status; see `_kept`.
         state = (result.facts, [self._runs[run.folder][0] for run in runs])
         statuses = [run.status for run in runs]
         if state != self._state:
@@ -87,16 +89,18 @@ class Watch:
             self._statuses = statuses
 
     def _kept(self, run: Result) -> Result:
-        state: list[Any] = []
+        """Return the cached result of a run if its files are unchanged, and otherwise cache and return `run`."""
+        file_state: list[Any] = []
         for name in (RUN, STREAM, PARQUET, FRAMES):
             with suppress(FileNotFoundError):
                 stat = (run.folder / name).stat()
-                state += [name, stat.st_mtime_ns, stat.st_size]
-        before, kept = self._runs.get(run.folder, ([], run))
-        kept = kept if before[:-1] == state else run
+                file_state += [name, stat.st_mtime_ns, stat.st_size]
+        # A cached state is that of the files, followed by the status.
+        old_state, cached = self._runs.get(run.folder, ([], run))
+        current = cached if old_state[:-1] == file_state else run
         # A run whose process was killed changes its status, but no file.
-        self._runs[run.folder] = [*state, kept.status], kept
-        return kept
+        self._runs[run.folder] = [*file_state, current.status], current
+        return current
 
     def data(self) -> dict[str, Any]:
         """Return the data of the page. They are only computed again if files have changed."""

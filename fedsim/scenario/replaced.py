@@ -66,7 +66,8 @@ def replaced_by_axes(merged: Mapping[str, Any], origin: Origin, axes: Mapping[st
             elif key == axis and where == ("short",):
                 short_value = section_at(merged, path[:-1]).get(path[-1])
                 if values != (short_value,):
-                    yield f"short: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in short"
+                    advice = f"To keep it, write sweep.{key}: [VALUE] in short"
+                    yield f"short: the sweep replaces its value of {key}. {advice}"
 
 
 def lost_in_sweep(

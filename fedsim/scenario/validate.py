@@ -63,7 +63,7 @@ class Origin:
         return self.changed.get(tuple(section), ((), ("",)))[1][-1] == ".".join(section)
 
     def _changed(self, parts: Path_) -> tuple[Path_, Path_]:
-        """Return what has changed a key or the nearest section above it (empty if nothing), and its path in the file."""
+        """Return the variant or override that has changed a key (empty if none), and the key's path in the file."""
         for length in range(len(parts), 0, -1):
             if parts[:length] in self.changed:
                 where, source = self.changed[parts[:length]]
@@ -231,7 +231,10 @@ def _algorithm(values: Mapping[str, Any], base: Path) -> Any:
         cls = class_of(values, base)
         if cls is None or not any(text == MISSING for _, text in error.mistakes):
             raise
-        mistakes = [(path, text + _suggestion(cls, path[1:]) * (text == MISSING)) for path, text in error.mistakes]
+        mistakes = []
+        for path, text in error.mistakes:
+            suggestion = _suggestion(cls, path[1:])
+            mistakes.append((path, text + suggestion if text == MISSING else text))
         raise refusal(mistakes) from None
 
 
@@ -251,13 +254,15 @@ def is_section(path: Path_, value: Any, errors: ValidationErrors) -> bool:
     """Return whether a value is a section with keys, and add an error if it is not."""
     if isinstance(value, Mapping):
         return True
-    such = ""
+    example = ""
     if isinstance(value, str):
         key = "file" if path == ("cluster",) else "kind"
-        such = f", such as {path[-1]}: {{{key}: {value.partition(':')[0] if path == ('topology',) else value}}}"
+        # A topology may have been written in its short form, such as `ring:8`.
+        name = value.partition(":")[0] if path == ("topology",) else value
+        example = f", such as {path[-1]}: {{{key}: {name}}}"
     elif isinstance(value, int | float) and path == ("schedule",):
-        such = f", such as schedule: {{horizon: {value}}}"
-    errors.add(path, f"got {quoted(value)}. Write a section with keys{such}")
+        example = f", such as schedule: {{horizon: {value}}}"
+    errors.add(path, f"got {quoted(value)}. Write a section with keys{example}")
     return False
 
 

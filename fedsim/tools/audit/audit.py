@@ -117,8 +117,8 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
     ledger = Ledger(header["delta"], header["relation"], header["exposure"])
     ledger.write(entries)
     verdict = audit(p, trials, seed, rounds=1 + max((entry.round for entry in entries), default=-1))
-    wrong = _of_ledger(p, ledger, result.facts["privacy"]["epsilon"])
-    verdict = replace(verdict, claimed=ledger.epsilon(), broken=verdict.broken or wrong)
+    ledger_error = _of_ledger(p, ledger, result.facts["privacy"]["epsilon"])
+    verdict = replace(verdict, claimed=ledger.epsilon(), broken=verdict.broken or ledger_error)
     if verdict.certified > verdict.claimed and not verdict.broken:
         verdict = replace(verdict, broken="certified epsilon above the ledger's")
     write_whole(folder / "audit.json", to_json(asdict(verdict)) + "\n")
@@ -211,6 +211,8 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
 
 
 def _too_long(reach: dict[str, float], what: str, slack: float) -> list[str]:
+    """Return a finding for each kind of release that one record changes by more than its sensitivity."""
+    # With `not`, NaN is a finding, too.
     return [
         f"one {what} changes a {kind} by {most:.4g} times the sensitivity that its noise covers"
         for kind, most in reach.items()
@@ -242,6 +244,7 @@ def _too_cheap(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
 
 
 def _too_quiet(noises: Noises) -> list[str]:
+    """Return a finding for each kind of release whose noise is too small by over 1 % and five standard errors."""
     return [
         f"the noise of a {kind} is {size:.3g} times what is claimed"
         for kind, (size, error) in noises.deviations().items()
@@ -250,6 +253,7 @@ def _too_quiet(noises: Noises) -> list[str]:
 
 
 def _together(noises: Noises) -> list[str]:
+    """Return a finding for each correlation of noises that exceeds 0.05 and six standard errors."""
     return [
         f"the noises of different {of} are correlated ({value:.3g} instead of 0)"
         for of, (value, error) in noises.correlations().items()
@@ -291,6 +295,7 @@ def _distance(found: _Found, kind: str) -> _Distance:
 
 
 def _too_far(name: str, distance: _Distance) -> list[str]:
+    """Return a finding if a measured distance exceeds the claimed one by more than its slack."""
     slack = max(LEAST_SLACK * distance.claimed, 4 * distance.error)
     if not distance.measured > distance.claimed + slack:
         return []
