@@ -101,11 +101,11 @@ def did_you_mean(given: str, allowed: Iterable[str]) -> str:
 
 def few(names: Iterable[str], most: int = 10) -> str:
     """Return the names, separated by commas. After the first `most` names, only the number of the others follows."""
-    every = list(names)
-    if len(every) <= most:
-        shown = every
+    all_names = list(names)
+    if len(all_names) <= most:
+        shown = all_names
     else:
-        shown = [*every[: most - 1], f"{len(every) - most + 1} more"]
+        shown = [*all_names[: most - 1], f"{len(all_names) - most + 1} more"]
     return ", ".join(shown)
 
 
@@ -150,11 +150,13 @@ def _own_calls(error: BaseException) -> list[FrameSummary]:
     calls = extract_tb(error.__traceback__)
     # Compiled modules name their source files without a folder.
     compiled = ".pyx", ".pxd", ".pxi"
-    return [
-        c
-        for c in calls
-        if not (c.filename.startswith(libraries) or "site-packages" in c.filename or c.filename.endswith(compiled))
-    ]
+    own_calls = []
+    for call in calls:
+        file = call.filename
+        is_of_library = file.startswith(libraries) or "site-packages" in file or file.endswith(compiled)
+        if not is_of_library:
+            own_calls.append(call)
+    return own_calls
 
 
 class Stopped(BaseException):

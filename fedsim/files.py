@@ -113,9 +113,10 @@ def cache_folder() -> Path:
     """
     if os.environ.get("FEDSIM_CACHE"):
         return Path(os.environ["FEDSIM_CACHE"]).expanduser()
-    around = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    if not around.startswith("~") and usable(Path(around) / "fedsim"):
-        return Path(around) / "fedsim"
+    cache_home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    # `expanduser` leaves the tilde if there is no home folder.
+    if not cache_home.startswith("~") and usable(Path(cache_home) / "fedsim"):
+        return Path(cache_home) / "fedsim"
     return _temporary()
 
 

@@ -118,7 +118,7 @@ def _cell_lines(pause: float = 30.0) -> Progress:
     ended_at_start: float | None = None
 
     def draw(name: str, now: float, total: float, row: dict[str, Any]) -> None:
-        nonlocal last, first
+        nonlocal last_printed, ended_at_start
         ended_at_start = now if ended_at_start is None else ended_at_start
         clock = time.perf_counter()
         if clock - last_printed >= pause:

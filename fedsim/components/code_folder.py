@@ -19,7 +19,7 @@ def python_files(folder: Path) -> Iterator[Path]:
 
 def sha256_of_code(folder: Path) -> str:
     """Return the SHA-256 of a project's Python files and of its `pyproject.toml`."""
-    whole = hashlib.sha256()
+    sha256 = hashlib.sha256()
     for file in sorted([folder / PROJECT, *python_files(folder)]):
-        whole.update(f"{file.relative_to(folder).as_posix()}\n".encode() + file.read_bytes())
-    return whole.hexdigest()
+        sha256.update(f"{file.relative_to(folder).as_posix()}\n".encode() + file.read_bytes())
+    return sha256.hexdigest()

@@ -71,13 +71,16 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     kind = as_data(values.pop("kind", None))
     if _is_object(section, kind, base) and not values:
         return registry.find(section, str(kind), base)
-    meant = registry.in_full(section, str(kind))
-    if meant:
+    alias_description = registry.in_full(section, str(kind))
+    if alias_description:
         keys = registry.ALIASES[section][str(kind)].keys
-        twice = [key for key in keys if key in values]
-        if twice:
+        repeated = [key for key in keys if key in values]
+        if repeated:
             raise refusal(
-                [((*at, key), f"{kind} is {meant}, which already sets this key. Remove {key}") for key in twice]
+                [
+                    ((*at, key), f"{kind} is {alias_description}, which already sets this key. Remove {key}")
+                    for key in repeated
+                ]
             )
         values |= keys
     return make(chosen(section, kind, base, at), values, base, at)
@@ -136,8 +139,10 @@ def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
     except InputError as error:
         raise refusal([(where, str(error).partition(": ")[2])]) from error.__cause__
     is_custom = ":" in kind
-    if is_custom and (reason := _unusable(cls, registry.base_of(section))):
-        raise refusal([(where, f"{kind} {reason}")])
+    if is_custom:
+        reason = _unusable(cls, registry.base_of(section))
+        if reason:
+            raise refusal([(where, f"{kind} {reason}")])
     return cls
 
 
@@ -166,6 +171,7 @@ def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()
     """
     from pydantic import ValidationError
 
+    # The values are wrapped in a list, because the adapter validates a tuple with one item.
     as_json = json.dumps([_whole(as_data(values))], default=str)
     try:  # For JSON, pydantic has a strict mode, which does not accept texts or truth values as numbers.
         component = adapter(cls).validate_json(as_json, context={"base": base})[0]
@@ -190,7 +196,11 @@ def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
     built = {}
     for name, value in values.items():
         is_component = is_dataclass(value) and not isinstance(value, type)
-        if is_component and (inner := described_in(value, (*at, name))):
+        if not is_component:
+            continue
+        inner = described_in(value, (*at, name))
+        if inner:
+            # Components are frozen, so the built parts are set in a copy.
             built[name] = copy(value)
             for key, component in inner.items():
                 object.__setattr__(built[name], key, component)
@@ -285,7 +295,9 @@ def keys_of(
     """
     wanted = list(signature(function, eval_str=typed).parameters.values())[taken:]
     keys = []
-    for p in (p for p in wanted if p.name not in hidden):
+    for p in wanted:
+        if p.name in hidden:
+            continue
         if p.default is p.empty:
             default = field()
         else:
@@ -321,6 +333,7 @@ def adapter(cls: type) -> TypeAdapter[tuple[Any]]:
 
 def _mistakes(error: ValidationError, cls: type, given: Any, at: Key) -> list[Mistake]:
     """Return the errors of pydantic by key."""
+    # The inner dictionaries serve as ordered sets of messages.
     texts_by_key: dict[Key, dict[str, None]] = {}
     for item in _closest([dict(item) for item in error.errors()], given):
         path = _path(given, item["loc"], item["type"] == "missing")
@@ -355,6 +368,7 @@ def _closest(items: list[dict[str, Any]], given: Any) -> list[dict[str, Any]]:
             continue
         union, member = loc[:depth], loc[depth]
         tried_types.append((union, member))
+        # The value has this type (0), is another plain value (1), or has another structure (2).
         mismatch = 0
         if len(loc) == depth + 1 and error_type.endswith(("_type", "literal_error")):
             mismatch = 2 if error_type in NESTED or isinstance(inner, dict | list) else 1
@@ -409,6 +423,7 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
 
 
 def _of_unknown_key(key: str, loc: tuple[Any, ...], cls: type) -> str:
+    """Return the message for a key that a section does not have, with a reason or the keys that it has."""
     if len(loc) == 1 and key in getattr(cls, "lacks", ()):
         return f"{getattr(cls, 'kind', cls.__name__)} has no such option, because {cls.lacks[key]}. Remove it"
     known = list(dict.fromkeys(name for one in _dataclasses_at(cls, loc[:-1]) for name in _keys(one)))
@@ -442,10 +457,10 @@ def _of_wrong_value(item: dict[str, Any]) -> str:
 def _keys(cls: type) -> Iterator[str]:
     """Yield the keys of a dataclass with their names in scenarios."""
     hints = _annotations(cls)
-    for one in _arguments(cls):
-        marks = [part for part in get_args(hints[one.name]) if isinstance(part, FieldInfo)]
+    for argument in _arguments(cls):
+        marks = [part for part in get_args(hints[argument.name]) if isinstance(part, FieldInfo)]
         aliases = [mark.alias for mark in marks if mark.alias]
-        yield from aliases or [one.name]
+        yield from aliases or [argument.name]
 
 
 def _arguments(dataclass_or_object: Any) -> list[Any]:
@@ -457,10 +472,10 @@ def _dataclasses_at(cls: type, loc: Sequence[str | int]) -> list[type]:
     """Return the dataclasses to which the last key of a location may refer."""
     classes = [cls]
     for part in loc:
-        hints = [_annotations(one).get(str(part)) for one in classes]
-        inner = [found for hint in hints for found in dataclasses_in(hint)]
+        hints = [_annotations(candidate).get(str(part)) for candidate in classes]
+        inner = [inner_class for hint in hints for inner_class in dataclasses_in(hint)]
         # In a union, the location also has the name or the kind of the member.
-        members = [one for one in classes if part in (one.__name__, *kinds_of(one))]
+        members = [candidate for candidate in classes if part in (candidate.__name__, *kinds_of(candidate))]
         classes = inner or members or classes
     return classes
 
@@ -500,6 +515,7 @@ class Registered:
         return {"registered": self.section}
 
     def _made(self, value: Any, info: ValidationInfo) -> Any:
+        """Build the component that a value describes. This is pydantic's validator of the key."""
         try:
             return build(self.section, value, (info.context or {}).get("base", Path()))
         except InputError as error:  # pydantic adds the path of this key.

@@ -27,6 +27,7 @@ class _Loader(yaml.SafeLoader):
     """A safe loader with YAML 1.2's numbers; `yes`, `no`, `on`, `off` stay words."""
 
     def whole(self, node: yaml.ScalarNode) -> int:
+        """Construct an integer. Unlike in YAML 1.1, a leading zero does not make it octal."""
         if len(node.value) > DIGITS:
             raise yaml.constructor.ConstructorError(
                 None, None, f"a number of {len(node.value):,} digits", node.start_mark
@@ -117,29 +118,29 @@ def _refuse_long(text: str, name: str, most: Mapping[str, int]) -> None:
     section = ""
     is_key = True
     nodes_per_entry = 1
-    depth = values = entries = 0
+    depth = n_values = n_entries = 0
     try:
         for event in yaml.parse(text, Loader=yaml.CLoader):
             if isinstance(event, yaml.CollectionEndEvent):
                 depth -= 1
             if not isinstance(event, yaml.NodeEvent):
                 continue
-            values += 1
+            n_values += 1
             # At depth 1, the names of sections alternate with their contents. Their entries are at depth 2.
             if depth == 1 and is_key:
                 section = event.value if isinstance(event, yaml.ScalarEvent) else ""
-                entries = 0
+                n_entries = 0
             elif depth == 1:
                 nodes_per_entry = 2 if isinstance(event, yaml.MappingStartEvent) else 1
             elif depth == 2:
-                entries += 1
+                n_entries += 1
             is_key = depth != 1 or not is_key
             if isinstance(event, yaml.CollectionStartEvent):
                 depth += 1
             limit = most.get(section, MOST)
-            if entries > limit * nodes_per_entry:
+            if n_entries > limit * nodes_per_entry:
                 problem = f"more than {limit:,} entries. Use several scenarios"
-            elif values > MOST:
+            elif n_values > MOST:
                 problem = f"more than {MOST:,} values in this file. Put long lists into other files (.npy, .csv)"
             else:
                 continue
@@ -176,6 +177,7 @@ def _read(text: str, name: str, lines: Lines) -> Any:
 
 
 def _text(file: Path) -> str:
+    """Return the text of a file, or raise an InputError if it cannot be read."""
     try:
         if not file.exists():
             raise InputError(f"{file}: there is no such file. Give the path of a scenario (.yaml)")

@@ -22,9 +22,8 @@ Code = tuple[str, Path]  # a name such as `file.py:Class`, a command or an app, 
 @contextmanager
 def distrusting(folder: str | Path, allowed: Iterable[Code] = ()) -> Iterator[None]:
     """Reject all code except for the `allowed` one in this context, because it may come from this folder."""
-    with _state(
-        json.dumps({"folder": str(folder), "allowed": [[name, str(base.resolve())] for name, base in allowed]})
-    ):
+    state = {"folder": str(folder), "allowed": [[name, str(base.resolve())] for name, base in allowed]}
+    with _state(json.dumps(state)):
         yield
 
 
@@ -37,6 +36,7 @@ def trusting() -> Iterator[None]:
 
 @contextmanager
 def _state(text: str) -> Iterator[None]:
+    """Store the state of distrust in the environment during this context, so that child processes inherit it."""
     before = os.environ.get(UNTRUSTED, "")
     os.environ[UNTRUSTED] = text
     try:

@@ -94,10 +94,10 @@ class _Loader(SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType:
         file = Path(self.path).resolve()
         source = source_of(file)
-        known = hashlib.sha256(source).hexdigest()
-        _imported[fullname] = file, known
+        source_hash = hashlib.sha256(source).hexdigest()
+        _imported[fullname] = file, source_hash
         if b"import_module" in source or b"__import__" in source:
-            _importing_by_name.add(known)
+            _importing_by_name.add(source_hash)
         return compile(source, self.path, "exec", dont_inherit=True)
 
 
@@ -134,6 +134,7 @@ def load(module: str, base: Path) -> ModuleType:
 
 
 def _named_file(module: str, base: Path) -> Path | None:
+    """Return the file that `file.py` names, or that of a module directly in `base`, or else None."""
     if module.endswith(".py"):
         return base / module
     beside = base / f"{module}.py"
@@ -166,10 +167,10 @@ def _forget_outdated(module: str, base: Path) -> None:
     specs: dict[str, ModuleSpec | None] = {}
     outdated = set()
     # A module that fedsim has imported is outdated if it has changed, or if its name now means another file.
-    for name, (file, known) in list(_imported.items()):
+    for name, (file, file_hash) in list(_imported.items()):
         spec = None if name.startswith(OF_FILE) else _spec(name, base, specs)
         is_elsewhere = spec is not None and spec.origin is not None and Path(spec.origin).resolve() != file
-        if is_elsewhere or not _has_hash(file, known):
+        if is_elsewhere or not _has_hash(file, file_hash):
             outdated.add(name)
     # A module that the script has imported is compared with its hash at the first sight.
     for name in (files.keys() & sys.modules.keys()) - _imported.keys():
@@ -278,6 +279,7 @@ def _spec(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> ModuleS
 
 
 def _found_in(name: str, folders: list[str]) -> ModuleSpec | None:
+    """Return the spec of a module in these folders. The folders of a package become a plain list."""
     spec = PathFinder.find_spec(name, folders)
     if spec is not None and spec.submodule_search_locations is not None:
         spec.submodule_search_locations = list(spec.submodule_search_locations)

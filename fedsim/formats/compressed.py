@@ -98,6 +98,7 @@ def _one_layer(file: str, data: bytes, size: int, where: str) -> tuple[str, byte
     packer = next((name for start, name in OTHERS.items() if data.startswith(start)), None)
     if packer is not None:
         raise InputError(f"{where}: {packer} has compressed this file. Unpack it, and name the file inside")
+    # This is the signature in the header of a tar archive.
     if data[257:262] == b"ustar":
         raise InputError(f"{where}: this is an archive. Unpack it, and name the file inside")
     if not data.startswith(ZIP):
@@ -109,14 +110,16 @@ def _read(open_file: Callable[[], IO[bytes]], size: int, where: str) -> bytes:
     """Return the content of a compressed file. If it grows unusually, its size is checked before it takes memory."""
     content = io.BytesIO()
     unpacked = 0
-    usual = max(4 * PIECE, 20 * size)
+    usual_size = max(4 * PIECE, 20 * size)
     with open_file() as file:
         while piece := file.read(PIECE):
             unpacked += len(piece)
             refuse_large(unpacked, size, where)
-            content.write(piece if unpacked <= usual else b"")
-    if unpacked <= usual:
+            if unpacked <= usual_size:
+                content.write(piece)
+    if unpacked <= usual_size:
         return content.getvalue()
+    # The file is unusually large, but within the limit, so it is read a second time.
     with open_file() as file:
         return file.read()
 

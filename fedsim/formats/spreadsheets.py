@@ -49,7 +49,7 @@ def _uncomputed(data: bytes) -> str | None:
         return (cell for row in sheet.iter_rows() for cell in row)
 
     first = None
-    for written, stored in zip(cells(False), cells(True), strict=True):
+    for written, stored in zip(cells(data_only=False), cells(data_only=True), strict=True):
         if written.data_type == "f":
             # A formula whose value is an empty text has another type than a number.
             if stored.value is not None or stored.data_type != "n":

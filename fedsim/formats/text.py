@@ -149,19 +149,20 @@ def split_row(where: str, line: str, between: str | None) -> list[str]:
     if between:
         return [cell.strip() for cell in next(csv.reader([line], delimiter=between, skipinitialspace=True))]
     if not re.search(r'["{(]', line):
-        return [cell for part in line.split() if (cell := part.strip(","))]
+        stripped = [part.strip(",") for part in line.split()]
+        return [cell for cell in stripped if cell]
     cells = []
-    rest = line
-    while rest:
-        field = FIELD.match(rest)
+    unread = line
+    while unread:
+        field = FIELD.match(unread)
         if field is None:
-            raise InputError(f"{where}: cannot be read from here: {rest!r}")
-        quoted, python, word = field.groups()
+            raise InputError(f"{where}: cannot be read from here: {unread!r}")
+        quoted, python_literal, word = field.groups()
         if quoted is not None:
             cells.append(quoted.replace('""', '"'))
         else:
-            cells.append(python or word)
-        rest = rest[field.end() :].lstrip(", \t\r\f\v")
+            cells.append(python_literal or word)
+        unread = unread[field.end() :].lstrip(", \t\r\f\v")
     return cells
 
 
@@ -181,6 +182,7 @@ def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
             elif cell.count(last_mark) == 1:
                 certain.add(last_mark)
             elif last_mark == ",":
+                # Several commas separate thousands, so the decimal separator is the point.
                 certain.add(".")
     if certain == {","} or (not certain and "," in doubtful and between == ";"):  # as in countries of decimal commas
         return ","

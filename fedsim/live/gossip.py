@@ -57,6 +57,8 @@ class Gossip:
         self, layout: Layout, row: Ints, ends: Ints, side: Ints, moves: Moves, log: Log, connections: Mesh,
         lock: threading.Lock,
     ) -> None:  # fmt: skip
+        # `row [n]` is the row of each node, and negative for those of other ranks. `ends [m, 2]` are the nodes of each
+        # edge, and `side [m]` says which of them makes the offers.
         self._row = row
         self._ends = ends
         self._side = side
@@ -65,10 +67,13 @@ class Gossip:
         self._mesh = connections
         self._lock = lock
         self._nodes = layout.nodes
+        # `[m, 2]`: the rank of both ends of each edge.
         self._owner = layout.owner(layout.topology.position[ends])
+        # A row is closed while it waits for an answer. The offers of others and its own due edges then wait in queues.
         self._closed = np.zeros(layout.rows, bool)
         self._offers: list[deque[Frame]] = [deque() for _ in range(layout.rows)]
         self._due: list[deque[int]] = [deque() for _ in range(layout.rows)]
+        # For each edge, the number of its next offer, and its completed exchanges, which count at its first end.
         self._number = np.zeros(len(ends), np.int64)
         self.done = np.zeros(len(ends), np.int64)
         self.finite = True
@@ -118,6 +123,7 @@ class Gossip:
                     self._answered(frame)
 
     def _tick(self, edge: int) -> None:
+        """Let the starting node of an edge make an offer, now or as soon as it has got its pending answer."""
         row = int(self._row[self._ends[edge, self._side[edge]]])
         if self._closed[row]:
             self._due[row].append(edge)
@@ -125,6 +131,7 @@ class Gossip:
             self._offer(row, edge)
 
     def _offer(self, row: int, edge: int) -> None:
+        """Send a row's message to the other end of an edge, and close the row until the answer arrives."""
         self._closed[row] = True
         number = int(self._number[edge])
         self._number[edge] += 1
@@ -145,6 +152,7 @@ class Gossip:
         return self._moves.message(row) if slot is None else slot[0]
 
     def _offered(self, frame: Frame) -> None:
+        """Accept an offer that has arrived, or queue it while its receiver waits for an answer."""
         row = int(self._row[self._ends[frame.edge, 1 - self._side[frame.edge]]])
         if self._closed[row]:
             self._offers[row].append(frame)
@@ -152,15 +160,16 @@ class Gossip:
             self._accept(row, frame)
 
     def _accept(self, row: int, frame: Frame) -> None:
+        """Complete the exchange at the node that has received an offer, and send its message as the answer."""
         edge = frame.edge
-        first = bool(self._side[frame.edge] == 1)  # whether this end is the edge's first
+        is_first = bool(self._side[frame.edge] == 1)  # whether this end is the edge's first
         with self._lock:
             t = self._now()
             m = self._own(row, edge)
             depth = self._moves.tell(row, t, m)
-            self.finite &= self._moves.end(row, t, edge, first, m, frame.m, frame.depth)
+            self.finite &= self._moves.end(row, t, edge, is_first, m, frame.m, frame.depth)
             self._log.add(int(self._nodes[row]), ACCEPT, t, edge, frame.number)
-        if first:
+        if is_first:
             self.done[edge] += 1
         answer = Frame(mesh.ANSWER, edge, frame.number, depth, m)
         if self._row[self._ends[edge, self._side[edge]]] >= 0:

@@ -59,12 +59,13 @@ class Mesh:
                 " Open the ports between their hosts"
             )
         # `select` only supports file numbers below 1024.
-        few = all(connection.fileno() < 1024 for connection in self._connections.values())
+        are_numbers_small = all(connection.fileno() < 1024 for connection in self._connections.values())
         # epoll only waits for whole milliseconds, so an exchange that is due earlier would be late.
-        if few:
+        if are_numbers_small:
             self._selector = selectors.SelectSelector()
         else:
             self._selector = selectors.DefaultSelector()
+        # For each rank, a buffer for one frame, and the number of bytes that it holds.
         self._inbox = {rank: (np.empty(self._size, np.uint8), 0) for rank in self._connections}
         self._ready: deque[tuple[int, Frame]] = deque()
         for rank, connection in self._connections.items():
@@ -96,24 +97,25 @@ class Mesh:
         """
         head = FRAME.pack(frame.kind, frame.edge, frame.number, frame.depth)
         if self._bare(frame.kind, frame.edge):
-            left = [memoryview(head)]
+            unsent = [memoryview(head)]
         else:
-            left = [memoryview(head), frame.m.data.cast("B")]
+            unsent = [memoryview(head), frame.m.data.cast("B")]
         connection = self._connections[rank]
-        size = sum(map(len, left))
-        while size:
+        unsent_bytes = sum(map(len, unsent))
+        while unsent_bytes:
             try:
-                begun = connection.sendmsg(left)
+                sent_bytes = connection.sendmsg(unsent)
             except BlockingIOError:
                 self._wait_for(rank)
                 continue
             except OSError as error:
                 raise RunError(f"rank {rank} cannot be reached any more: {error}") from error
-            size -= begun
-            while left and begun >= len(left[0]):
-                begun -= len(left.pop(0))
-            if left:
-                left[0] = left[0][begun:]
+            unsent_bytes -= sent_bytes
+            # `sendmsg` may have sent only a part, which is removed from the front of the buffers.
+            while unsent and sent_bytes >= len(unsent[0]):
+                sent_bytes -= len(unsent.pop(0))
+            if unsent:
+                unsent[0] = unsent[0][sent_bytes:]
 
     def _wait_for(self, rank: int) -> None:
         """Block until a peer accepts more data, and receive meanwhile. The job's watch detects peers that never do."""
@@ -145,12 +147,12 @@ class Mesh:
         """Receive the bytes that a rank has sent so far."""
         buffer, filled = self._inbox[rank]
         try:
-            more = self._connections[rank].recv_into(buffer[filled:].data)
+            received = self._connections[rank].recv_into(buffer[filled:].data)
         except OSError as error:
             raise RunError(f"rank {rank} cannot be reached any more: {error}") from error
-        if not more:
+        if not received:
             raise RunError(f"rank {rank} exited during a run in real time")
-        self._inbox[rank] = buffer, filled + more
+        self._inbox[rank] = buffer, filled + received
         self._ready.extend((rank, frame) for frame in self._frames(rank))
 
     def _frames(self, rank: int) -> Iterator[Frame]:
@@ -164,9 +166,9 @@ class Mesh:
             if filled < size:
                 return
             # The frame keeps the buffer, so the remaining bytes move to a new one.
-            rest = np.empty(self._size, np.uint8)
-            rest[: filled - size] = buffer[size:filled]
-            self._inbox[rank] = rest, filled - size
+            next_buffer = np.empty(self._size, np.uint8)
+            next_buffer[: filled - size] = buffer[size:filled]
+            self._inbox[rank] = next_buffer, filled - size
             if edge in self.slots:
                 # The message is in shared memory.
                 m = self.slots[edge][1]

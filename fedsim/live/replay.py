@@ -102,6 +102,7 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     Raises:
         RunError: an entry waits for a message that no entry sends, so a part of the trace is missing.
     """
+    # The entries are sorted by node, and `begins [n + 1]` delimits those of each node.
     by_node = np.argsort(trace.node, kind="stable")
     begins = np.searchsorted(trace.node[by_node], np.arange(len(row) + 1))
     order = _messages_first(trace.kind, trace.edge, trace.number, by_node, begins, len(ends))
@@ -110,6 +111,7 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     node = trace.node[order]
     kind = trace.kind[order]
     time = trace.time[order]
+    # Gradients have no edge. They get edge 0, so that they can be used as indices.
     edge = np.maximum(trace.edge[order], 0).astype(np.int64)
     is_first = ends[edge, 0] == node
     other_end = np.where(is_first, ends[edge, 1], ends[edge, 0])
@@ -117,6 +119,7 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     table = MoveTable(time, kind.astype(np.int64), row[node], edge, row[starter], is_first)
     dim = len(moves.room.x)
     underway = Underway.empty(len(row), len(row), dim, moves.state.v.dtype)
+    # This is a view. Until a row's gradient is known, it holds the point at which the gradient is to be computed.
     points = underway.gradients.reshape(-1, dim)
     move = 0
     while move < len(time):
@@ -146,20 +149,20 @@ def _messages_first(kind, edge, number, by_node, begins, edges):  # pragma: no c
         edges: the number of edges.
     """
     n = len(begins) - 1
-    count = n  # of the nodes on the stack `ready`
+    n_ready = n  # of the nodes on the stack `ready`
     result = np.empty(len(kind), np.int64)
-    done = 0
-    place = begins[:-1].copy()
+    n_ordered = 0
+    next_entry = begins[:-1].copy()
     ready = np.arange(n)
     # Of each edge: the kind and number of the entry that sent the message under way, and the node that waits for one.
     sent = np.full(edges, -1)
     sent_number = np.full(edges, -1)
     waiting = np.full(edges, -1)
-    while count > 0:
-        count -= 1
-        node = ready[count]
-        while place[node] < begins[node + 1]:
-            entry = by_node[place[node]]
+    while n_ready > 0:
+        n_ready -= 1
+        node = ready[n_ready]
+        while next_entry[node] < begins[node + 1]:
+            entry = by_node[next_entry[node]]
             e = edge[entry]
             if kind[entry] == ACCEPT or kind[entry] == ANSWER:
                 awaited = OFFER if kind[entry] == ACCEPT else ACCEPT
@@ -171,13 +174,13 @@ def _messages_first(kind, edge, number, by_node, begins, edges):  # pragma: no c
                 sent[e] = kind[entry]
                 sent_number[e] = number[entry]
                 if waiting[e] >= 0:
-                    ready[count] = waiting[e]
-                    count += 1
+                    ready[n_ready] = waiting[e]
+                    n_ready += 1
                     waiting[e] = -1
-            result[done] = entry
-            done += 1
-            place[node] += 1
-    return result[:done]
+            result[n_ordered] = entry
+            n_ordered += 1
+            next_entry[node] += 1
+    return result[:n_ordered]
 
 
 def play(gradient, state, table, room, data, underway, moves):  # pragma: no cover - compiled
@@ -225,6 +228,7 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
     t = moves.time[m]
     edge = moves.edge[m]
     place = moves.place[m]
+    # Offers and answers are flat arrays, in which the message of this exchange starts at `at`.
     at = place * dim
     sign = 1.0 if moves.first[m] else -1.0
     if moves.kind[m] == APPLY:

@@ -97,10 +97,12 @@ class LiveEvents(Events):
         """Measure a gradient and an exchange on copies of the state, and choose the unit of time."""
         gradient = self._gradient_seconds() if self._node_clocks else 0.0
         exchange = self._exchange_seconds()
-        touching = self._rates[(self._row[self._ends] >= 0).any(axis=1)].sum()
-        mine = np.array([gradient * self._layout.rows, exchange * touching])
-        computing, gossiping = np.stack(self._layout.transport.gather(mine), axis=1)
+        # Seconds that this rank needs in one unit of time: for a gradient of each row, and for the exchanges of its edges.
+        own_rate = self._rates[(self._row[self._ends] >= 0).any(axis=1)].sum()
+        own_seconds = np.array([gradient * self._layout.rows, exchange * own_rate])
+        computing, gossiping = np.stack(self._layout.transport.gather(own_seconds), axis=1)
         wanted = float(computing.mean()) or 1e-3
+        # With a shorter unit, gossip would take more than the share `BUSY` of the time of some rank.
         least = float(gossiping.max()) / BUSY
         if not self._given:
             self._unit = max(wanted, least)
@@ -110,6 +112,7 @@ class LiveEvents(Events):
         """Return the duration of one gradient on this rank, without its simulated slowness."""
         gradients = self._gradients.uncounted()
         best = float("inf")
+        # The fastest of three measurements counts, because the first one may include compilation.
         for row in [0, 0, min(1, self._layout.rows - 1)]:
             clock = time.perf_counter()
             gradient_of(gradients, row, self._x0[0].numpy().copy(), self.moves)
@@ -126,7 +129,7 @@ class LiveEvents(Events):
         # Compile the functions now, so that the measurement does not include it.
         copy.read(0, 0.0)
         copy.apply(0, 0.0, theirs)
-        moves, ways = [], []
+        update_seconds, transfer_seconds = [], []
         assert self._mesh is not None
         # Messages in shared memory need no transfer.
         body = as_bytes(theirs)[: 1 if self._mesh.slots else None]
@@ -134,12 +137,12 @@ class LiveEvents(Events):
             clock = time.perf_counter()
             copy.tell(0, 0.0, copy.message(0))
             copy.end(0, 0.0, 0, True, copy.message(0), theirs, 0)
-            moves.append(time.perf_counter() - clock)
+            update_seconds.append(time.perf_counter() - clock)
             transport.barrier()
             clock = time.perf_counter()
             transport.all_gather(body)
-            ways.append(time.perf_counter() - clock)
-        return min(moves) + (min(ways) if transport.size > 1 else 0.0)
+            transfer_seconds.append(time.perf_counter() - clock)
+        return min(update_seconds) + (min(transfer_seconds) if transport.size > 1 else 0.0)
 
     @property
     def seconds_per_unit(self) -> float:  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -181,6 +184,7 @@ class LiveEvents(Events):
             if not self._node_clocks:
                 time.sleep(min((until - t) * self._unit, LOOK))
                 continue
+            # The row with the fewest gradients comes next.
             row = int(np.argmin(self.state.gradients))
             with self._lock:
                 t = now()
@@ -200,12 +204,14 @@ class LiveEvents(Events):
         done = self._gossip.done
         self._gossip.done = np.zeros_like(self._gossip.done)
         self._charge(done)
-        got, finite = np.sum(self._layout.transport.gather(np.array([done.sum(), self._gossip.finite])), axis=0)
-        wanted = self._rates.sum() * elapsed
-        if finite < self._layout.size:
+        n_exchanges, n_finite_ranks = np.sum(
+            self._layout.transport.gather(np.array([done.sum(), self._gossip.finite])), axis=0
+        )
+        expected_exchanges = self._rates.sum() * elapsed
+        if n_finite_ranks < self._layout.size:
             raise Diverged(f"at time {until:g}, a value is not finite")
-        if not self._given and wanted > ENOUGH and got < SUSTAINED * wanted:
-            factor = min(wanted / max(got, 1.0), 4.0)
+        if not self._given and expected_exchanges > ENOUGH and n_exchanges < SUSTAINED * expected_exchanges:
+            factor = min(expected_exchanges / max(n_exchanges, 1.0), 4.0)
             self._unit = self._unit * factor
             self.stretched = self.stretched * factor
 
@@ -231,9 +237,10 @@ class LiveEvents(Events):
     def facts(self) -> dict[str, Any]:
         """Return the unit of time and the achieved rates. All ranks call this."""
         assert self._mesh is not None
+        # One message holds the exchanges of each edge, followed by the number of edges in shared memory.
         total = np.sum(self._layout.transport.gather(np.append(self._done, len(self._mesh.slots))), axis=0)
         done = total[:-1]
-        ends = total[-1]
+        shared_ends = total[-1]
         used = self._rates > 0
         achieved = done[used] / np.maximum(self._rates[used] * max(self._now, 1e-9), 1e-300)
         return {
@@ -243,7 +250,7 @@ class LiveEvents(Events):
                 "stretched": self.stretched,
                 "ranks": self._layout.size,
                 "parts": self._part,
-                "shared_edges": int(ends) // 2,
+                "shared_edges": int(shared_ends) // 2,
                 "achieved": float(done[used].sum() / (self._rates[used].sum() * max(self._now, 1e-9))),
                 "worst_edge": float(achieved.min(initial=1.0)),
                 "edges": [

@@ -41,6 +41,7 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
     """
     # Each message starts at a new cache line.
     width = math.ceil(dim * dtype.itemsize / LINE) * LINE
+    # The file of a pair has one line for its mark, and then two messages for each edge, the lower rank's first.
     sizes = {rank: LINE + 2 * width * len(of_pair) for rank, of_pair in edges.items()}
     wanted = {rank for rank in edges if dim * dtype.itemsize > SHORT and sizes[rank] <= ROOM}
     memory = {}
@@ -73,26 +74,26 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
 
 def _make(size: int) -> tuple[Path, mmap.mmap]:
     """Create a file and reserve its memory, so that a full folder causes an error now and not later."""
-    number, name = tempfile.mkstemp(prefix="fedsim-", dir=FOLDER)
+    descriptor, name = tempfile.mkstemp(prefix="fedsim-", dir=FOLDER)
     try:
-        os.posix_fallocate(number, 0, size)
-        shared = mmap.mmap(number, size)
+        os.posix_fallocate(descriptor, 0, size)
+        shared = mmap.mmap(descriptor, size)
     except BaseException:
         os.unlink(name)
         raise
     finally:
-        os.close(number)
+        os.close(descriptor)
     shared[:MARK] = secrets.token_bytes(MARK)
     return Path(name), shared
 
 
 def _take(file: Path, mark: bytes, size: int) -> mmap.mmap:
     """Open another rank's file. Raise OSError or ValueError if it is missing or a different one."""
-    number = os.open(file, os.O_RDWR | os.O_NOFOLLOW)
+    descriptor = os.open(file, os.O_RDWR | os.O_NOFOLLOW)
     try:
-        shared = mmap.mmap(number, size)
+        shared = mmap.mmap(descriptor, size)
     finally:
-        os.close(number)
+        os.close(descriptor)
     if shared[:MARK] != mark:
         raise ValueError(f"{file} is not the file of the other rank")
     return shared

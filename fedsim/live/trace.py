@@ -39,7 +39,8 @@ class Log:
 
     def take(self) -> Trace:
         """Return the events since the last call, and remove them."""
-        node, kind, time, edge, number = list(zip(*self._entries, strict=True)) or [()] * 5
+        columns = zip(*self._entries, strict=True) if self._entries else [()] * 5
+        node, kind, time, edge, number = columns
         self._entries = []
         integers = np.array(node, np.int32), np.array(kind, np.int8)
         return Trace(*integers, np.array(time, np.float64), np.array(edge, np.int32), np.array(number, np.int64))

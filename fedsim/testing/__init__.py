@@ -117,8 +117,8 @@ def _problem(sections: dict[str, Any]) -> Problem:
     """Return the problem of the sections."""
     if isinstance(sections["problem"], Problem):
         return sections["problem"]
-    plain = _completed({"algorithm": {"kind": "decentralized_sgd", "eta": 0.1}, **sections}, 1)
-    scenario = study_of(None, plain, (), False).runs[0]
+    sections = _completed({"algorithm": {"kind": "decentralized_sgd", "eta": 0.1}, **sections}, length=1)
+    scenario = study_of(None, sections, overrides=(), short=False).runs[0]
     _, _, problem = build.prepare_problem(scenario, {})
     return problem
 
@@ -159,6 +159,7 @@ def _check_variants(
     reports = []
     for place in sorted(first_runs.values()):
         run = study.runs[place]
+        # The checks compare runs, so real clocks and secure noise are replaced.
         repeatable = dict(overrides)
         if run.schedule.get("kind") == "live":
             repeatable["schedule"] = {"horizon": run.schedule["horizon"]}

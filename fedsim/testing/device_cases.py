@@ -53,14 +53,14 @@ def network(make: Callable[[], nn.Module], inputs: str = "numbers", **more: Any)
     def problem() -> Network:
         torch.manual_seed(0)
         if inputs == "tokens":
-            a = torch.randint(5, (70, 3))
-            b = a[:, 0].clone()
+            features = torch.randint(5, (70, 3))
+            labels = features[:, 0].clone()
         else:
-            a = torch.randn(70, 6, dtype=torch.float64)
-            b = a[:, :3].argmax(1)
-        pair = a[:60], b[:60]
+            features = torch.randn(70, 6, dtype=torch.float64)
+            labels = features[:, :3].argmax(1)
+        pair = features[:60], labels[:60]
         records = torch.utils.data.TensorDataset(*pair) if inputs == "dataset" else pair
-        return Network(make().double(), records, test=(a[60:], b[60:]), partition=UNEQUAL, **more)
+        return Network(make().double(), records, test=(features[60:], labels[60:]), partition=UNEQUAL, **more)
 
     return problem
 
@@ -120,10 +120,10 @@ def frozen() -> nn.Sequential:
 def train(model: nn.Module, data: Any, rng: Any) -> tuple[nn.Module, int]:
     """Take one step as a custom client, which moves its records to the device of the model."""
     device = next(model.parameters()).device
-    a, b = (torch.from_numpy(part).to(device) for part in (data.features, data.labels))
-    nn.functional.cross_entropy(model(a), b).backward()
+    features, labels = (torch.from_numpy(part).to(device) for part in (data.features, data.labels))
+    nn.functional.cross_entropy(model(features), labels).backward()
     torch.optim.SGD(model.parameters(), 0.1).step()
-    return model, len(b)
+    return model, len(labels)
 
 
 def case(algorithm: dict[str, Any], topology: dict[str, Any] = SERVER, problem: Any = MLP, **more: Any) -> Case:

@@ -86,6 +86,7 @@ def _result(case: Case, device: str, folder: Path) -> Any:
     sections["engine"] = {**case.get("engine", {}), "device": device}
     if device == "cpu" or connected().size > 1:
         return run(**sections | _objects(case), folder=folder)
+    # The run on the GPU is interrupted and resumed, which also tests its checkpoints.
     with suppress(InterruptedError):
         run(**sections | _objects(case), folder=folder, progress=_interrupt)
     return resume(folder, **_objects(case))

@@ -47,20 +47,21 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
             f"calibrate: got {transport.size} processes for {p.topology.n} nodes. Start one process "
             "for each node, with mpirun or torchrun"
         )
-    mine = np.array([gradient_seconds(p.scenario, p.problem, p.algorithm, p.layout)])
-    by_row = np.concatenate([part.view(np.float64) for part in transport.all_gather(as_bytes(mine))])
+    own_seconds = np.array([gradient_seconds(p.scenario, p.problem, p.algorithm, p.layout)])
+    by_row = np.concatenate([part.view(np.float64) for part in transport.all_gather(as_bytes(own_seconds))])
     seconds = by_row[p.topology.position]
+    # `rates` is by sending and receiving rank. Each rank has one row, so `place` puts it into the order of the nodes.
     rates = _pairs(transport)
     place = p.topology.position
     upload = rates.max(axis=1)[place]
     download = rates.max(axis=0)[place]
     message_bytes = max(LARGE, p.problem.dim * p.problem.dtype.itemsize)
-    together = _together(transport, p.layout, upload, download, message_bytes)
+    share_of_speed = _together(transport, p.layout, upload, download, message_bytes)
     return {
         "compute": {"gradient_seconds": float(seconds.min()), "speed": (seconds.min() / seconds).round(4).tolist()},
         "links": {
-            "upload": (upload * together / MEGABIT).round(3).tolist(),
-            "download": (download * together / MEGABIT).round(3).tolist(),
+            "upload": (upload * share_of_speed / MEGABIT).round(3).tolist(),
+            "download": (download * share_of_speed / MEGABIT).round(3).tolist(),
             "latency": round(_seconds(transport, _ring(transport, SMALL), 20), 7),
         },
     }
@@ -74,16 +75,18 @@ def _together(transport: Transport, layout: Layout, upload: Reals, download: Rea
     if not len(edges):
         edges = np.unique(np.sort(np.stack([nodes, np.roll(nodes, -1)], axis=1)), axis=0)
     source, target = np.concatenate([edges, edges[:, ::-1]]).T.copy()
-    mine = nodes[transport.rank]
+    own_node = nodes[transport.rank]
     place = layout.topology.position
     sent = np.zeros(size, np.uint8)
-    sends = {int(place[peer]): sent for peer in target[source == mine]}
+    sends = {int(place[peer]): sent for peer in target[source == own_node]}
     receives = {peer: np.zeros(size, np.uint8) for peer in sends}
     zeros = np.zeros(len(nodes))
     wiring = Wiring(Platform(gradient=zeros, record=zeros, upload=upload, download=download, latency=zeros))
-    ends = wiring.send(wiring.between(source, target), np.full(len(source), size), zeros.copy(), wiring.idle())
-    taken = _seconds(transport, lambda: transport.exchange(sends, receives), 6, np.mean)
-    return min(1.0, float(ends.max()) / taken)
+    predicted_ends = wiring.send(
+        wiring.between(source, target), np.full(len(source), size), zeros.copy(), wiring.idle()
+    )
+    measured = _seconds(transport, lambda: transport.exchange(sends, receives), 6, np.mean)
+    return min(1.0, float(predicted_ends.max()) / measured)
 
 
 def _pairs(transport: Transport) -> Reals:
@@ -97,6 +100,7 @@ def _pairs(transport: Transport) -> Reals:
 
 
 def _message(transport: Transport, source: int, target: int) -> Callable[[], None]:
+    """Return a function with which one process sends a large message to another. The others do nothing."""
     buffer = np.zeros(LARGE, np.uint8)
     sends = {target: buffer} if transport.rank == source else {}
     receives = {source: buffer} if transport.rank == target else {}
@@ -116,11 +120,12 @@ def _seconds(
     transport: Transport, play: Callable[[], None], times: int = 3, middle: Callable[[list[float]], Any] = np.median
 ) -> float:
     """Return the median (or mean) time of the slowest process, without the first repetition."""
-    taken = []
+    durations = []
     for _ in range(times + 1):
+        # This is a barrier, so that all processes start together.
         transport.all_gather(np.zeros(1, np.uint8))
         clock = time.perf_counter()
         play()
-        mine = np.array([time.perf_counter() - clock])
-        taken.append(max(float(part.view(np.float64)[0]) for part in transport.all_gather(as_bytes(mine))))
-    return float(middle(taken[1:]))
+        own_seconds = np.array([time.perf_counter() - clock])
+        durations.append(max(float(part.view(np.float64)[0]) for part in transport.all_gather(as_bytes(own_seconds))))
+    return float(middle(durations[1:]))

@@ -44,9 +44,8 @@ def examine(show: Callable[[str], None] | None = None) -> dict[str, Any]:
     # A separate process asks MPI, because a wrong library may abort it.
     facts["mpi_library"] = _said([sys.executable, "-c", LIBRARY])
     tell(f"  MPI        {facts['mpi_library'] or 'not found by mpi4py'}")
-    missing = [
-        name for name, installed in versions.items() if installed is None and name != "mpi4py"
-    ]  # torchrun needs no MPI
+    # torchrun needs no MPI.
+    missing = [name for name, installed in versions.items() if installed is None and name != "mpi4py"]
     problems = [f"{name} is missing: pip install {name}" for name in missing]
     for folder, variable in ((cache_folder(), "FEDSIM_CACHE"), (Path(__file__).parent, "NUMBA_CACHE_DIR")):
         place = Path(os.environ.get(variable, folder))
@@ -70,10 +69,10 @@ def examine(show: Callable[[str], None] | None = None) -> dict[str, Any]:
 def _try(kind: str) -> str | None:
     """Start two processes that send each other a number. Return the reason if it fails, or None."""
     try:
-        said = _said([*command(kind, 2), "-m", "fedsim.tools.doctor"])
+        output = _said([*command(kind, 2), "-m", "fedsim.tools.doctor"])
     except InputError as error:
         return str(error)
-    if said and "0 and 1 are connected" in said:
+    if output and "0 and 1 are connected" in output:
         return None
     return "two processes cannot exchange bytes"
 

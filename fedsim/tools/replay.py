@@ -43,7 +43,7 @@ def replay(folder: Path) -> dict[str, Any]:
     totals = {**counts, "wall_seconds": summary["totals"].get("wall_seconds", 0.0)}
     observer = observer_of(prepared)
     observer.named = runner.named_outputs
-    seen = {**observer(runner.outputs()), **runner.state_metrics(), **counts}
+    replayed_row = {**observer(runner.outputs()), **runner.state_metrics(), **counts}
     return {
         "folder": str(folder),
         "status": "replayed",
@@ -51,5 +51,5 @@ def replay(folder: Path) -> dict[str, Any]:
         "recorded_digest": recorded.digest,
         "same": digest == recorded.digest,
         "totals": {name: totals[name] for name in summary["totals"] if name in totals},
-        "last": {name: seen.get(name, value) for name, value in summary["last"].items()},
+        "last": {name: replayed_row.get(name, value) for name, value in summary["last"].items()},
     }

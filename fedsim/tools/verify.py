@@ -54,7 +54,9 @@ def parse(on: str) -> list[Entry]:
     entries = []
     for text in on.split(","):
         kind, _, size = text.strip().partition(":")
-        if kind not in KINDS or (size and not size.isdigit()) or (kind == "local" and size not in ("", "1")):
+        is_size_invalid = bool(size) and not size.isdigit()
+        is_local_with_several = kind == "local" and size not in ("", "1")
+        if kind not in KINDS or is_size_invalid or is_local_with_several:
             raise InputError(f"--on: got {text!r}. Use local, mpi:N and torch:N, such as local,mpi:2,torch:2")
         if kind != "local" and int(size or 0) < 1:
             raise InputError(f"--on: {text!r} needs a number of processes, such as {kind}:2")
@@ -115,6 +117,7 @@ def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
 
 
 def _refuse(scenario: Path, overrides: Sequence[str], short: bool) -> None:
+    """Raise an InputError if this process belongs to a job, or if the runs cannot be equal bit for bit."""
     from fedsim.scenario.load import load_study
 
     around = launchers_around()
@@ -139,8 +142,9 @@ def _start(entry: Entry, arguments: Sequence[str], folder: Path) -> str | None:
         done = finished([*start, "--folder", str(folder), "--json"])
     if done.returncode == 0:
         return None
-    said = re.findall(r"^\0?(fedsim: .*(?:\n  \S.*)*)", done.stderr, re.MULTILINE) or done.stderr.splitlines()[-3:]
-    return f"the job ended with {done.returncode}: {' / '.join(' '.join(part.split()) for part in said)}"
+    # fedsim's messages continue on indented lines. If there is none, the last lines of the output are shown.
+    messages = re.findall(r"^\0?(fedsim: .*(?:\n  \S.*)*)", done.stderr, re.MULTILINE) or done.stderr.splitlines()[-3:]
+    return f"the job ended with {done.returncode}: {' / '.join(' '.join(part.split()) for part in messages)}"
 
 
 def _digests(folder: Path) -> dict[str, str]:
@@ -153,13 +157,13 @@ def _difference(first: Path, other: Path) -> str | None:
     """Return the first difference between two results: run, row and columns. None: they are equal."""
     from fedsim.results.result import load
 
-    for mine, theirs in zip(load(first).runs, load(other).runs, strict=True):
-        name = f"{mine.folder.name}: " if mine.folder != first else ""
-        parted = _first_row(mine.metrics, theirs.metrics)
-        if parted:
-            return name + parted
-        if mine.digest != theirs.digest:
-            return f"{name}all metrics are equal, the digests are not: {mine.digest} and {theirs.digest}"
+    for first_run, other_run in zip(load(first).runs, load(other).runs, strict=True):
+        name = f"{first_run.folder.name}: " if first_run.folder != first else ""
+        difference = _first_row(first_run.metrics, other_run.metrics)
+        if difference:
+            return name + difference
+        if first_run.digest != other_run.digest:
+            return f"{name}all metrics are equal, the digests are not: {first_run.digest} and {other_run.digest}"
     return None
 
 
@@ -172,9 +176,8 @@ def _first_row(a: pd.DataFrame, b: pd.DataFrame) -> str | None:
     first = {name: a[name].tolist() for name in columns}
     second = {name: b[name].tolist() for name in columns}
     for row in range(len(a)):
-        different = [
-            name for name in columns if repr(first[name][row]) != repr(second[name][row])
-        ]  # NaN equals NaN here
+        # As texts, NaN equals NaN.
+        different = [name for name in columns if repr(first[name][row]) != repr(second[name][row])]
         if different:
             parts = [f"{name} {first[name][row]!r} against {second[name][row]!r}" for name in different]
             return f"first difference at {clock} {first[clock][row]:g}: {'; '.join(parts)}"

@@ -325,6 +325,7 @@ def _attacked(p: Prepared, z: dict[str, float], group: str, trials: int, seed: i
         plays.append(Play(p, z, group, seed + offset, rounds))
         noises += plays[-1].noises
     tallies = {kind: Tally.joined(play.tallies[kind] for play in plays) for kind in plays[0].tallies}
+    # Each canary's statistic is the weighted sum of its releases, scaled to a variance of 1. `square` is the variance.
     square = sum((tally.square for tally in tallies.values()), np.zeros(1))
     weighted = sum((tally.sum for tally in tallies.values()), np.zeros(1))
     total = weighted / np.sqrt(np.where(square > 0, square, 1.0))

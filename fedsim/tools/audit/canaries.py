@@ -82,10 +82,11 @@ class CanaryRecords:
         """Return the gradients of these records. Records that are not canaries have the gradient 0."""
         coordinates = self._coordinates[node]
         first_canary = int(self._problem.records[node]) - len(coordinates) if self._problem.at_end else 0
-        number = records - first_canary
-        inside = (number >= 0) & (number < len(coordinates))
+        canary_number = records - first_canary
+        inside = (canary_number >= 0) & (canary_number < len(coordinates))
+        # The coordinate of each record, or -1 if it is no canary. Such a record gets the value 0 at coordinate 0.
         places = np.full(len(records), -1)
-        places[inside] = coordinates[number[inside]]
+        places[inside] = coordinates[canary_number[inside]]
         is_canary = torch.from_numpy(places >= 0)
         chosen = torch.from_numpy(np.maximum(places, 0))
         values = torch.where(is_canary, (self._problem.side * self._problem.raw(x))[chosen], 0.0)

@@ -89,16 +89,16 @@ class Noises:
         For rounds and coordinates, this is the variance of a sum divided by the sum of the variances, minus 1. For
         workers, it is the correlation.
         """
-        whole = sum(square for square, _ in self.power.values())
-        numbers = sum(count for _, count in self.power.values())
-        if not whole:
+        total_square = sum(square for square, _ in self.power.values())
+        n_values = sum(count for _, count in self.power.values())
+        if not total_square:
             return {}
         correlations = {}
         for name, (square, terms) in (("rounds", self.rounds), ("coordinates", self.coordinates)):
-            correlations[name] = square / whole - 1, math.sqrt(2 * terms) / numbers
+            correlations[name] = square / total_square - 1, math.sqrt(2 * terms) / n_values
         product, pairs = self.workers
         if pairs:
-            correlations["workers"] = product / pairs / (whole / numbers), pairs**-0.5
+            correlations["workers"] = product / pairs / (total_square / n_values), pairs**-0.5
         return correlations
 
 
@@ -147,7 +147,9 @@ class Play:
         self._m = len(self._owners)
         self._factor = privacy.factor
         self.upper = np.random.default_rng(seed).random(self._m) < (1.0 if silent else 0.5)
+        # The other side is the opposite gradient if a record is replaced, and no gradient if it is left out.
         side = np.where(self.upper, 1.0, -1.0 if privacy.relation == "replace_one" else 0.0)
+        # The canaries have the first coordinates. The last `UNUSED` ones have no owner, and only show the noise.
         owners = np.concatenate([self._owners, np.full(UNUSED, -1)])
         self._problem = Canaries(
             p.problem.records, p.problem.shares, np.concatenate([side, np.zeros(UNUSED)]), owners, group == "last"
@@ -160,8 +162,8 @@ class Play:
         self._rows = p.topology.position[self._owners]
         self.tallies = {kind: Tally(np.zeros(self._m), np.zeros(self._m)) for kind in ("plain", "sampled")}
         self.reach: dict[str, float] = {}
-        # Sums of the server, and of every worker.
         self.noises = Noises()
+        # The noise summed over all releases, and the number of its terms. Row 0 is the server's, and the others the workers'.
         self._sums = np.zeros((1 + p.topology.n, UNUSED))
         self._terms = np.zeros(1 + p.topology.n, np.int64)
         x0 = torch.zeros(layout.rows, self._problem.dim, dtype=torch.float64)
@@ -175,13 +177,14 @@ class Play:
 
     def _listen(self, request: Release | Perturb, seen: NDArray[np.float64]) -> None:
         """Add one release: the value along every canary's sign, divided by the noise."""
+        # `seen` is `[rows, coordinates]`. Canary k is at coordinate k of row `rows[k]`.
         charge = request.charge
         noise = self._guard.deviations(request)
         rows = self._rows
-        canaries = np.ones(self._m, bool)
+        is_released = np.ones(self._m, bool)
         heard_rows = np.arange(len(seen))
         if isinstance(request, Perturb) and charge.worker is not None:
-            canaries = self._owners == charge.worker
+            is_released = self._owners == charge.worker
             heard_rows = np.flatnonzero(noise)
         elif not self._local:
             rows = np.zeros_like(self._rows)
@@ -192,9 +195,11 @@ class Play:
             sign = self._problem.sign.numpy()[: self._m]
         heard = sign * seen[rows, np.arange(self._m)] / unit[rows]
         tally = self.tallies["sampled" if charge.rate < 1 else "plain"]
-        tally.add(canaries, charge.rate / self._z[charge.name], heard)
-        most = float(np.abs(heard[canaries]).max(initial=0.0)) * self._factor * self._z[charge.name]
-        self.reach[charge.name] = max(self.reach.get(charge.name, 0.0), most if math.isfinite(most) else math.inf)
+        tally.add(is_released, charge.rate / self._z[charge.name], heard)
+        largest_change = float(np.abs(heard[is_released]).max(initial=0.0)) * self._factor * self._z[charge.name]
+        self.reach[charge.name] = max(
+            self.reach.get(charge.name, 0.0), largest_change if math.isfinite(largest_change) else math.inf
+        )
         if noise.any():
             # The coordinates behind the canaries contain only noise.
             pure_noise = seen[heard_rows, self._m :] / unit[heard_rows, None]
@@ -213,9 +218,9 @@ def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:
     weights = p.problem.shares / (1 if by_user else p.problem.records)
     if privacy.trust == "local" and not by_user:
         weights = np.ones(p.problem.n)
-    worst = np.flatnonzero(weights >= weights.max() * (1 - 1e-9))
+    heaviest = np.flatnonzero(weights >= weights.max() * (1 - 1e-9))
     if by_user:
-        each = 1
+        canaries_each = 1
     else:
-        each = np.minimum(np.maximum(p.problem.records[worst] // 2, 1), PER_WORKER)
-    return np.repeat(worst, each)
+        canaries_each = np.minimum(np.maximum(p.problem.records[heaviest] // 2, 1), PER_WORKER)
+    return np.repeat(heaviest, canaries_each)

@@ -94,6 +94,7 @@ def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: in
     for record in sorted({0, int(p.problem.records[worker]) - 1}):
         first, answers = _played(p, z, (worker, record, ENORMOUS), min(rounds, ROUNDS), seed)
         neighbour = -ENORMOUS if privacy.relation == "replace_one" else 0.0
+        # The second run gets the answers of the first, so that only the record differs in each of its releases.
         second, _ = _played(p, z, (worker, record, neighbour), min(rounds, ROUNDS), seed, answers)
         for (request, first_value, sensitivity), (_, second_value, _) in zip(first, second, strict=True):
             if request.charge.worker in (None, worker):
@@ -117,13 +118,13 @@ def _played(
     from fedsim.parallel.layout import Layout
     from fedsim.runtime.start import start_rows
 
-    own = copy(p.problem)
+    problem = copy(p.problem)
     layout = Layout(p.topology)
     heard = []
     records = p.problem.per_record()
     assert records is not None
-    own.per_record = lambda: Magnified(records, *magnified)  # type: ignore[method-assign]
-    guard = Repeating(p.setting.privacy, z, own, layout, seed)
+    problem.per_record = lambda: Magnified(records, *magnified)  # type: ignore[method-assign]
+    guard = Repeating(p.setting.privacy, z, problem, layout, seed)
     guard.noise = EverybodySilent(layout, seed)
     guard.given = given
     guard.answers = []
@@ -133,7 +134,7 @@ def _played(
 
     guard.taps.append(listen)
     algorithm: Any = p.algorithm
-    runner = Rounds(algorithm, own, layout, {}, start_rows(p.scenario, own, layout), seed, features=[guard])
+    runner = Rounds(algorithm, problem, layout, {}, start_rows(p.scenario, problem, layout), seed, features=[guard])
     runner.start()
     runner.advance(rounds)
     return heard, guard.answers
