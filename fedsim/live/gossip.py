@@ -57,8 +57,6 @@ class Gossip:
         self, layout: Layout, row: Ints, ends: Ints, side: Ints, moves: Moves, log: Log, connections: Mesh,
         lock: threading.Lock,
     ) -> None:  # fmt: skip
-        # `row [n]` is the row of each node, and negative for those of other ranks. `ends [m, 2]` are the nodes of each
-        # edge, and `side [m]` says which of them makes the offers.
         self._row = row
         self._ends = ends
         self._side = side

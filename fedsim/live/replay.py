@@ -58,14 +58,14 @@ class Underway(NamedTuple):
     def empty(cls, rows: int, places: int, dim: int, dtype: np.dtype[Any]) -> Underway:
         """Return the state in which nothing has started."""
         return cls(
-            np.zeros(rows * dim, dtype),
-            np.ones(rows, np.bool_),
-            np.zeros(rows, np.int64),
-            np.zeros(1, np.int64),
-            np.zeros(places * dim, dtype),
-            np.zeros(places * dim, dtype),
-            np.zeros(places, np.int64),
-            np.zeros(places, np.int64),
+            gradients=np.zeros(rows * dim, dtype),
+            known=np.ones(rows, np.bool_),
+            records=np.zeros(rows, np.int64),
+            spent=np.zeros(1, np.int64),
+            offers=np.zeros(places * dim, dtype),
+            answers=np.zeros(places * dim, dtype),
+            offered=np.zeros(places, np.int64),
+            answered=np.zeros(places, np.int64),
         )
 
 

@@ -97,7 +97,7 @@ class LiveEvents(Events):
         """Measure a gradient and an exchange on copies of the state, and choose the unit of time."""
         gradient = self._gradient_seconds() if self._node_clocks else 0.0
         exchange = self._exchange_seconds()
-        # Seconds that this rank needs in one unit of time: for a gradient of each row, and for the exchanges of its edges.
+        # Seconds that this rank needs per unit of time, for one gradient of each row and for its exchanges.
         own_rate = self._rates[(self._row[self._ends] >= 0).any(axis=1)].sum()
         own_seconds = np.array([gradient * self._layout.rows, exchange * own_rate])
         computing, gossiping = np.stack(self._layout.transport.gather(own_seconds), axis=1)

@@ -163,7 +163,7 @@ class Play:
         self.tallies = {kind: Tally(np.zeros(self._m), np.zeros(self._m)) for kind in ("plain", "sampled")}
         self.reach: dict[str, float] = {}
         self.noises = Noises()
-        # The noise summed over all releases, and the number of its terms. Row 0 is the server's, and the others the workers'.
+        # Sums of the noise over all releases, and their numbers of terms: in row 0 the server's, then each worker's.
         self._sums = np.zeros((1 + p.topology.n, UNUSED))
         self._terms = np.zeros(1 + p.topology.n, np.int64)
         x0 = torch.zeros(layout.rows, self._problem.dim, dtype=torch.float64)
