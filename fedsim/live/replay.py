@@ -102,7 +102,7 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     Raises:
         RunError: an entry waits for a message that no entry sends, so a part of the trace is missing.
     """
-    # The entries are sorted by node, and `begins [n + 1]` delimits those of each node.
+    # `by_node` sorts the entries by node, and `begins [n + 1]` delimits those of each node.
     by_node = np.argsort(trace.node, kind="stable")
     begins = np.searchsorted(trace.node[by_node], np.arange(len(row) + 1))
     order = _messages_first(trace.kind, trace.edge, trace.number, by_node, begins, len(ends))

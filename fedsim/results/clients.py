@@ -108,7 +108,7 @@ def _caveats(groups: Lines, metric: str) -> list[str]:
         finished += [run for run in runs if run.status == "finished"]
         if unfinished := [run for run in runs if run.status != "finished"]:
             notes.append(f"{name}: runs that did not finish are left out ({outcomes(unfinished)} of {len(runs)})")
-    stored = [held_out_arrays(run.folder) for run in finished]
+    stored = (held_out_arrays(run.folder) for run in finished)
     distinct_splits = {tuple(array.tobytes() for array in arrays.values()) for arrays in stored if arrays}
     if len(distinct_splits) > 1:
         notes.append(

@@ -302,7 +302,7 @@ def _refuse_what_stays(problem: Problem, algorithm: Algorithm, privacy: Privacy 
     """
     name = algorithm.called
     sync = isinstance(algorithm, SyncAlgorithm)
-    # Only simulated clocks let running statistics stay on their nodes.
+    # In an asynchronous run, running statistics may only stay on their nodes, and only if its time is `virtual`.
     allowed_buffers = problem.local_buffers if virtual else 0
     if not sync and problem.buffers > allowed_buffers:
         if virtual:
