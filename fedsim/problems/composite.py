@@ -129,14 +129,19 @@ class GroupLasso(Term):
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Reduce the norm of every group by `step weight sqrt(size)`. Groups with a smaller norm become 0."""
         out = torch.empty_like(v)
-        for columns, root, norm in self._groups(v):
-            limit = step * self.weight * root
-            kept = ~(norm <= limit)  # this also keeps nan, which must not be hidden
-            factor = torch.where(kept, 1.0 - limit / torch.where(kept, norm, torch.ones_like(norm)), 0.0)[:, None]
-            out[:, columns] = torch.where(kept[:, None], v[:, columns] * factor.to(v.dtype), torch.zeros_like(factor))
+        for columns, root_of_size, norm in self._groups(v):
+            limit = step * self.weight * root_of_size
+            survives = ~(norm <= limit)  # this also keeps nan, which must not be hidden
+            factor = torch.where(survives, 1.0 - limit / torch.where(survives, norm, torch.ones_like(norm)), 0.0)[
+                :, None
+            ]
+            out[:, columns] = torch.where(
+                survives[:, None], v[:, columns] * factor.to(v.dtype), torch.zeros_like(factor)
+            )
         return out
 
     def _groups(self, x: torch.Tensor) -> list[tuple[slice, float, torch.Tensor]]:
+        """Return for each group its columns, the root of its size, and its norm in every row of x."""
         groups = []
         for first in range(0, x.shape[1], self.size):
             columns = slice(first, min(first + self.size, x.shape[1]))
@@ -272,6 +277,7 @@ class Ball(Term):
         norm = row_sums(v * v).sqrt()
         inside = norm <= self.radius
         factor = torch.where(inside, torch.ones_like(norm), self.radius / torch.where(inside, 1.0, norm))
+        # Adding 0.0 turns -0.0 into 0.0.
         return v * factor[:, None].to(v.dtype) + 0.0
 
 

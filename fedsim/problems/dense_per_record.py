@@ -73,6 +73,7 @@ class DenseSignals(Gradients):
         """Return the weighted sum `[dim]`: one matrix product per layer."""
         sums = []
         for group, (layer, p) in enumerate(zip(self.layers, self.parts, strict=True)):
+            # `p.s [m, outputs]` are the output gradients, `p.a [m, inputs]` the inputs, and `weights` is [m, layers].
             s = p.s * weights[:, group, None].to(p.s.dtype)
             sums.append((s.T @ p.a).reshape(-1))
             if layer.bias:
@@ -92,6 +93,8 @@ class DenseDifference(Signals):
 
     def __init__(self, new: DenseSignals, old: DenseSignals) -> None:
         self.layers = new.layers
+        # Each layer has (u, a, s_, w): the change of the output gradient, the new input, the old output gradient,
+        # and the change of the input.
         self._parts = [
             (p.s - q.s, p.a, q.s, p.a - q.a if place else None)  # the first layer's input is the record itself
             for place, (p, q) in enumerate(zip(new.parts, old.parts, strict=True))
@@ -101,29 +104,30 @@ class DenseDifference(Signals):
         """Return upper bounds `[m, layers]` for the squared norms of the terms that `sum` adds, including rounding."""
         bounds = []
         for layer, (u, a, s_, w) in zip(self.layers, self._parts, strict=True):
+            # `|u a' + s_ w'|^2` is the sum of both squared norms and a mixed term. A bias is an input of 1.
             first = _square(u) * (_square(a) + layer.bias)
             if w is None:
                 bounds.append(first)
                 continue
             second = _square(s_) * _square(w)
             square = first + second + 2 * _inner(u, s_) * _inner(a, w) + SUMMING * (first + second)
-            hidden = ROUNDING * torch.finfo(u.dtype).eps * (first.sqrt() + second.sqrt())
-            bounds.append((square.clamp(min=0).sqrt() + hidden).square())
+            rounding_error = ROUNDING * torch.finfo(u.dtype).eps * (first.sqrt() + second.sqrt())
+            bounds.append((square.clamp(min=0).sqrt() + rounding_error).square())
         return torch.stack(bounds, dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
         """Return the weighted sum `[dim]`: at most two matrix products per layer."""
-        found = []
+        sums = []
         for group, (layer, (u, a, s_, w)) in enumerate(zip(self.layers, self._parts, strict=True)):
-            c = weights[:, group, None].to(u.dtype)
-            cu = c * u
-            total = cu.T @ a
+            layer_weights = weights[:, group, None].to(u.dtype)
+            weighted_u = layer_weights * u
+            total = weighted_u.T @ a
             if w is not None:
-                total = total + (c * s_).T @ w
-            found.append(total.reshape(-1))
+                total = total + (layer_weights * s_).T @ w
+            sums.append(total.reshape(-1))
             if layer.bias:
-                found.append(cu.sum(dim=0))
-        return torch.cat(found)
+                sums.append(weighted_u.sum(dim=0))
+        return torch.cat(sums)
 
 
 class DenseRecords:

@@ -80,7 +80,9 @@ class AllocationParameters(Parameters):
     def problem(self, n: int, seed: int, base: Path) -> Problem:
         """Return the problem for n nodes."""
         w = torch.from_numpy(waves(self.phase, n, self.dim, 2))
-        a, demand = 2 + w[..., 0], 1 + w[..., 1]
+        a = 2 + w[..., 0]
+        demand = 1 + w[..., 1]
+        # The multiplier y of the constraint is a price. At the solution, `x_i = -y / a_i` meets the total demand.
         price = -demand.sum(0) / (1 / a).sum(0)
 
         def value(i: int, y: torch.Tensor, x: torch.Tensor) -> torch.Tensor:

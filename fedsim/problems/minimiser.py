@@ -32,7 +32,8 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
     if mu <= 0:
         return None
     inverse_root_kappa = math.sqrt(mu / L)
-    if 70 / inverse_root_kappa > MOST:  # every step reduces the error by the factor exp(-root / 2)
+    # Every step reduces the error by the factor exp(-inverse_root_kappa / 2), and exp(-35) is the rounding error.
+    if 70 / inverse_root_kappa > MOST:
         return None
     momentum = (1 - inverse_root_kappa) / (1 + inverse_root_kappa)
     x = previous = torch.zeros(1, problem.dim, dtype=torch.float64)

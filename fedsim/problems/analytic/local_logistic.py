@@ -28,8 +28,10 @@ def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vecto
     from scipy.special import expit
 
     def gradient(x: Vector) -> tuple[Vector, Vector]:
-        wrong = expit(-signs * (a @ x))
-        return ridge * x - linear - weight * (a.T @ (signs * wrong)), weight * wrong * (1 - wrong)
+        """Return the gradient, and the curvature of each record's loss."""
+        error_chances = expit(-signs * (a @ x))
+        g = ridge * x - linear - weight * (a.T @ (signs * error_chances))
+        return g, weight * error_chances * (1 - error_chances)
 
     return _newton(gradient, partial(newton_step, a, ridge=ridge), lambda step: a @ step, len(linear))
 
@@ -58,6 +60,7 @@ def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: V
 
         if not (isinstance(a, np.ndarray) and len(g) <= DENSE):
             return conjugate_gradients(product, g, 1e-8 * float(np.linalg.norm(g)))
+        # The Hessian of a record is `(diag(p) - p p') kron (a a')`. `weighted` has the rows `p kron a`.
         weighted = (chances[:, :, None] * a[:, None, :]).reshape(len(a), -1)
         blocks = block_diag(*np.split(weighted.T @ a, chances.shape[1]))
         return np.linalg.solve(weight * (blocks - weighted.T @ weighted) + np.diag(ridge), g)
@@ -85,7 +88,8 @@ def _newton(
     with np.errstate(all="ignore"):
         g, curvature = gradient(x)
         for _ in range(MOST_STEPS):
-            step = solved(curvature, g=g) if np.isfinite(g).all() and g.any() else g
+            has_direction = np.isfinite(g).all() and g.any()
+            step = solved(curvature, g=g) if has_direction else g
             # The loss is a quadratic up to rounding errors if no record's margin changes by more than this.
             change = float(np.abs(margins(step)).max(initial=0.0))
             if not change > 1e-8:

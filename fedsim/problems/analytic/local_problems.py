@@ -40,6 +40,7 @@ class LocallySolved(RecordsProblem):
         step = step.expand(len(v), 1)
         ridges = 1 / step[:, 0].double().cpu().numpy()
         assert self.mu is not None
+        # The ratio of both sides is the condition number of a row's proximal problem.
         is_hard = self.L[nodes] + ridges > HARD * (self.mu[nodes] + ridges)
         if not is_hard.any():
             return super().local_prox(v, step, nodes)

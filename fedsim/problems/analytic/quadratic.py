@@ -22,9 +22,9 @@ def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: 
     n = ints[1]
     matrix_size = ints[2]
     node = ints[3 + slot]
-    centre = n * matrix_size + node * d
+    centre_begin = n * matrix_size + node * d
     for c in range(d):
-        scratch[c] = x[c] - reals[centre + c]
+        scratch[c] = x[c] - reals[centre_begin + c]
     if matrix_size == d:
         for c in range(d):
             out[c] = reals[node * d + c] * scratch[c]
@@ -36,13 +36,14 @@ def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: 
 @njit(LOSS, cache=True)
 def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
     """Return `(x - b_i)' A_i (x - b_i) / 2`."""
+    # `reals` has the matrices of all nodes, or their diagonals, and then their centres.
     d = ints[0]
     n = ints[1]
     matrix_size = ints[2]
     node = ints[3 + slot]
-    centre = n * matrix_size + node * d
+    centre_begin = n * matrix_size + node * d
     for c in range(d):
-        scratch[c] = x[c] - reals[centre + c]
+        scratch[c] = x[c] - reals[centre_begin + c]
     value = 0.0
     for c in range(d):
         if matrix_size == d:
@@ -85,12 +86,14 @@ class Quadratic(CompiledProblem):
         self._refuse_unusable(curvature, centre)
         self.records = np.zeros(self.n, dtype=np.int64)
         self._scratch = self.dim
+        # `_reals` has the curvatures and then the centres. `numbers` already has this layout, which saves a copy.
         if numbers is None:
             self._reals = np.concatenate([curvature.ravel(), centre.ravel()])
         else:
             self._reals = numbers.reshape(-1)
         self._curvature = self._reals[: curvature.size].reshape(curvature.shape)
         self._centre = self._reals[curvature.size :].reshape(centre.shape)
+        # `_ints` has dim, n, the number of entries of one curvature, and the node of each slot.
         self._ints = np.concatenate([[self.dim, self.n, curvature[0].size], np.arange(self.n)]).astype(np.int64)
         if extremes is None:
             if self.diagonal:
@@ -98,12 +101,12 @@ class Quadratic(CompiledProblem):
             else:
                 values = np.linalg.eigvalsh(curvature)
             extremes = np.asarray(values[:, [0, -1]], dtype=np.float64)
-        self.mu, self.L = least, _ = np.ascontiguousarray(extremes.T)
-        if not (least > 0).all():
-            node = int(np.argmin(least))
+        self.mu, self.L = np.ascontiguousarray(extremes.T)  # `extremes` is [n, 2]
+        if not (self.mu > 0).all():
+            node = int(np.argmin(self.mu))
             raise InputError(
                 f"problem {self.kind}: the curvature of node {node} has the eigenvalue "
-                f"{least[node]:g}. All eigenvalues must be positive"
+                f"{self.mu[node]:g}. All eigenvalues must be positive"
             )
 
     def hessian_product(
@@ -114,14 +117,17 @@ class Quadratic(CompiledProblem):
         return torch.from_numpy(a * directions if self.diagonal else (a * directions[:, None]).sum(axis=2))
 
     def _refuse_unusable(self, curvature: NDArray[np.float64], centre: NDArray[np.float64]) -> None:
+        """Raise an InputError if a number is not finite, or if a matrix is not symmetric."""
         for name, values in (("curvature", curvature), ("centre", centre)):
             if not np.isfinite(values).all():
                 node = int(np.argmin(np.isfinite(values).reshape(self.n, -1).all(axis=1)))
                 raise InputError(f"problem {self.kind}: the {name} of node {node} contains NaN or infinity")
         if not self.diagonal:
-            gap = np.abs(curvature - curvature.transpose(0, 2, 1)).max(axis=(1, 2))
-            if (gap > 1e-12 * np.abs(curvature).max(axis=(1, 2))).any():
-                raise InputError(f"problem {self.kind}: the curvature of node {int(gap.argmax())} is not symmetric")
+            asymmetry = np.abs(curvature - curvature.transpose(0, 2, 1)).max(axis=(1, 2))
+            if (asymmetry > 1e-12 * np.abs(curvature).max(axis=(1, 2))).any():
+                raise InputError(
+                    f"problem {self.kind}: the curvature of node {int(asymmetry.argmax())} is not symmetric"
+                )
 
     def optimum(self) -> torch.Tensor:
         """Return the solution of `sum_i A_i (x - b_i) = 0`."""
@@ -161,25 +167,29 @@ class Consensus(Quadratic):
     kind = "consensus"
 
     def __init__(self, values: NDArray[np.float64]) -> None:
+        # One buffer has the diagonal curvatures and the centres, so that `Quadratic` need not copy them.
         numbers = np.empty((2, *values.shape))
         numbers[0] = 1.0
         numbers[1] = values
-        super().__init__(numbers[0], numbers[1], np.ones((len(values), 2)), numbers)
+        super().__init__(numbers[0], numbers[1], extremes=np.ones((len(values), 2)), numbers=numbers)
 
 
 @njit(cache=True)
 def _swap(values, last, draws):  # pragma: no cover - compiled
     """Continue a Fisher-Yates shuffle of `values[: last + 1]` until the draws run out, and return the new `last`."""
+    # As in NumPy, a draw is cut to the bits of the largest allowed index, and rejected if it is still too large.
+    # The accepted indices overwrite the start of `draws`.
     mask = 2 ** int(np.log2(last) + 1) - 1
-    count = 0
+    n_accepted = 0
     for draw in draws:
-        mask >>= mask >> 1 >= last - count
-        draws[count] = draw & mask
-        count += draws[count] <= last - count
+        # The mask loses one bit as soon as half of it covers the largest allowed index.
+        mask >>= mask >> 1 >= last - n_accepted
+        draws[n_accepted] = draw & mask
+        n_accepted += draws[n_accepted] <= last - n_accepted
     # Without branches between them, the processor waits for the memory of many swaps at once.
-    for k in range(count):
+    for k in range(n_accepted):
         values[last - k], values[draws[k]] = values[draws[k]], values[last - k]
-    return last - count
+    return last - n_accepted
 
 
 def shuffle(values: NDArray[np.float64], rng: np.random.Generator) -> None:

@@ -55,15 +55,16 @@ class SharedCurvature(Problem):
         self.n = n
         self.dim = dim
         rng = np.random.default_rng(seed)
-        lam = np.logspace(0, -2, dim) / 2.5
-        mean = rng.normal(size=dim) * np.sqrt(lam)
+        curvatures = np.logspace(0, -2, dim) / 2.5
+        mean = rng.normal(size=dim) * np.sqrt(curvatures)
         mean *= 0.5 / np.linalg.norm(mean)
+        # Each row of b is a record in the unit ball. The records are dealt to the nodes in turn.
         b = mean + 0.4 * rng.normal(size=(records, dim)) / np.sqrt(dim)
         b /= np.maximum(np.linalg.norm(b, axis=1, keepdims=True), 1.0)
         self.parts = [torch.from_numpy(np.ascontiguousarray(b[node::n])) for node in range(n)]
         self.records = np.array([len(part) for part in self.parts], dtype=np.int64)
         self.L = np.ones(n)
-        self._lam = torch.from_numpy(lam)
+        self._lam = torch.from_numpy(curvatures)
         self._means = torch.stack([part.mean(dim=0) for part in self.parts])
 
     def slope(self, w: torch.Tensor) -> torch.Tensor:
@@ -76,8 +77,8 @@ class SharedCurvature(Problem):
         rows = []
         for row, node in enumerate(nodes.tolist()):
             weight = torch.from_numpy(batch.weights[row])
-            drawn = self.parts[node][torch.from_numpy(batch.indices[row])]
-            rows.append(weight.sum() * self.slope(x[row]) - (weight[:, None] * drawn).sum(dim=0))
+            batch_records = self.parts[node][torch.from_numpy(batch.indices[row])]
+            rows.append(weight.sum() * self.slope(x[row]) - (weight[:, None] * batch_records).sum(dim=0))
         return torch.stack(rows)
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:

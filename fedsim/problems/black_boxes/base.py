@@ -60,6 +60,7 @@ class BlackBox(Problem):
         self.dim = dim
         self.noise = noise
         self.records = np.zeros(n, dtype=np.int64)
+        # For each client: whether it has ever returned a value, and how many of its evaluations had none.
         self._known = np.zeros(n, dtype=bool)
         self._missing = np.zeros(n, dtype=np.int64)
 
@@ -72,6 +73,7 @@ class BlackBox(Problem):
         inside = self.inside(points.double())
         if comes_with_fedsim(self):
             return torch.stack([self._values(inside[row], int(node)) for row, node in enumerate(nodes)])
+        # User code may draw from global generators, so these are seeded for each node.
         by_node = []
         seeds = self.seeds_of(inside, nodes)
         with seeded():
@@ -89,8 +91,8 @@ class BlackBox(Problem):
         if self._seeds is not None:
             return self._seeds
         seeds = []
-        for of_node, node in zip(points.detach().numpy(), nodes, strict=True):
-            seeds.append([seed_at(x, int(node)) for x in of_node])
+        for node_points, node in zip(points.detach().numpy(), nodes, strict=True):
+            seeds.append([seed_at(x, int(node)) for x in node_points])
         return np.array(seeds, np.uint64)
 
     def answers(self, points: torch.Tensor, nodes: Nodes) -> tuple[torch.Tensor, int]:
@@ -101,25 +103,32 @@ class BlackBox(Problem):
         """
         seeds = self._seeds
         values = self.values(points, nodes)
-        failed = 0
-        sound = points.isfinite().all(dim=2)  # infinite points come from a diverging method, not from a broken function
+        n_failed = 0
+        is_finite_point = points.isfinite().all(
+            dim=2
+        )  # infinite points come from a diverging method, not from a broken function
         for retries_left in reversed(range(self.failures.retries + 1)):
-            row, place = (values.isnan() & sound).nonzero(as_tuple=True)
+            row, place = (values.isnan() & is_finite_point).nonzero(as_tuple=True)
             if not len(row):
                 break
-            if not failed and not self._missing.any():
+            if not n_failed and not self._missing.any():
                 warnings.warn(f"{self.reason}; further failures are counted as `failures`", stacklevel=2)
-            failed += len(row)
+            n_failed += len(row)
             if retries_left:
+                # A retry gets another seed, because the same seed could repeat the failure.
                 if seeds is not None:
                     self._seeds = seeds[row.numpy(), place.numpy()][:, None] + np.uint64(retries_left)
                 values[row, place] = self.values(points[row, place][:, None], nodes[row.numpy()])[:, 0]
         self._seeds = None
-        self._refuse_broken(values.isnan() & sound, nodes)
-        return values if self.failures.penalty is None else values.nan_to_num(self.failures.penalty), failed
+        self._refuse_broken(values.isnan() & is_finite_point, nodes)
+        if self.failures.penalty is not None:
+            values = values.nan_to_num(self.failures.penalty)
+        return values, n_failed
 
     def _refuse_broken(self, missing: torch.Tensor, nodes: Nodes) -> None:
-        self._known[nodes[~missing.all(dim=1).numpy()]] = True
+        """Count the `missing [rows, count]` values. Raise a RunError for a client with many, and no value so far."""
+        has_value = ~missing.all(dim=1).numpy()
+        self._known[nodes[has_value]] = True
         np.add.at(self._missing, nodes, missing.sum(dim=1).numpy())
         broken = nodes[~self._known[nodes] & (self._missing[nodes] >= HOPELESS)]
         if len(broken):
@@ -129,6 +138,7 @@ class BlackBox(Problem):
             )
 
     def _values(self, points: torch.Tensor, node: int) -> torch.Tensor:
+        """Return a client's values at `points [count, dim]`. A failure gives nan and sets `reason`."""
         try:
             values = self.evaluate(points, node)
         except Exception as error:
@@ -151,8 +161,8 @@ class BlackBox(Problem):
                 f"problem {self.kind!r} is a black box without gradients. Use fzoos, fedzo or another "
                 "gradient-free method"
             )
-        at = x.detach().clone().requires_grad_()
-        return torch.autograd.grad(self.values(at[:, None], nodes).sum(), at)[0]
+        points = x.detach().clone().requires_grad_()
+        return torch.autograd.grad(self.values(points[:, None], nodes).sum(), points)[0]
 
     def start(self, nodes: Nodes) -> torch.Tensor:
         """Return the same point on every row, by default the centre of the cube. Subclasses may override it."""

@@ -61,6 +61,7 @@ class Linear:
                 f" {len(self.upper)}; a row of dim = {dim} numbers and an upper bound for each constraint are needed"
             )
         matrix = np.array(self.matrix)
+        # Substitute `x = low + width z`, with z in the unit cube.
         return Polytope(matrix * box.width, np.array(self.upper) - matrix @ box.low)
 
 
@@ -72,10 +73,10 @@ class Polytope:
     """
 
     def __init__(self, matrix: Reals, upper: Reals) -> None:
-        size = np.linalg.norm(matrix, axis=1)
-        size[size == 0.0] = 1.0
-        self._matrix = matrix / size[:, None]
-        self._upper = upper / size
+        row_norms = np.linalg.norm(matrix, axis=1)
+        row_norms[row_norms == 0.0] = 1.0
+        self._matrix = matrix / row_norms[:, None]
+        self._upper = upper / row_norms
         dim = matrix.shape[1]
         self._sides = np.vstack([-self._matrix, np.eye(dim), -np.eye(dim)])  # sides z >= bounds
         self._bounds = np.concatenate([-self._upper, np.zeros(dim), -np.ones(dim)])
@@ -85,7 +86,8 @@ class Polytope:
     def __call__(self, points: Reals) -> Reals:
         """Return the nearest feasible points, `[count, dim]`. Feasible points do not change."""
         moved = points.copy()
-        for place in np.flatnonzero((points @ self._matrix.T > self._upper + ROUNDING).any(axis=1)):
+        is_infeasible = (points @ self._matrix.T > self._upper + ROUNDING).any(axis=1)
+        for place in np.flatnonzero(is_infeasible):
             nearest = self._nearest(points[place])
             if nearest is None:
                 moved[place] = points[place]
@@ -94,6 +96,11 @@ class Polytope:
         return moved
 
     def _nearest(self, point: Reals) -> Reals | None:
+        """Return the nearest feasible point, or None if the constraints contradict each other.
+
+        The shortest step with `sides step >= needed` follows from a non-negative least squares problem (least distance
+        programming, Lawson and Hanson).
+        """
         from scipy.optimize import nnls
 
         needed = self._bounds - self._sides @ point
@@ -138,6 +145,7 @@ class OwnProjection:
             return np.stack([self._moved(x) for x in self._box.real(points)])
 
     def _moved(self, x: Reals) -> Reals:
+        """Project a point in the user's units, and return the result in the unit cube."""
         follow(seed_at(x))
         moved = np.asarray(self._function(x.copy()), dtype=np.float64)
         if moved.shape != x.shape or not np.isfinite(moved).all():

@@ -144,6 +144,7 @@ def serve(name: str, base: str) -> None:
         while True:
             question = pickle.load(questions)
             try:
+                # An answer is a value and the reason of a failure, which is empty after a success.
                 answer = evaluate(*question), ""
             except Failed as error:
                 answer = math.nan, str(error)
@@ -170,20 +171,22 @@ class Command:
     def __call__(self, x: Point, node: int, seed: int) -> float:
         """Return the number in the last line of the command's output."""
         command = [word.replace("{node}", str(node)) for word in self._words]
-        line = shlex.join(command)
+        command_line = shlex.join(command)
         try:
             code, out, err = self._output(command, "".join(f"{v!r}\n" for v in x.tolist()), seed % 2**32)
         except subprocess.TimeoutExpired:
-            raise Failed(f"{line} did not finish within {self._timeout:g} seconds") from None
+            raise Failed(f"{command_line} did not finish within {self._timeout:g} seconds") from None
         except OSError as error:
-            raise Failed(f"{line}: cannot be started: {error}") from None
+            raise Failed(f"{command_line}: cannot be started: {error}") from None
         if code:
-            raise Failed(f"{line}: {_ended(code)}: {err.strip()[-500:] or 'without an error message'}")
-        last = (out.strip().splitlines() or [""])[-1]
+            raise Failed(f"{command_line}: {_ended(code)}: {err.strip()[-500:] or 'without an error message'}")
+        last_line = (out.strip().splitlines() or [""])[-1]
         try:
-            return _finite(float(last))
+            return _finite(float(last_line))
         except ValueError:
-            raise Failed(f"{line}: printed {last[-500:]!r} as its last line. Print a finite number") from None
+            raise Failed(
+                f"{command_line}: printed {last_line[-500:]!r} as its last line. Print a finite number"
+            ) from None
 
     def _output(self, command: list[str], text: str, seed: int) -> tuple[int, str, str]:
         """Return the exit code, output and error output of a command.

@@ -57,6 +57,7 @@ class SyntheticQuadratic(BlackBox):
     def __init__(self, n: int, dim: int, heterogeneity: float, noise: float, seed: int) -> None:
         super().__init__(n, dim, noise)
         rng = np.random.RandomState(seed % 2**32)  # same random numbers as in the authors' code
+        # a and b are `[n, dim]`, and each of their columns adds up to 1.
         a, b = (rng.dirichlet(np.full(n, 1.0 / n), size=dim).T for _ in range(2))
         self._start = torch.from_numpy(rng.uniform(0.0, 1.0, dim))
         self._square, self._linear = (torch.from_numpy(1.0 + heterogeneity * (c - 1.0 / n)) for c in (a, b))
@@ -163,6 +164,7 @@ class ShiftedFunction(BlackBox):
         rng = generator(seed, "test function")
         low, high = self._standard.box
         shifts = p.shift * (high - low) / 2.0 * rng.standard_normal((n, p.dim))
+        # A node's rotation is a product of reflections, which are stored as unit normals `[n, reflections, dim]`.
         axes = rng.standard_normal((n, REFLECTIONS if p.rotate else 0, p.dim))
         self._shifts = torch.from_numpy(shifts)
         self._axes = torch.from_numpy(axes / np.linalg.norm(axes, axis=2, keepdims=True))
@@ -174,6 +176,7 @@ class ShiftedFunction(BlackBox):
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         low, high = self._standard.box
+        # v is relative to the node's minimiser. The reflections rotate it around this point.
         v = low + (high - low) * points - self._standard.best - self._shifts[node]
         for axis in self._axes[node]:
             v = v - 2.0 * (v * axis).sum(dim=1, keepdim=True) * axis

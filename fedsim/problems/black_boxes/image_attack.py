@@ -77,15 +77,18 @@ class Attack(BlackBox):
         return tanh_network.trained(self._widths, pixels, labels, rng, 1e-4, 60)
 
     def _choose(self, pixels: np.ndarray, labels: np.ndarray, image: int) -> tuple[torch.Tensor, int]:
+        """Return the pixels and the label of image number `image` among those that the clients' mean gets right."""
         inputs = torch.from_numpy(np.ascontiguousarray(pixels))
-        true = torch.from_numpy(labels)
-        margins = torch.stack([_margins(tanh_network.logits(m, self._widths, inputs), true) for m in self._models])
-        right = np.flatnonzero(margins.mean(dim=0).numpy() > 0)
-        if not len(right):
+        true_labels = torch.from_numpy(labels)
+        margins = torch.stack(
+            [_margins(tanh_network.logits(m, self._widths, inputs), true_labels) for m in self._models]
+        )
+        correct_records = np.flatnonzero(margins.mean(dim=0).numpy() > 0)
+        if not len(correct_records):
             raise InputError(
                 "problem attack: the clients' mean classifies no image correctly. Give each client more classes"
             )
-        self._record = int(generator(0, "attacked images").permutation(right)[image % len(right)])
+        self._record = int(generator(0, "attacked images").permutation(correct_records)[image % len(correct_records)])
         return inputs[self._record], int(labels[self._record])
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:

@@ -97,12 +97,18 @@ class MetricOptimisation(BlackBox):
 
 def score(metric: str, labels: np.ndarray, predicted: np.ndarray, classes: int) -> float:
     """Return the mean of precision, recall, F1 or Jaccard over the classes that occur. A value 0/0 counts as 0."""
-    table = np.bincount(labels * classes + predicted, minlength=classes * classes).reshape(classes, classes)
-    hit = np.diag(table).astype(float)
-    true = table.sum(axis=1)
-    chosen = table.sum(axis=0)
-    denominators = {"precision": chosen, "recall": true, "f1": (true + chosen) / 2.0, "jaccard": true + chosen - hit}
+    # Rows are true classes, and columns are predicted ones.
+    confusion = np.bincount(labels * classes + predicted, minlength=classes * classes).reshape(classes, classes)
+    hits = np.diag(confusion).astype(float)
+    n_true = confusion.sum(axis=1)
+    n_predicted = confusion.sum(axis=0)
+    denominators = {
+        "precision": n_predicted,
+        "recall": n_true,
+        "f1": (n_true + n_predicted) / 2.0,
+        "jaccard": n_true + n_predicted - hits,
+    }
     denominator = denominators[metric]
-    by_class = np.divide(hit, denominator, out=np.zeros(classes), where=denominator > 0)
-    occurs = (true + chosen) > 0
+    by_class = np.divide(hits, denominator, out=np.zeros(classes), where=denominator > 0)
+    occurs = (n_true + n_predicted) > 0
     return float(by_class[occurs].mean())

@@ -62,7 +62,9 @@ class Ranking(OwnBlackBox):
                 follow(seeds[row, 0])
                 answer = self._rank(self.real(inside[row].numpy()), node)
                 order = np.asarray(answer).reshape(-1)
-                if order.dtype.kind not in "iu" or len(np.intersect1d(order, np.arange(count))) < max(len(order), 1):
+                # The order must not be empty. The intersection is shorter if it has repeated or unknown numbers.
+                is_integer = order.dtype.kind in "iu"
+                if not is_integer or len(np.intersect1d(order, np.arange(count))) < max(len(order), 1):
                     raise RunError(
                         f"problem.function: client {node} returned {quoted(answer)}. Return different numbers of"
                         f" points from 0 to {count - 1}, starting with the best one"

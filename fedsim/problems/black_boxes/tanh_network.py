@@ -16,6 +16,7 @@ def count(widths: tuple[int, ...]) -> int:
 
 def logits(weights: torch.Tensor, widths: tuple[int, ...], inputs: torch.Tensor) -> torch.Tensor:
     """Return the outputs `[records, classes]` of one network with the flat weights `[count(widths)]`."""
+    # Layer by layer, `weights` has the matrix `[inner, outer]` and then the bias `[outer]`.
     hidden, place = inputs, 0
     for layer, (inner, outer) in enumerate(pairwise(widths)):
         matrix = weights[place : place + inner * outer].view(inner, outer)
@@ -41,7 +42,7 @@ def trained(
 
     features = torch.from_numpy(np.ascontiguousarray(inputs))
     classes = torch.from_numpy(labels)
-    first = np.concatenate(
+    initial_weights = np.concatenate(
         [
             np.r_[rng.standard_normal(inner * outer) / np.sqrt(inner), np.zeros(outer)]
             for inner, outer in pairwise(widths)
@@ -53,5 +54,5 @@ def trained(
         value = torch.nn.functional.cross_entropy(logits(w, widths, features), classes) + 0.5 * l2 * (w * w).sum()
         return float(value.detach()), torch.autograd.grad(value, w)[0].numpy()
 
-    solution = minimize(objective, first, jac=True, method="L-BFGS-B", options={"maxiter": iterations})
+    solution = minimize(objective, initial_weights, jac=True, method="L-BFGS-B", options={"maxiter": iterations})
     return torch.from_numpy(np.ascontiguousarray(solution.x))

@@ -152,11 +152,11 @@ def _refuse_what_cannot_start(words: list[str], base: Path) -> None:
             raise InputError(
                 f"problem.command: {unknown[0]} is unknown. Only {{node}} is replaced, by the number of the client"
             )
-    program, *rest = (word.replace("{node}", "0") for word in words)
+    program, *arguments = (word.replace("{node}", "0") for word in words)
     is_path = Path(program).name != program
     if shutil.which((base / program).absolute() if is_path else program) is None:
         raise InputError(f"problem.command: there is no program {program}, or it is not executable")
-    script = next((word for word in rest if not word.startswith("-")), "")
+    script = next((word for word in arguments if not word.startswith("-")), "")
     if script.endswith(SCRIPTS) and not (base / script).exists():
         raise InputError(f"problem.command: there is no file {base / script}")
 
@@ -189,6 +189,7 @@ class OwnBlackBox(BlackBox):
         self._pool: ThreadPoolExecutor | None = None
 
     def _corner(self, name: str, given: float | list[float]) -> NDArray[np.float64]:
+        """Return the value of the key `name` as `[dim]` numbers. A single number applies to all coordinates."""
         corner = np.asarray(given, dtype=np.float64)
         if corner.ndim and corner.shape != (self.dim,):
             raise InputError(
@@ -198,6 +199,7 @@ class OwnBlackBox(BlackBox):
         return np.broadcast_to(corner, (self.dim,))
 
     def _unit_start(self, given: list[float] | None) -> NDArray[np.float64]:
+        """Return the feasible starting point in the unit cube. By default, it is the projection of the centre."""
         if given is None:
             point = np.full(self.dim, 0.5)
         else:
@@ -229,11 +231,11 @@ class OwnBlackBox(BlackBox):
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the values of the user code, `[rows, count]`. With several workers, it runs them in parallel."""
         inside = self.inside(points.double())
-        real = self.real(inside.numpy())
+        real_points = self.real(inside.numpy())
         seeds = self.seeds_of(inside, nodes).tolist()
         tasks = []
-        for of_node, node, its_seeds in zip(real, nodes, seeds, strict=True):
-            tasks += [(x, int(node), seed) for x, seed in zip(of_node, its_seeds, strict=True)]
+        for node_points, node, node_seeds in zip(real_points, nodes, seeds, strict=True):
+            tasks += [(x, int(node), seed) for x, seed in zip(node_points, node_seeds, strict=True)]
         if self._p.workers > 1 and self._pool is None:
             self._pool = ThreadPoolExecutor(self._p.workers)
         try:

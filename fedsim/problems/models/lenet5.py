@@ -26,10 +26,11 @@ class LeNet5(nn.Module):
     def __init__(self, features: int, outputs: int) -> None:
         super().__init__()
         self._colours, self._side = shape(features, "lenet5", 16)
-        left = ((self._side - 4) // 2 - 4) // 2
+        # Each 5 x 5 convolution takes 4 pixels from the side, and each pooling halves it.
+        final_side = ((self._side - 4) // 2 - 4) // 2
         self.conv1 = nn.Conv2d(self._colours, 6, 5)
         self.conv2 = nn.Conv2d(6, 16, 5)
-        self.linear1 = nn.Linear(16 * left * left, 120)
+        self.linear1 = nn.Linear(16 * final_side * final_side, 120)
         self.linear2 = nn.Linear(120, 84)
         self.linear3 = nn.Linear(84, outputs)
 

@@ -49,11 +49,12 @@ def stack(model: torch.nn.Module) -> tuple[list[Layer], Activation] | None:
     """
     if not isinstance(model, torch.nn.Sequential):
         return None
+    # Linear layers must alternate with one known kind of activation, and a linear layer must come last.
     linear = list(model)[::2]
-    between = list(model)[1::2]
-    kinds = {type(layer) for layer in between}
+    activations = list(model)[1::2]
+    kinds = {type(layer) for layer in activations}
     names: dict[type, Activation] = {torch.nn.Tanh: "tanh", Softplus: "softplus"}
-    if len(kinds) > 1 or not kinds <= set(names) or len(linear) != len(between) + 1:
+    if len(kinds) > 1 or not kinds <= set(names) or len(linear) != len(activations) + 1:
         return None
     layers = []
     for module in linear:

@@ -27,6 +27,7 @@ class Block(nn.Module):
         self.bias1 = nn.Parameter(torch.zeros(1))
         self.bias2 = nn.Parameter(torch.zeros(1))
         self.scale = nn.Parameter(torch.ones(1))
+        # The first convolution has He's initialisation, reduced for depth. The second starts at 0, as in Fixup.
         nn.init.normal_(self.conv1.weight, std=(2 / (9 * outer)) ** 0.5 * depth**-0.5)
         nn.init.zeros_(self.conv2.weight)
 
@@ -36,6 +37,7 @@ class Block(nn.Module):
         if self._stride > 1:
             skip = nn.functional.avg_pool2d(x, self._stride, ceil_mode=True)
         if self._more:
+            # The new channels of the shortcut are zeros.
             skip = nn.functional.pad(skip, (0, 0, 0, 0, 0, self._more))
         hidden = self.conv2(torch.relu(self.conv1(x) + self.bias1))
         return torch.relu(skip + self.scale * hidden + self.bias2)
@@ -73,7 +75,8 @@ class ResidualCNN(nn.Module):
         inner = widths[0]
         for stage, outer in enumerate(widths):
             for place in range(depth):
-                stride = 2 if stage and not place else 1
+                starts_later_stage = stage > 0 and place == 0
+                stride = 2 if starts_later_stage else 1
                 blocks.append(Block(inner, outer, stride, depth * len(widths)))
                 inner = outer
         self.blocks = nn.Sequential(*blocks)

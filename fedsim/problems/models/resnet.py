@@ -53,11 +53,12 @@ class ResNet(nn.Module):
         self.bn = nn.BatchNorm2d(width)
         blocks = []
         inner = width
-        # Each of the three stages doubles the width, and its first block halves the sides of the image.
+        # Each stage after the first doubles the width, and its first block halves the sides of the image.
         for stage in range(3):
             outer = width * 2**stage
             for place in range(depth):
-                blocks.append(Block(inner, outer, 2 if stage and not place else 1))
+                stride = 2 if stage > 0 and place == 0 else 1
+                blocks.append(Block(inner, outer, stride))
                 inner = outer
         self.blocks = nn.Sequential(*blocks)
         self.linear = nn.Linear(4 * width, outputs)

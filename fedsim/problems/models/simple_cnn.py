@@ -29,7 +29,9 @@ class SimpleCNN(nn.Module):
         self._colours, self._side = shape(features, "simple_cnn", 6)
         self.conv1 = nn.Conv2d(self._colours, 32, 3)
         self.conv2 = nn.Conv2d(32, 64, 3)
-        self.linear1 = nn.Linear(64 * ((self._side - 4) // 2) ** 2, 128)
+        # Two 3 x 3 convolutions take 4 pixels from the side, and the pooling halves it.
+        final_side = (self._side - 4) // 2
+        self.linear1 = nn.Linear(64 * final_side**2, 128)
         self.linear2 = nn.Linear(128, outputs)
         self.dropout1 = nn.Dropout(0.25)
         self.dropout2 = nn.Dropout(0.5)
