@@ -17,6 +17,7 @@ class Block(nn.Module):
         self._heads = heads
         self.norm1 = nn.LayerNorm(width)
         self.norm2 = nn.LayerNorm(width)
+        # `mixed` gives the queries, keys and values, and `joined` combines the heads.
         self.mixed = nn.Linear(width, 3 * width)
         self.joined = nn.Linear(width, width)
         self.wide = nn.Linear(width, 4 * width)
@@ -29,7 +30,9 @@ class Block(nn.Module):
         return x + self.narrow(self.gelu(self.wide(self.norm2(x))))
 
     def _attention(self, x: torch.Tensor, later: torch.Tensor) -> torch.Tensor:
+        """Return the attention for `x [m, places, width]`. The mask `later [places, places]` hides later places."""
         m, places, width = x.shape
+        # Each of the three is [m, heads, places, width / heads].
         query, key, value = self.mixed(x).view(m, places, 3, self._heads, -1).permute(2, 0, 3, 1, 4).unbind()
         scores = query @ key.transpose(2, 3) * (width // self._heads) ** -0.5
         weights = scores.masked_fill(later, -torch.inf).softmax(dim=3)

@@ -95,6 +95,7 @@ def _of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> C
     def value(score: float, answer: int) -> float:
         return _value(loss, torch.full_like(output, score), torch.full_like(label, answer))
 
+    # Both rules prefer the score nearer to the label. They only differ for negative scores.
     is_like_probability = value(0.1, 0) < value(0.9, 0) and value(0.9, 1) < value(0.1, 1)
     if is_like_probability:
         takes_logits = 0 <= value(-0.5, 0) < value(0.0, 0)

@@ -36,10 +36,12 @@ class CommonPasses:
         self._task = task
         self._lists = lists
         self._model = x.clone(), buffers.clone()
+        # The records of all nodes are cut into passes of `_size` records, which start at `_begins`.
         self._size = min(rows.evaluation_size, RECORDS)
         self._losses = np.zeros(len(lists.records))
         self._begins = np.arange(0, len(lists.records), self._size)
         self._is_known = np.zeros(len(self._begins), bool)
+        # These are the numbers of right answers and of all labels in the passes that are known.
         self._hits = np.zeros(2, np.int64)
 
     def is_of(self, x: torch.Tensor, buffers: torch.Tensor) -> bool:
@@ -51,8 +53,11 @@ class CommonPasses:
         lists = self._lists
         is_wanted = np.zeros(len(lists), bool)
         is_wanted[nodes] = True
-        self._compute(np.logical_or.reduceat(is_wanted.repeat(lists.sizes), self._begins))
-        return (np.add.reduceat(self._losses, lists.ends[:-1]) / lists.sizes)[nodes]
+        # A pass is needed if any of its records belongs to a wanted node.
+        is_pass_wanted = np.logical_or.reduceat(is_wanted.repeat(lists.sizes), self._begins)
+        self._compute(is_pass_wanted)
+        sums_by_node = np.add.reduceat(self._losses, lists.ends[:-1])
+        return (sums_by_node / lists.sizes)[nodes]
 
     def hits(self) -> tuple[int, int]:
         """Return the number of right answers on the records of all nodes, and that of all labels."""
@@ -61,6 +66,7 @@ class CommonPasses:
 
     @torch.no_grad()
     def _compute(self, is_wanted: NDArray[np.bool_]) -> None:
+        """Compute the passes that `is_wanted [passes]` marks, unless they are known already."""
         rows = self._rows
         x, buffers = self._model
         for number in np.flatnonzero(is_wanted & ~self._is_known):

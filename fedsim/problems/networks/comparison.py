@@ -36,19 +36,20 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
 
     rng = np.random.default_rng(0)
     labels_per_record = labels[0].numel()
-    many = rng.permutation(len(labels))[: max(48, (1 << 20) // labels_per_record)]
-    _, first_places, counts = np.unique(labels[many].numpy(force=True), return_index=True, return_counts=True)
+    # The candidates have about a million labels. Places refer to their flattened labels.
+    candidates = rng.permutation(len(labels))[: max(48, (1 << 20) // labels_per_record)]
+    _, first_places, counts = np.unique(labels[candidates].numpy(force=True), return_index=True, return_counts=True)
     # Padding usually has the smallest, the largest or the most frequent label.
-    of_padding = first_places[[0, -1, counts.argmax()]]
-    with_each_label = many[np.r_[of_padding, first_places[:60]] // labels_per_record]
+    padding_places = first_places[[0, -1, counts.argmax()]]
+    with_each_label = candidates[np.r_[padding_places, first_places[:60]] // labels_per_record]
 
     def on_device(records: Any) -> torch.Tensor:
         return torch.as_tensor(records).to(labels.device)
 
-    of_first_node = on_device(spread(parts[0], 4))
-    of_last_node = on_device(spread(parts[len(parts) - 1], 3))
-    further = on_device(np.resize(many, 48))
-    return Samples((of_first_node, of_last_node), further, on_device(np.r_[with_each_label, many[:8]]))
+    first_node_records = on_device(spread(parts[0], 4))
+    last_node_records = on_device(spread(parts[len(parts) - 1], 3))
+    further = on_device(np.resize(candidates, 48))
+    return Samples((first_node_records, last_node_records), further, on_device(np.r_[with_each_label, candidates[:8]]))
 
 
 class Summary(NamedTuple):
@@ -85,6 +86,6 @@ def difference(expected: Sequence[Summary], actual: Sequence[Summary], tolerance
             return "other gradients"
         if not close(plain.buffers, other.buffers, tolerance):
             return "other buffers"
-        if not close(plain.loss, other.loss, tolerance, 0.1):
+        if not close(plain.loss, other.loss, tolerance, floor=0.1):
             return "another loss"
     return None

@@ -44,6 +44,7 @@ class Recorded:
             return self._function(*arguments)
         shapes = tuple((tuple(argument.shape), argument.dtype) for argument in arguments)
         if shapes not in self._graphs:
+            # Recording only pays for shapes that come again, and the number of graphs is limited.
             self._calls[shapes] += 1
             if self._calls[shapes] <= CALLS or len(self._graphs) == GRAPHS:
                 return self._function(*arguments)
@@ -57,6 +58,7 @@ class Recorded:
 
     def _alone(self) -> None:
         """Delete the graphs of other functions, because a study keeps all its problems but runs them one by one."""
+        # `_holder` is None, or a weak reference to the object that has recorded the last graph.
         holder = Recorded._holder and Recorded._holder()
         if holder is not None and holder is not self:
             holder._graphs = {}

@@ -65,16 +65,16 @@ def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragm
 @njit(inline="always")
 def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma: no cover - compiled
     """Write the gradient of one row. Outputs of layers, and the gradients with respect to them, are `[outputs, m]`."""
-    few = len(which) <= FEW
+    has_few_records = len(which) <= FEW
     m = len(which)
     # Plain constants have types of their own, for which numba would compile `_layer` again.
     begin = np.int64(0)
-    first = np.int64(1)
+    first_layer = np.int64(1)
     # Forward pass. With few records, the first layer reads them where they are.
-    a = _taken(records, which, 0 if few else m)
-    w, bias = _layer(x, begin, widths, first)
+    a = _taken(records, which, 0 if has_few_records else m)
+    w, bias = _layer(x, begin, widths, first_layer)
     z = np.empty((len(w), m), x.dtype)
-    if few:
+    if has_few_records:
         _products(w, records, which, z)
     else:
         np.dot(w, a.T, z)
@@ -95,13 +95,13 @@ def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma:
         dw, db = _layer(out, begin, widths, layer + 1)
         np.dot(s, inputs[layer - 1].T, dw)
         _sum_records(s, db)
-        before = np.empty((widths[layer], m), x.dtype)
-        np.dot(_layer(x, begin, widths, layer + 1)[0].T, s, before)
-        s = before
+        earlier_slopes = np.empty((widths[layer], m), x.dtype)
+        np.dot(_layer(x, begin, widths, layer + 1)[0].T, s, earlier_slopes)
+        s = earlier_slopes
         _through_activation(s, inputs[layer - 1], tanh)
         begin -= (widths[layer - 1] + 1) * widths[layer]
-    dw, db = _layer(out, begin, widths, first)
-    if few:
+    dw, db = _layer(out, begin, widths, first_layer)
+    if has_few_records:
         _write_sums(s, records, which, dw)
     else:
         np.dot(s, a, dw)
@@ -146,6 +146,7 @@ def _sum_records(s, out):  # pragma: no cover - compiled
 
 @_part
 def _activate(z, tanh):  # pragma: no cover - compiled
+    """Apply tanh, or otherwise ReLU, to z in place."""
     for o in range(len(z)):
         for j in range(z.shape[1]):
             if tanh:
@@ -266,7 +267,8 @@ def dense_rows(layout: ModelLayout, per_record: PerRecord, a: object, b: torch.T
     layers = list(model) if type(model) is torch.nn.Sequential else [model]
     linear = layers[::2]
     between = {type(layer) for layer in layers[1::2]}
-    if len(between) > 1 or not between <= set(ACTIVATIONS) or len(linear) * 2 - 1 != len(layers):
+    is_alternating = len(layers) == 2 * len(linear) - 1
+    if len(between) > 1 or not between <= set(ACTIVATIONS) or not is_alternating:
         return None
     sizes = []
     for layer in linear:

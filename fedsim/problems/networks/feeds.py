@@ -88,6 +88,7 @@ class Converted(Feed):
         return typed, self._like_known(labels)
 
     def _typed(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Move inputs to the device. Real and complex numbers get the model's precision, and integers int64."""
         if inputs.is_floating_point():
             return inputs.to(self._device, self._dtype)
         if inputs.is_complex():
@@ -97,10 +98,11 @@ class Converted(Feed):
     def _like_known(self, labels: Any) -> torch.Tensor:
         """Return labels that were just read in the form of those that are known beforehand."""
         known = self.labels
+        # Labels that are names arrive as a NumPy array, and get the numbers of their classes.
         if isinstance(labels, np.ndarray):
             labels = torch.tensor(list(map(self._data.class_names.index, labels.tolist())))
-        is_lost = labels.is_floating_point() and not known.is_floating_point()
-        if is_lost or labels[0].numel() != known[0].numel():
+        would_lose_fractions = labels.is_floating_point() and not known.is_floating_point()
+        if would_lose_fractions or labels[0].numel() != known[0].numel():
             raise RunError("data: the labels of the Dataset have changed their type or shape. Use step")
         return labels.to(known).reshape(len(labels), *known.shape[1:])
 
@@ -121,6 +123,7 @@ class AsGiven(Feed):
             self._converted = Converted(data, form, dtype, device if collate is None else torch.device("cpu"))
 
     def __call__(self, places: torch.Tensor) -> tuple[Any, Any]:
+        """Return a batch on the device, and its labels, or None if they cannot be found."""
         records = self._records
         if not isinstance(records, Originals):
             return self._of_pairs(places)
@@ -153,5 +156,6 @@ class AsGiven(Feed):
         if isinstance(value, Mapping):
             return {key: self._moved(part) for key, part in value.items()}
         if isinstance(value, list | tuple):
+            # A named tuple is rebuilt with `_make`.
             return getattr(value, "_make", type(value))(map(self._moved, value))
         return value

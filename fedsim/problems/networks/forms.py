@@ -82,6 +82,7 @@ class Form(ABC):
         return EVALUATION_BATCH
 
     def _create_lazy_layers(self, model: torch.nn.Module, call: Callable[[], Any]) -> None:
+        """Give lazy layers their sizes by `call`, which runs the model once."""
         if any(map(torch.nn.parameter.is_lazy, model.parameters())):
             # The trial reports a failure.
             with torch.no_grad(), evaluating(list(model.modules())), suppress(*FAILURES):
@@ -97,6 +98,7 @@ class CustomForm(Form):
         self.task = DECLARED[custom.task]
         if not isinstance(data.features, Originals):
             self.notes += _renumbering_notes(data)
+        # Four records suffice for a trial. A smaller data set repeats its records.
         places = torch.arange(4) % len(data)
         self._create_lazy_layers(model, lambda: self.step(model, custom.step)(*self.feed(data, CPU)(places)))
 
@@ -176,21 +178,23 @@ class ShortForm(Form):
 
     def _choose_numbers(self, model: torch.nn.Module, values: Any, renumbers: bool) -> None:
         """Give the model the whole labels of a frame as they are, unless they exceed its outputs."""
-        counted = values[values != self._loss.ignored]
-        ranks = np.where(values == self._loss.ignored, values, np.searchsorted(counted, values))
+        counted_values = values[values != self._loss.ignored]
+        # The rank of a label is its place among the labels that count. The ignored label stays as it is.
+        ranks = np.where(values == self._loss.ignored, values, np.searchsorted(counted_values, values))
         self._labels = self._labels._replace(values=values)
-        if np.array_equal(ranks, values) or not (renumbers or self._exceeds_outputs(model, counted)):
+        if np.array_equal(ranks, values) or not (renumbers or self._exceeds_outputs(model, counted_values)):
             return
         self._labels = self._labels._replace(values=ranks)
         pairs = zip(self._data.classes, values, strict=True)
         self.class_names = tuple(name for name, value in pairs if value != self._loss.ignored)
         if not renumbers or self._loss.function is mean_square:
             self.notes.append(
-                f"the labels {few(map(str, counted))} count as classes, so the loss gets the numbers 0 to "
-                f"{len(counted) - 1} in their place. To keep them, use step"
+                f"the labels {few(map(str, counted_values))} count as classes, so the loss gets the numbers 0 to "
+                f"{len(counted_values) - 1} in their place. To keep them, use step"
             )
 
     def _exceeds_outputs(self, model: torch.nn.Module, labels: Any) -> bool:
+        """Return whether a label has no output of the model. If the model fails, the answer is True."""
         function = self._loss.function
         if function in BINARY or type(function) in BINARY:
             return bool(labels.min() < 0 or labels.max() > 1)
@@ -217,10 +221,10 @@ class ShortForm(Form):
                 if has_axis:
                     continue
                 raise
-            is_users = step.loss.is_of_user or step.loss.of_model
-            if has_axis and (not is_users or _broadcasts(step, feed)):
+            is_users_loss = step.loss.is_of_user or step.loss.of_model
+            if has_axis and (not is_users_loss or _broadcasts(step, feed)):
                 continue
-            if prefers_axis and is_users and not has_axis:
+            if prefers_axis and is_users_loss and not has_axis:
                 notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
             self._loss = step.loss
             self.notes += notes
@@ -279,8 +283,9 @@ class ShortForm(Form):
             yield f"the loss includes the model's aux_loss, with the factor {loss.auxiliary:g}"
         elif loss.has_auxiliary and not loss.gets_all:
             yield "the model returns an aux_loss, which the loss leaves out. To add it, use step"
-        if lost := [key for key in self._data.left_out if key in accepted_by(model).names]:
-            yield f"the model accepts {few(lost)}, which the data leave out. Pass these keys to as_data as `accepted`"
+        omitted = [key for key in self._data.left_out if key in accepted_by(model).names]
+        if omitted:
+            yield f"the model accepts {few(omitted)}, which the data leave out. Pass these keys to as_data as `accepted`"
 
 
 def _renumbering_notes(data: Data) -> list[str]:
@@ -322,5 +327,6 @@ class _Squares(TorchFunctionMode):
         m = self._count
         shapes = {tuple(one.shape) for one in args if isinstance(one, torch.Tensor)}
         is_loss = getattr(func, "__name__", "").endswith("_loss")
-        self.has_square |= shapes >= {(m,), (m, 1)} and (is_loss or getattr(result, "shape", None) == (m, m))
+        has_row_and_column = shapes >= {(m,), (m, 1)}
+        self.has_square |= has_row_and_column and (is_loss or getattr(result, "shape", None) == (m, m))
         return result

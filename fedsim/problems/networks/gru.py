@@ -80,6 +80,7 @@ class _Recurrence(torch.autograd.Function):
         steps = len(inputs)
         batch, hidden = start.shape
         states = inputs.new_empty(steps + 1, batch, hidden)
+        # For each step, `gates` has r, z, n and the recurrent part of n side by side.
         gates = inputs.new_empty(steps, batch, 4 * hidden)
         states[0] = start
         _forward(*(part.detach().numpy() for part in (inputs.contiguous(), w.contiguous(), b, states, gates)))
@@ -95,12 +96,13 @@ class _Recurrence(torch.autograd.Function):
             return _differentiable(arguments, slopes, ctx.needs_input_grad)
         w = arguments[2]
         steps, batch, hidden = slopes.shape
-        of_inputs, of_products = (slopes.new_empty(steps, batch, 3 * hidden) for _ in range(2))
-        of_start = slopes.new_zeros(batch, hidden)
-        parts = slopes.contiguous(), w.contiguous(), states, gates, of_inputs, of_products, of_start
+        input_slopes, product_slopes = (slopes.new_empty(steps, batch, 3 * hidden) for _ in range(2))
+        start_slopes = slopes.new_zeros(batch, hidden)
+        parts = slopes.contiguous(), w.contiguous(), states, gates, input_slopes, product_slopes, start_slopes
         _backward(*(part.detach().numpy() for part in parts))
-        flat = of_products.view(-1, 3 * hidden)
-        return of_inputs, of_start, flat.T @ states[:-1].reshape(-1, hidden), flat.sum(dim=0)
+        # The products are `state @ w.T + b`, so their gradients give those of w and b.
+        flat = product_slopes.view(-1, 3 * hidden)
+        return input_slopes, start_slopes, flat.T @ states[:-1].reshape(-1, hidden), flat.sum(dim=0)
 
 
 def _differentiable(
@@ -112,9 +114,9 @@ def _differentiable(
     for gate_inputs in inputs:
         # r is the reset gate, z the update gate, and n the candidate for the new state.
         r, z, n = gate_inputs.chunk(3, dim=-1)
-        of_r, of_z, of_n = torch.nn.functional.linear(state, w, b).chunk(3, dim=-1)
-        n = torch.tanh(n + torch.sigmoid(r + of_r) * of_n)
-        state = n + torch.sigmoid(z + of_z) * (state - n)
+        state_r, state_z, state_n = torch.nn.functional.linear(state, w, b).chunk(3, dim=-1)
+        n = torch.tanh(n + torch.sigmoid(r + state_r) * state_n)
+        state = n + torch.sigmoid(z + state_z) * (state - n)
         states.append(state)
     wanted = [argument for argument, is_needed in zip(arguments, needed, strict=True) if is_needed]
     gradients = iter(torch.autograd.grad(torch.stack(states), wanted, slopes, create_graph=True))

@@ -43,6 +43,7 @@ class NodeRecords:
         sizes = self._sizes[nodes, None]
         indices = self._columns if batch is None else batch.indices
         exists = indices < sizes
+        # `ends` starts with 0, so `ends[node]` is where the records of a node begin.
         places = self.lists.records[self.lists.ends[nodes, None] + indices * exists]
         weights = exists / sizes if batch is None else batch.weights
         if self.shares is None or not by_labels:
