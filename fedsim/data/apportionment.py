@@ -26,8 +26,8 @@ def apportion(total: int, shares: NDArray[np.float64]) -> NDArray[np.int64]:
     """Return whole numbers `[k]` close to `total * shares` with the sum `total` (method of largest remainders)."""
     exact = total * shares
     counts = np.floor(exact).astype(np.int64)
-    first = np.argsort(counts - exact, kind="stable")[: total - counts.sum()]
-    counts[first] += 1
+    rounded_up = np.argsort(counts - exact, kind="stable")[: total - counts.sum()]
+    counts[rounded_up] += 1
     return counts
 
 
@@ -61,23 +61,23 @@ def draw_classes(
     """
     counts = np.zeros_like(left)
     while counts.sum() < size:
-        rest = left - counts
-        log_weights = np.where(rest > 0, log_q, -np.inf)
+        available = left - counts
+        log_weights = np.where(available > 0, log_q, -np.inf)
         if log_weights.max() == -np.inf:
-            weights = rest / rest.sum()
+            weights = available / available.sum()
         else:
             weights = np.exp(log_weights - log_weights.max())
         drawn = rng.multinomial(size - counts.sum(), weights / weights.sum())
-        counts += np.minimum(drawn, rest)
+        counts += np.minimum(drawn, available)
     return counts
 
 
 def balanced(sizes: NDArray[np.int64], n: int) -> NDArray[np.int64]:
     """Return the node of each group. Groups go, in decreasing order of size, to the node with the fewest records."""
     owner = np.empty(len(sizes), dtype=np.int64)
-    nodes = [(0, node) for node in range(n)]
+    load_heap = [(0, node) for node in range(n)]
     for group in np.argsort(-sizes, kind="stable"):
-        load, node = nodes[0]
+        load, node = load_heap[0]
         owner[group] = node
-        heapq.heapreplace(nodes, (load + int(sizes[group]), node))
+        heapq.heapreplace(load_heap, (load + int(sizes[group]), node))
     return owner

@@ -87,8 +87,8 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
     for node in changes.nodes:
         records = parts[node]
         rng = generator(seed, f"records of node {node}")
-        of_node = part(data, records)
-        features[records], labels[records] = _changed(data, of_node, changes.attack, changes.base, rng, None)
+        node_data = part(data, records)
+        features[records], labels[records] = _changed(data, node_data, changes.attack, changes.base, rng, test_key=None)
     return replace(data, features=features, labels=labels, room=[], further=further)
 
 
@@ -122,25 +122,25 @@ def _changed(
     labels = some.labels[chosen]
     if ":" in change.kind:
         may_resize = test_key is not None and share == 1
-        new = _by_function(registry.find(key, change.kind, base), (inputs, labels), rng, key, may_resize)
+        new_records = _by_function(registry.find(key, change.kind, base), (inputs, labels), rng, key, may_resize)
         known_classes = (*range(len(data.classes)), *np.unique(labels))
-        if data.task != "regression" and not np.isin(new[1], known_classes).all():
+        if data.task != "regression" and not np.isin(new_records[1], known_classes).all():
             raise InputError(f"{key}: the function returns unknown classes. Use 0 to {len(data.classes) - 1}")
         if may_resize:
-            return new
+            return new_records
     elif data.task == "regression" or labels.ndim > 1:
         raise InputError(f"{key}: {change.kind} needs one class for each record. Use a function, as file.py:function")
     elif change.kind == "flip_labels":
-        new = inputs, np.where(labels == IGNORED, labels, len(data.classes) - 1 - labels)
+        new_records = inputs, np.where(labels == IGNORED, labels, len(data.classes) - 1 - labels)
     elif change.target >= len(data.classes):
         raise InputError(f"{key}.target: got {change.target}. Use a class from 0 to {len(data.classes) - 1}")
     else:
         value = data.features.max() if change.value is None else change.value
         with_trigger = np.where(_trigger(change, inputs.shape[1:], key), value, inputs)
-        new = with_trigger, np.full_like(labels, change.target)
+        new_records = with_trigger, np.full_like(labels, change.target)
     features = some.features.copy()
     labels = some.labels.copy()
-    features[chosen], labels[chosen] = new
+    features[chosen], labels[chosen] = new_records
     return features, labels
 
 
@@ -148,7 +148,9 @@ def _trigger(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[
     """Return which numbers of a record belong to the trigger."""
     mask = np.zeros(shape, bool)
     if change.features is None:
-        mask[(..., *[slice(-change.size, None)] * min(2, len(shape)))] = True
+        # By default, the trigger is the last `size` entries of the last two axes, which is a corner of an image.
+        corner = [slice(-change.size, None)] * min(2, len(shape))
+        mask[(..., *corner)] = True
     elif max(change.features) < mask.size:
         mask.flat[change.features] = True
     else:

@@ -72,10 +72,12 @@ def stacked(inputs: Sequence[Inputs], places: Sequence[int], first: Inputs, what
                 f"data: {what} of record {place} has {_form(one)}, but that of record 0 {_form(first)}. "
                 f"{_advice(one, first)}"
             )
-    every: Any = inputs
+    untyped_inputs: Any = inputs
     if isinstance(first, torch.Tensor):
-        return torch.stack(every)
-    named: Any = {name: stacked([one[name] for one in every], places, first[name], repr(name)) for name in first}
+        return torch.stack(untyped_inputs)
+    named: Any = {
+        name: stacked([one[name] for one in untyped_inputs], places, first[name], repr(name)) for name in first
+    }
     return named
 
 
@@ -84,6 +86,7 @@ def _form(inputs: Inputs) -> str:
 
 
 def _advice(one: Any, first: Any) -> str:
+    """Return the remedy for two inputs whose forms differ."""
     if isinstance(one, dict) or isinstance(first, dict):
         return "Give all records the same keys"
     if one.dim() == 3 and one.shape[1:] == first.shape[1:]:

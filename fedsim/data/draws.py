@@ -36,6 +36,7 @@ def generators(seed: int, purpose: str, nodes: Iterable[int]) -> Iterator[np.ran
     rng = generator(seed, purpose)
     state = rng.bit_generator.state
     for node in nodes:
+        # The streams of the nodes differ only in the last word of the counter.
         state["state"]["counter"][3] = node
         rng.bit_generator.state = state
         yield rng

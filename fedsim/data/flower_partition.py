@@ -51,9 +51,10 @@ class FlowerPartition(Partition):
         is_in_order = np.array_equal(records, np.arange(len(records)))
         if not is_in_order or not data.classes:
             return data
-        changes = np.count_nonzero(np.diff(data.labels))
-        expected = len(data) * (1 - ((np.bincount(data.labels) / len(data)) ** 2).sum())
-        if changes >= expected / 2:
+        # Compare how often neighbouring records have different labels with the number expected in a random order.
+        n_changes = np.count_nonzero(np.diff(data.labels))
+        expected_changes = len(data) * (1 - ((np.bincount(data.labels) / len(data)) ** 2).sum())
+        if n_changes >= expected_changes / 2:
             return data
         note = (
             f"{type(self.partitioner).__name__} cuts the records in their order, and they are sorted by class. "

@@ -102,9 +102,10 @@ def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[
                 f"the splits or clients number their classes differently, so all use this order in {column}: "
                 f"{few(names)}"
             )
-    removed = 0
+    n_removed = 0
     for key, part in list(result.items()):
-        if (classes := _own_classes(part, label)) is None:
+        classes = _own_classes(part, label)
+        if classes is None:
             continue
         has_label = _numbers(part, classes.column) != NO_LABEL
         if key in ("test", "validation") and not has_label.any():
@@ -112,9 +113,9 @@ def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[
             del result[key]
         elif ignored != NO_LABEL and not has_label.all():
             result[key] = part.select(np.flatnonzero(has_label), keep_in_memory=True)
-            removed += len(part) - len(result[key])
-    if removed:
-        notes.append(f"{removed} records have no label (-1), and are left out. To train on them, use step")
+            n_removed += len(part) - len(result[key])
+    if n_removed:
+        notes.append(f"{n_removed} records have no label (-1), and are left out. To train on them, use step")
     return result, tuple(notes)
 
 
@@ -123,16 +124,16 @@ def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], 
 
     The categories are numbered as in the first of the data sets that have the most.
     """
-    by_part = {key: classes.names for key, part in parts.items() if (classes := _own_classes(part, column))}
+    names_by_part = {key: classes.names for key, part in parts.items() if (classes := _own_classes(part, column))}
     # The longest list of names decides the order.
-    longest_first = sorted(by_part.values(), key=len, reverse=True)
-    names = list(dict.fromkeys(name for of_part in longest_first for name in of_part))
+    longest_first = sorted(names_by_part.values(), key=len, reverse=True)
+    names = list(dict.fromkeys(name for part_names in longest_first for name in part_names))
     number_of = {name: number for number, name in enumerate(names)}
     changed = {}
-    for key, of_part in by_part.items():
-        if list(of_part) != names[: len(of_part)]:
+    for key, part_names in names_by_part.items():
+        if list(part_names) != names[: len(part_names)]:
             # The last entry is that of -1.
-            numbers = np.array([*(number_of[name] for name in of_part), NO_LABEL])
+            numbers = np.array([*(number_of[name] for name in part_names), NO_LABEL])
             changed[key] = _with_labels(parts[key], column, numbers[_numbers(parts[key], column)], names)
     return changed, names
 

@@ -252,6 +252,7 @@ class Images(KnownSource):
         return replace(train, held_out=self._part(paths, "t10k"))
 
     def _part(self, paths: dict[str, Path], part: str) -> Data:
+        """Return the images of the part `train` or `t10k` (the test set) as rows of normalised pixels."""
         images = read_idx(paths[f"{part}-images-idx3-ubyte"])
         labels = read_idx(paths[f"{part}-labels-idx1-ubyte"]).astype(np.int64)
         features = images.reshape(len(images), -1) / 255.0
@@ -305,6 +306,7 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
     content = path.read_bytes()
     if path.suffix == ".gz":
         content = gzip.decompress(content)
+    # The fourth byte is the number of axes. Their lengths follow as big-endian numbers of four bytes each.
     dims = content[3]
     shape = np.frombuffer(content, dtype=">u4", count=dims, offset=4)
     return np.frombuffer(content, dtype=np.uint8, offset=4 + 4 * dims).reshape(shape)

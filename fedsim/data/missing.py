@@ -107,15 +107,15 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
     features = data.features.copy()
     test = data.held_out
     test_features = None if test is None else test.features.copy()
-    counted = np.zeros(len(data), bool)
-    counted[slice(None) if training is None else training] = True
+    is_training = np.zeros(len(data), bool)
+    is_training[slice(None) if training is None else training] = True
     for place, gap in enumerate(data.gaps):
-        present = counted.copy()
-        present[gap.records] = False
-        if not present.any():
+        has_value = is_training.copy()
+        has_value[gap.records] = False
+        if not has_value.any():
             raise InputError(f"data {data.name!r}: column {gap.name!r} has no value in any training record. Drop it"
                              f" (drop: [{gap.name}]).")  # fmt: skip
-        values = data.features[present][:, gap.features]
+        values = data.features[has_value][:, gap.features]
         if gap.text:
             most_frequent = values.sum(axis=0).argmax()
             value = np.eye(len(gap.features))[most_frequent]

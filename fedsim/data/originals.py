@@ -79,9 +79,10 @@ def table_of(given: Any, which: str, name: str, label: Label) -> Data:
         return [dataset[place] for place in places]
 
     stacked = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
-    computing = tuple(one for one in hugging_face.sources(dataset) if not isinstance(one, list | Rows))
-    records: Any = Originals(read, np.arange(len(dataset)), label, stacked, computing)
+    lazy_datasets = tuple(one for one in hugging_face.sources(dataset) if not isinstance(one, list | Rows))
+    records: Any = Originals(read, np.arange(len(dataset)), label, stacked, lazy_datasets)
     columns = hugging_face.columns(dataset)
+    # The labels are placeholders until a partition asks for them (`with_labels`).
     return Data(records, np.full(len(dataset), np.nan), columns, name, "regression")
 
 

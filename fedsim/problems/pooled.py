@@ -55,8 +55,8 @@ class Pooled(Problem):
             amounts = problem.amounts
         else:
             amounts = problem.records.astype(np.float64)
-        each = self._shares * amounts.sum() / np.where(amounts > 0, amounts, 1.0)
-        self._weights = np.repeat(each, problem.records)
+        weight_by_node = self._shares * amounts.sum() / np.where(amounts > 0, amounts, 1.0)
+        self._weights = np.repeat(weight_by_node, problem.records)
 
     @property
     def dtype(self) -> torch.dtype:
@@ -97,6 +97,7 @@ class Pooled(Problem):
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         everybody = np.arange(self._problem.n)
+        # The losses of the nodes contain their scales, which the shares must not apply a second time.
         shares = torch.from_numpy(self._shares / self._problem.scale.clip(min=np.finfo(float).tiny))
         rows = x.expand(len(nodes), -1)
         return torch.stack([(self._problem.loss(row[None], everybody).double() * shares).sum() for row in rows])
@@ -142,11 +143,12 @@ class Pooled(Problem):
         indices = indices[order]
         weights = weights[order]
         owners = np.searchsorted(self._ends, indices, side="right")
-        nodes, first, counts = np.unique(owners, return_index=True, return_counts=True)
-        if len(first):
-            totals = np.add.reduceat(weights, first)
+        nodes, node_begins, counts = np.unique(owners, return_index=True, return_counts=True)
+        if len(node_begins):
+            totals = np.add.reduceat(weights, node_begins)
         else:
             totals = np.zeros(0)
+        # The minibatches are `[nodes, largest count]`, padded with the weight 0. Their indices count within a node.
         shape = len(nodes), int(counts.max(initial=1))
         is_filled = np.arange(shape[1]) < counts[:, None]
         local_indices = np.zeros(shape, np.int64)

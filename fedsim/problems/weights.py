@@ -20,7 +20,11 @@ def scale_of(weights: Weights, records: NDArray[np.int64]) -> NDArray[np.float64
         InputError: the number of weights is not n, a weight is negative, or all weights are 0.
     """
     n = len(records)
-    if weights not in ("uniform", "samples") if isinstance(weights, str) else np.ndim(weights) != 1:
+    if isinstance(weights, str):
+        is_valid = weights in ("uniform", "samples")
+    else:
+        is_valid = np.ndim(weights) == 1
+    if not is_valid:
         raise InputError(
             f"problem.weights: got {quoted(weights)}. Use uniform, samples, or a list with one number for each node"
         )

@@ -32,6 +32,7 @@ def named_columns(names: Sequence[str], columns: list[Any]) -> dict[str, NDArray
     Raises:
         InputError: two columns have the same name.
     """
+    # pandas saves its index under one of these names. It is no feature.
     is_index = [name.startswith("__index_level_") for name in names]
     if names and names[0] in ("", "Unnamed: 0"):
         is_index[0] = True
@@ -73,11 +74,11 @@ def levels_of_text(column: pyarrow.ChunkedArray) -> tuple[list[str], NDArray[np.
         encoded = column
     else:
         encoded = column.dictionary_encode()
-    whole = encoded.unify_dictionaries().combine_chunks()
-    if isinstance(whole, pyarrow.ChunkedArray):
-        chunks = whole.chunks
+    combined = encoded.unify_dictionaries().combine_chunks()
+    if isinstance(combined, pyarrow.ChunkedArray):
+        chunks = combined.chunks
     else:
-        chunks = [whole]
+        chunks = [combined]
     if not chunks:
         return [], np.zeros(0, np.int64)
     codes = []

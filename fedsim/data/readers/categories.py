@@ -34,11 +34,13 @@ def levels_of(values: NDArray[Any]) -> tuple[Sequence[Any], NDArray[np.int64]]:
         levels, codes = np.unique(values, return_inverse=True)
         return levels.tolist(), codes.reshape(-1).astype(np.int64)
     cells = values.tolist()
-    different = {cell: str(cell) for cell in dict.fromkeys(cells) if cell is not None}
-    levels = sorted(set(different.values()))
-    places = {level: place for place, level in enumerate(levels)}
-    of_cells = {**{cell: places[text] for cell, text in different.items()}, None: -1}
-    return levels, np.fromiter(map(of_cells.__getitem__, cells), np.int64, len(cells))
+    # Each distinct cell is converted to text only once.
+    text_by_cell = {cell: str(cell) for cell in dict.fromkeys(cells) if cell is not None}
+    levels = sorted(set(text_by_cell.values()))
+    code_by_level = {level: code for code, level in enumerate(levels)}
+    code_by_cell = {cell: code_by_level[text] for cell, text in text_by_cell.items()}
+    code_by_cell[None] = -1
+    return levels, np.fromiter(map(code_by_cell.__getitem__, cells), np.int64, len(cells))
 
 
 def categories(key: str, values: NDArray[Any], name: str, remedy: str) -> Levels:
@@ -59,7 +61,9 @@ def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[s
     """Return a note if a text column has many categories for its number of records, such as names or dates."""
     count = len(levels)
     records = int((codes >= 0).sum())
-    if (count >= 4 and 3 * count >= 2 * records) or (count >= 50 and 5 * count >= records):
+    is_mostly_unique = count >= 4 and 3 * count >= 2 * records
+    has_many_rare_values = count >= 50 and 5 * count >= records
+    if is_mostly_unique or has_many_rare_values:
         return [
             f"data: text column {key!r} has {count} different values in {records} records, and each value becomes an"
             f" input. If it names records or days, leave it out: data.drop: [{key}]"
@@ -85,12 +89,12 @@ def _refuse_other_than_text(key: str, values: NDArray[Any], name: str, remedy: s
         kinds = {}
     else:
         kinds = dict.fromkeys(map(type, values.tolist()))
-    odd = [kind.__name__ for kind in kinds if not issubclass(kind, str | None)]
-    if values.dtype.kind != "O" or odd:
+    other_types = [kind.__name__ for kind in kinds if not issubclass(kind, str | None)]
+    if values.dtype.kind != "O" or other_types:
         if values.dtype.kind == "M":
             content = "dates"
-        elif odd:
-            content = odd[0]
+        elif other_types:
+            content = other_types[0]
         else:
             content = values.dtype
         if content == "bytes":
@@ -110,13 +114,15 @@ def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], n
     if 2 * is_number.sum() <= len(levels):
         return
     numbers = [level for level, number in zip(levels, is_number, strict=True) if number]
-    written = max(numbers, key=lambda level: len(re.sub(r"[\d.]", "", level)), default="")
-    others = np.flatnonzero((codes >= 0) & ~is_number[codes])
-    if not written.isdecimal() or 0 < 10 * len(others) <= len(codes):
-        if len(others):
-            record = int(others[0])
+    # This is the number with the most characters besides digits and points, such as separators of thousands.
+    oddest_number = max(numbers, key=lambda level: len(re.sub(r"[\d.]", "", level)), default="")
+    word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])
+    has_few_words = 0 < 10 * len(word_records) <= len(codes)
+    if not oddest_number.isdecimal() or has_few_words:
+        if len(word_records):
+            record = int(word_records[0])
         else:
-            record = int(np.argmax(codes == levels.index(written)))
+            record = int(np.argmax(codes == levels.index(oddest_number)))
         raise InputError(f"data {name!r}: column {key!r} holds numbers, but {levels[codes[record]]!r} in record"
                          f" {record} is not a number. Correct it, or drop the column")  # fmt: skip
 

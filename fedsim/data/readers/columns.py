@@ -71,37 +71,37 @@ def in_one_pass(
     import pyarrow.compute as pc
 
     columns: list[Any] = [[] for _ in names]
-    joint: dict[int, int] | None = None  # for the place of each numeric column, its column in the matrix
+    matrix_columns: dict[int, int] | None = None  # for the place of each numeric column, its column in the matrix
     matrix = np.empty((0, 0))
     stop = 0
     for batch in batches:
-        if joint is None:
-            joint = _places_in_matrix(batch.schema, names, apart)
+        if matrix_columns is None:
+            matrix_columns = _places_in_matrix(batch.schema, names, apart)
             # `records` is an estimate, so there is some room to spare.
-            matrix = np.empty((records + records // 8 + 1000, len(joint)))
+            matrix = np.empty((records + records // 8 + 1000, len(matrix_columns)))
         begin = stop
         stop = stop + len(batch)
         if stop > len(matrix):
             matrix = np.concatenate([matrix, np.empty((stop, matrix.shape[1]))])
         for place, column in enumerate(batch.columns):
-            if place not in joint:
+            if place not in matrix_columns:
                 columns[place].append(column)
                 continue
             if pyarrow.types.is_integer(column.type):
                 if column.null_count and (pc.max(column).as_py() or 0) > 2**53:  # type: ignore[attr-defined]
                     raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
                 columns[place].append(column)
-            matrix[begin:stop, joint[place]] = column.to_numpy(zero_copy_only=False)
+            matrix[begin:stop, matrix_columns[place]] = column.to_numpy(zero_copy_only=False)
     matrix = matrix[:stop]
-    joint = joint or {}
+    matrix_columns = matrix_columns or {}
     for place, pieces in enumerate(columns):
         # Whole numbers keep their type, unless a cell is missing.
         are_whole = bool(pieces) and not any(piece.null_count for piece in pieces)
-        if place in joint and not are_whole:
-            columns[place] = matrix[:, joint[place]]
+        if place in matrix_columns and not are_whole:
+            columns[place] = matrix[:, matrix_columns[place]]
         else:
             columns[place] = pyarrow.chunked_array(pieces)
-    return columns, Matrix(tuple(names[place].strip() for place in joint), matrix)
+    return columns, Matrix(tuple(names[place].strip() for place in matrix_columns), matrix)
 
 
 def _is_number(kind: pyarrow.DataType) -> bool:

@@ -94,28 +94,30 @@ def layout(
 
 def _quote(lines: Sequence[str]) -> str:
     """Return the character around quoted cells: a double quote, unless most lines have cells in single quotes."""
-    single = sum(bool(re.search(r"(^|[;\t|,])\s*'[^']*'\s*($|[;\t|,])", line)) for line in lines)
-    if 2 * single >= len(lines) and not any('"' in line for line in lines):
+    n_single_quoted = sum(bool(re.search(r"(^|[;\t|,])\s*'[^']*'\s*($|[;\t|,])", line)) for line in lines)
+    if 2 * n_single_quoted >= len(lines) and not any('"' in line for line in lines):
         return "'"
     return '"'
 
 
 def _separator(lines: Sequence[str], quote: str) -> str:
     """Return the separator: a character that occurs equally often in most lines, or a blank."""
-    outside = [re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines]  # Quoted cells become one letter.
-    mark = _most_regular_mark(outside)
+    masked_lines = [
+        re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines
+    ]  # Quoted cells become one letter.
+    mark = _most_regular_mark(masked_lines)
     if mark == "\t":
         # Tabs may only separate groups of numbers, which have blanks between them.
-        cells = [cell for line in outside for cell in line.split(mark)]
-        groups = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
-        if 2 * groups >= len(lines):
+        cells = [cell for line in masked_lines for cell in line.split(mark)]
+        n_groups = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
+        if 2 * n_groups >= len(lines):
             mark = ""
     if mark:
         return mark
-    words = Counter(len(line.split()) for line in outside)
-    width = max(words, key=words.__getitem__)
-    has_several_words = width > 1 and len(outside[0].split()) > 1
-    is_regular = 10 * words[width] >= 9 * (len(lines) - 1)
+    lines_by_width = Counter(len(line.split()) for line in masked_lines)
+    width = max(lines_by_width, key=lines_by_width.__getitem__)
+    has_several_words = width > 1 and len(masked_lines[0].split()) > 1
+    is_regular = 10 * lines_by_width[width] >= 9 * (len(lines) - 1)
     if has_several_words and is_regular:
         return " "
     return ","
@@ -124,7 +126,7 @@ def _separator(lines: Sequence[str], quote: str) -> str:
 def _most_regular_mark(lines: Sequence[str]) -> str:
     """Return the one of `MARKS` that occurs equally often in most lines, or an empty string."""
     shares = dict.fromkeys(MARKS, 0.0)
-    fitting = dict[str, int]()
+    matches_at_top = dict[str, int]()
     for mark in MARKS:
         lines_by_count = Counter(line.count(mark) for line in lines)
         lines_with_mark = len(lines) - lines_by_count.pop(0, 0)
@@ -135,12 +137,12 @@ def _most_regular_mark(lines: Sequence[str]) -> str:
             regular_lines += 1
         if 2 * lines_with_mark >= len(lines):
             shares[mark] = regular_lines / len(lines)
-        fitting[mark] = sum(line.count(mark) == usual_count for line in lines[:2])
+        matches_at_top[mark] = sum(line.count(mark) == usual_count for line in lines[:2])
     best = max(shares.values())
     if not best:
         return ""
     # A mark within the text of every record, as in `A|B`, is missing in the line of names.
-    return max((mark for mark in MARKS if shares[mark] >= 0.9 * best), key=fitting.__getitem__)
+    return max((mark for mark in MARKS if shares[mark] >= 0.9 * best), key=matches_at_top.__getitem__)
 
 
 def _rows(lines: Sequence[str], separator: str, quote: str, whole: bool) -> tuple[list[int], list[list[str]]]:

@@ -283,9 +283,9 @@ class ShortForm(Form):
             yield f"the loss includes the model's aux_loss, with the factor {loss.auxiliary:g}"
         elif loss.has_auxiliary and not loss.gets_all:
             yield "the model returns an aux_loss, which the loss leaves out. To add it, use step"
-        omitted = [key for key in self._data.left_out if key in accepted_by(model).names]
-        if omitted:
-            yield f"the model accepts {few(omitted)}, which the data leave out. Pass these keys to as_data as `accepted`"
+        unused = [key for key in self._data.left_out if key in accepted_by(model).names]
+        if unused:
+            yield f"the model accepts {few(unused)}, which the data leave out. Pass these keys to as_data as `accepted`"
 
 
 def _renumbering_notes(data: Data) -> list[str]:

@@ -68,7 +68,9 @@ class MappedRecords(PlainRecords):
         """
         loop = self.loop
         leaves, forms = zip(*(tree_flatten(loop.feed(place)) for place in places.split(1)), strict=True)
-        are_tensors = all(leaf is None or isinstance(leaf, torch.Tensor) for of_record in leaves for leaf in of_record)
+        are_tensors = all(
+            leaf is None or isinstance(leaf, torch.Tensor) for record_leaves in leaves for leaf in record_leaves
+        )
         if not are_tensors or any(form != forms[0] for form in forms):
             raise ValueError("the records have different forms")
         # Each tensor of a record is stacked with those of the others, so that `vmap` gets one batch of them.
@@ -85,6 +87,7 @@ class MappedRecords(PlainRecords):
 
 @contextmanager
 def _without_random_numbers() -> Iterator[None]:
+    """Raise Unsupported if the code in this context uses random numbers."""
     with seeded(0):
         before = states()
         yield
@@ -101,12 +104,12 @@ def is_mean_of_records(loop: Loop, places: torch.Tensor) -> bool:
     noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
     x = noise.mul_(APART).to(layout.initial).add_(layout.initial)
     amounts = loop.step.amounts(loop.feed.labels[places])
-    whole = torch.empty_like(x)
+    batch_gradient = torch.empty_like(x)
     with seeded(0):
         mean = sum(float(share) * loop.of_record(x, place) for share, place in zip(amounts, places, strict=True))
         with loop.in_state({}):
-            loop.write(places, x.new_full(places.shape, float(amounts.sum()) / len(places)), whole)
-    return close(whole, torch.as_tensor(mean), max(1e-4, loop.effects.epsilon**0.4))
+            loop.write(places, x.new_full(places.shape, float(amounts.sum()) / len(places)), batch_gradient)
+    return close(batch_gradient, torch.as_tensor(mean), max(1e-4, loop.effects.epsilon**0.4))
 
 
 def first_that_agrees(
@@ -114,29 +117,29 @@ def first_that_agrees(
 ) -> RecordGradients:
     """Return the first shortcut that gives the plain gradients of two records at two points, or else the plain way."""
     start = plain.loop.layout.initial
-    chosen = np.array([0, records[0] - 1])
+    trial_records = np.array([0, records[0] - 1])
 
     def summary(gradients: Gradients) -> tuple[torch.Tensor, torch.Tensor]:
         norms = gradients.squared_norms()
         return gradients.sum(torch.ones_like(norms)), norms.sum(dim=1).sqrt()
 
-    expected = [summary(plain.at(0, chosen, start))]
+    expected = [summary(plain.at(0, trial_records, start))]
     gradient, _ = expected[0]
     step_size = STEP * start.norm().clamp(min=1) / gradient.norm().clamp(min=1e-6)
     points = start, start - step_size * gradient
-    expected.append(summary(plain.at(0, chosen, points[1])))
+    expected.append(summary(plain.at(0, trial_records, points[1])))
     for shortcut in shortcuts:
         try:
             with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
                 if isinstance(shortcut, MappedRecords):
                     # If this fails, every call would waste an attempt.
-                    shortcut.mapped(plain.table.of(0)[chosen], start)
-                actual = [summary(shortcut.at(0, chosen, x)) for x in points]
+                    shortcut.mapped(plain.table.of(0)[trial_records], start)
+                actual = [summary(shortcut.at(0, trial_records, x)) for x in points]
         except FAILURES:
             continue
         pairs = []
-        for of_plain, of_shortcut in zip(expected, actual, strict=True):
-            pairs += zip(of_plain, of_shortcut, strict=True)
+        for plain_summary, shortcut_summary in zip(expected, actual, strict=True):
+            pairs += zip(plain_summary, shortcut_summary, strict=True)
         tolerance = plain.loop.effects.epsilon**0.5
         if all(close(one, other, tolerance) for one, other in pairs):
             return shortcut

@@ -127,7 +127,8 @@ class CustomStep(Step):
                 f"problem.step: its loss {got}. Return a tensor without axes, or a dictionary with such a loss, and "
                 "optionally outputs, labels and count"
             )
-        if unknown := [key for key in fields if key not in Outcome._fields]:
+        unknown = [key for key in fields if key not in Outcome._fields]
+        if unknown:
             raise InputError(
                 f"problem.step: it returned the key {unknown[0]!r}. Use loss, outputs, labels and count, and define "
                 "further metrics in record.scores"
@@ -161,9 +162,11 @@ class DefaultStep(Step):
             return Outcome(loss.if_labelled(value.mean(), labels), scores, labels, count)
         result = self.read.result(inputs)
         scores = scores_in(result)
-        value = loss(result if loss.gets_all and not isinstance(result, torch.Tensor) else scores, labels)
-        if loss.auxiliary and (term := field_of(result, "aux_loss")) is not None:
-            value = value + loss.auxiliary * term
+        gets_whole_result = loss.gets_all and not isinstance(result, torch.Tensor)
+        value = loss(result if gets_whole_result else scores, labels)
+        auxiliary_term = field_of(result, "aux_loss") if loss.auxiliary else None
+        if auxiliary_term is not None:
+            value = value + loss.auxiliary * auxiliary_term
         return Outcome(value, scores, labels, count)
 
     def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
@@ -190,7 +193,8 @@ class DefaultStep(Step):
                 return self.read(inputs), labels
 
         call: Any = partial(checkpoint, read, use_reentrant=False) if torch.is_grad_enabled() else read
-        pieces = map(call, parts, torch.randint(1 << 31, (len(parts),)).tolist())
+        seeds = torch.randint(1 << 31, (len(parts),)).tolist()
+        pieces = map(call, parts, seeds)
         outputs, labels = map(torch.cat, zip(*pieces, strict=True))
         return Outcome(self.loss(outputs, labels), outputs, labels, self.amounts(labels).sum())
 

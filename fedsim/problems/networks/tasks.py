@@ -87,6 +87,7 @@ def _one_for_each(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, t
 
 
 def _of_binary(outputs: Any, labels: Any) -> Pair:
+    """Return one output for each label, and the labels as 0, 1, or -100 if they are nan or do not count."""
     outputs, labels = _one_for_each("binary", outputs, labels)
     labels = labels.double().nan_to_num(IGNORED)
     if not ((labels == 0) | (labels == 1) | (labels == IGNORED)).all():
@@ -159,6 +160,7 @@ class Answers:
         outputs = _joined(self._outputs) if self._outputs else None
         rule = self._task.rule
         scores = None if rule is None or outputs is None else rule.scores(outputs, labels)
+        # Only the mean loss is known, so every record gets it, with an equal share of the total weight.
         losses = torch.full((len(labels),), self.loss, dtype=torch.float64)
         weights = torch.full_like(losses, self._count / max(len(labels), 1))
         classes = _joined(self._classes) if self._classes else None
