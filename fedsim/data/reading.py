@@ -50,7 +50,8 @@ def refuse_moved_columns(splits: Iterable[Any]) -> None:
         for side, frame in enumerate(pair):
             own_positions = {name: place for place, name in enumerate(getattr(frame, "columns", ()))}
             for name, place in own_positions.items():
-                if (first := positions.setdefault((side, name), place)) != place:
+                first = positions.setdefault((side, name), place)
+                if first != place:
                     raise InputError(
                         f"data: {name!r} is column {first} of one split or client, and column {place} of another. "
                         "Give all the same order, as with test[train.columns]"
@@ -112,12 +113,13 @@ def _of_arrays(inputs: Any, labels: Any) -> Pairs:
 
 
 def _in_memory(inputs: Inputs) -> torch.Tensor | Batches:
+    """Return a single input as it is, and named inputs as a reader of batches."""
     if isinstance(inputs, torch.Tensor):
         return inputs
     counts = {name: len(values) for name, values in inputs.items()}
     if len(set(counts.values())) != 1:
-        every = ", ".join(f"{count} of {name}" for name, count in counts.items())
-        raise InputError(f"data: {every or 'no inputs'}. Give the same number of records for each input")
+        listed_counts = ", ".join(f"{count} of {name}" for name, count in counts.items())
+        raise InputError(f"data: {listed_counts or 'no inputs'}. Give the same number of records for each input")
 
     def read(places: list[int]) -> tuple[Inputs, None]:
         rows = torch.tensor(places, dtype=torch.int64)
@@ -175,6 +177,7 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
 
 
 def _repetition_notes(which: str, why: str, watch: _Watch | None) -> tuple[str, ...]:
+    """Return a note if the Dataset has random numbers that the seed does not control."""
     if why != UNSEEDED and not (watch and watch.has_own_generator()):
         return ()
     return (
@@ -210,7 +213,8 @@ class _Watch:
 
 def _why_different(read: Callable[[list[int]], Any], inputs: Inputs, labels: Labels) -> str | None:
     """Read all records again, and return a reason if they differ. Parts limit the memory."""
-    for part in np.array_split(np.arange(len(labels)), -(-len(labels) // 256)):
+    n_parts = -(-len(labels) // 256)  # rounded up, for at most 256 records in a part
+    for part in np.array_split(np.arange(len(labels)), n_parts):
         for before, now in zip(tree_leaves((inputs, labels)), tree_leaves(read(part.tolist())), strict=True):
             first = np.asarray(before[part])
             if not np.array_equal(first, np.asarray(now), equal_nan=first.dtype.kind == "f"):

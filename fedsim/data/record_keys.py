@@ -44,14 +44,15 @@ class Keys:
         self._drop = drop
         self._stored = stored
         self.left_out: tuple[str, ...] = ()
-        self._answer = ""
-        self._arguments: dict[str, str] = {}
+        self._answer = ""  # the key of the label
+        self._arguments: dict[str, str] = {}  # for the key of each input, the argument of the model that gets it
 
     def pair(self, item: Mapping[str, Any], which: str) -> tuple[Any, Any]:
         """Return the input, or the inputs by name, and the label of a record."""
         if not self._arguments:
             self._choose(item, which)
-        if lacking := [key for key in (*self._arguments, self._answer) if key not in item]:
+        lacking = [key for key in (*self._arguments, self._answer) if key not in item]
+        if lacking:
             raise InputError(f"{which}: a record has no key {lacking[0]!r}. Give all records the same keys")
         inputs = {argument: item[key] for key, argument in self._arguments.items()}
         if len(inputs) > 1:
@@ -74,7 +75,8 @@ class Keys:
         input_key = candidates[0]
         further = self._further(item, others, input_key)
         # The first argument gets the input, whatever its name is.
-        first_argument = input_key if input_key in names or not names or names[0] in further else names[0]
+        keeps_own_name = input_key in names or not names or names[0] in further
+        first_argument = input_key if keeps_own_name else names[0]
         self._answer = label_key
         self._arguments = {input_key: first_argument, **{key: key for key in further}}
         self.left_out = tuple(key for key in others if key not in self._arguments)
@@ -92,7 +94,8 @@ class Keys:
     def _candidates(self, item: Mapping[str, Any], others: list[str], names: tuple[str, ...]) -> list[str]:
         """Return the keys that could be the main input, the most likely one first."""
         candidates = [key for key in (*names[:1], *INPUTS, *names) if key in others]
-        # A tokenized data set often still has its texts.
+        # Texts come last, because a tokenized data set often still has them. Among the other keys, the model's first
+        # argument comes first, and keys that a transform has added come before stored ones.
         candidates.sort(key=lambda key: (isinstance(item[key], str), key not in names[:1], key in self._stored))
         if not candidates and len(others) == 1:
             candidates = others

@@ -69,7 +69,13 @@ class Synthetic(Source):
         labels = self.draw_all(features.reshape(around.n, self.samples, self.dim), seed)
         node = np.repeat(np.arange(around.n, dtype=np.int64), self.samples)
         classes = tuple(map(str, range(self.class_count)))
-        task: Task = ("regression", "binary", "multiclass")[min(max(len(classes) - 1, 0), 2)]
+        task: Task
+        if len(classes) < 2:
+            task = "regression"
+        elif len(classes) == 2:
+            task = "binary"
+        else:
+            task = "multiclass"
         data = Data(
             features=features,
             labels=labels.ravel(),
@@ -113,12 +119,12 @@ class SyntheticRegression(Synthetic):
 
     def draw_all(self, a: Features, seed: int) -> Labels:
         # Each node has two vectors: the deviation of its weights, and the shift of its features.
-        of_nodes = np.empty((len(a), 2, self.dim))
+        node_vectors = np.empty((len(a), 2, self.dim))
         noise = np.empty((len(a), self.samples))
-        fill_with_normals(seed, self.kind, (of_nodes, a, noise))
-        w = self.shared(seed).standard_normal(self.dim) + self.heterogeneity * of_nodes[:, 0]
+        fill_with_normals(seed, self.kind, (node_vectors, a, noise))
+        w = self.shared(seed).standard_normal(self.dim) + self.heterogeneity * node_vectors[:, 0]
         if self.shift:
-            a += self.shift * of_nodes[:, 1:]
+            a += self.shift * node_vectors[:, 1:]
         return _products(a, w) + self.noise * noise
 
 
@@ -148,14 +154,15 @@ class SyntheticClassification(Synthetic):
     def draw_all(self, a: Features, seed: int) -> Labels:
         shape = (self.classes, self.dim)
         n = len(a)
-        own = np.empty((n, self.classes + 1, self.dim))
+        # Each node has the deviation of its weights for every class, and then the shift of its features.
+        node_vectors = np.empty((n, self.classes + 1, self.dim))
         noise = np.empty((n, self.samples, self.classes))
         for node, rng in self.streams(n, seed):
-            rng.standard_normal(out=own[node])
+            rng.standard_normal(out=node_vectors[node])
             rng.standard_normal(out=a[node])
             noise[node] = rng.gumbel(size=noise.shape[1:])
-        w = self.shared(seed).standard_normal(shape) + self.heterogeneity * own[:, :-1]
-        a += self.shift * own[:, -1:]
+        w = self.shared(seed).standard_normal(shape) + self.heterogeneity * node_vectors[:, :-1]
+        a += self.shift * node_vectors[:, -1:]
         # The largest sum of a logit and Gumbel noise is a sample from the softmax.
         return np.argmax(a @ w.transpose(0, 2, 1) + noise, axis=2)
 
@@ -252,6 +259,8 @@ class DadaoClassification(Synthetic):
 
     def _draw(self, rng: np.random.Generator) -> tuple[Features, NDArray[np.int64]]:
         """Return one node's features `[samples, dim]` and labels `[samples]`."""
+        # Four clusters lie at the corners of a square in two features, each with its own linear map. The other
+        # features are noise.
         corners = self.separation * rng.permutation([[-1.0, -1.0], [-1.0, 1.0], [1.0, -1.0], [1.0, 1.0]])
         maps = rng.uniform(-1.0, 1.0, (4, 2, 2))
         cluster = rng.permutation(np.arange(self.samples) % 4)

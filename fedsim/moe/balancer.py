@@ -153,10 +153,13 @@ class LoadBalancer(torch.nn.Module):
         else:
             biased = biased.add_(self.bias)
         if self.groups > self.limited:
+            # A group scores the sum of its two best experts, and only the `limited` best groups stay open.
             grouped = biased.unflatten(-1, (self.groups, -1))
-            best = grouped.topk(min(2, grouped.shape[-1]), dim=-1).values.sum(dim=-1)
-            closed = torch.ones_like(best, dtype=torch.bool).scatter(-1, best.topk(self.limited, dim=-1).indices, False)
-            biased = grouped.masked_fill(closed[..., None], -torch.inf).flatten(-2)
+            group_scores = grouped.topk(min(2, grouped.shape[-1]), dim=-1).values.sum(dim=-1)
+            is_closed = torch.ones_like(group_scores, dtype=torch.bool).scatter(
+                -1, group_scores.topk(self.limited, dim=-1).indices, False
+            )
+            biased = grouped.masked_fill(is_closed[..., None], -torch.inf).flatten(-2)
         return biased.topk(self.top_k, dim=-1).indices
 
     def update(self) -> None:
@@ -169,6 +172,7 @@ class LoadBalancer(torch.nn.Module):
 
     @torch.no_grad()
     def _update(self, together: bool) -> None:
+        """Turn the counts into loads, summed over all processes if `together`, and update the biases."""
         dist = torch.distributed
         self.loads.copy_(self.counts)
         self.counts.zero_()

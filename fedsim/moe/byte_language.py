@@ -125,6 +125,7 @@ class ByteLanguage(Problem):
         self.per_host = model.count(expert_shapes) * self.shape.layers * p.moe_num_experts // n
         self.dim = self.common + n * self.per_host
         experts = [model.initial(expert_shapes, rng) for _ in range(self.shape.layers * p.moe_num_experts)]
+        # A model has the common weights, and then the experts of each host, layer by layer.
         whole = np.concatenate([model.initial(common_shapes, rng), *experts])
         self.initial = torch.from_numpy(whole).to(self.dtype)
         self._evaluated: tuple[bytes, dict[str, Any]] | None = None
@@ -191,6 +192,7 @@ class ByteLanguage(Problem):
         return {**names, "layers": self.shape.layers, **sizes, "device": str(self.text.device)}
 
     def _refuse(self, text: NDArray[np.uint8]) -> None:
+        """Raise an InputError if the sizes do not fit each other, the hosts or the text."""
         p = self.p
         s = self.shape
         refuse_impossible(s.experts, s.top_k, s.groups, s.limited)

@@ -33,6 +33,7 @@ def load(name: str, base: Path) -> NDArray[np.uint8]:
 
 
 def _joined(archive: Path) -> bytes:
+    """Return the .txt files of a tar archive in the order of their names, separated by line breaks."""
     with tarfile.open(archive) as tar:
         names = sorted(m.name for m in tar if m.isfile() and m.name.endswith(".txt"))
         if not names:

@@ -85,15 +85,17 @@ class Host:
         self.loads[layer] += gating.loads
         order, counts = self._order(gating)
         self.sent[layer] += counts
+        # `order` has slots, which are numbered `token * top_k + choice`. `combine` continues from these values.
         self._pending = x, h[order // self.shape.top_k], gating, order
         return self._pending[1].detach(), counts
 
     def combine(self, returned: torch.Tensor) -> None:
         """Add the results that the experts returned. The next piece starts here."""
         x, sent, gating, order = self._pending
-        leaves = [t.detach().requires_grad_() for t in (x, gating.gates, returned)]
-        self._cuts.append(Cut(sent, x, gating, *leaves))
-        self._x = model.combined(leaves[0], leaves[1], order, leaves[2])
+        # Detached copies cut the graph here, so that the backward pass can exchange gradients between its pieces.
+        x_leaf, gates_leaf, returned_leaf = (t.detach().requires_grad_() for t in (x, gating.gates, returned))
+        self._cuts.append(Cut(sent, x, gating, x_leaf, gates_leaf, returned_leaf))
+        self._x = model.combined(x_leaf, gates_leaf, order, returned_leaf)
 
     def loss(self, share: float) -> float:
         """Run the backward pass of the last piece, and return the loss in nats.
@@ -158,6 +160,7 @@ class Host:
         experts = gating.experts.numpy(force=True)
         gates = np.zeros((len(experts), self.shape.experts))
         np.put_along_axis(gates, experts, gating.gates.numpy(force=True), axis=1)
+        # A slot is `token * top_k + choice`. Slots beyond the capacity of their expert are dropped.
         slots = np.flatnonzero(kept(experts, gates, self._capacity, self._policy))
         chosen = experts.ravel()[slots]
         order = torch.from_numpy(slots[np.argsort(chosen, kind="stable")]).to(gating.experts.device)

@@ -94,6 +94,7 @@ def _prices(gamma: Floats, top_k: int, groups: int, opened: NDArray[np.int64]) -
             best_prices = prices
             lowest_value = value
         # A token uses the experts of its favourite groups whose scores reach its K-th best one.
+        # `opened [sets, limited]` lists the groups of each set, and `favourite` is each token's best set.
         is_open = (opened[favourite][:, :, None] == group).any(axis=1)
         threshold = np.take_along_axis(choices.least, favourite[:, None], 1)
         loads = (is_open & (biased >= threshold)).sum(axis=0)
@@ -113,6 +114,7 @@ def _allowed(
         least = choices.least[:, place, None]
         for group in chosen:
             part = slice(group * width, (group + 1) * width)
+            # To use an expert outside its top K, a token gives up the least of these.
             is_allowed[:, part] |= value + np.minimum(0.0, biased[:, part] - least) >= best - slack
     return is_allowed
 
@@ -127,29 +129,29 @@ def _solved(
     tokens, experts = gamma.shape
     low, extra = divmod(tokens * top_k, experts)
     token, expert = np.nonzero(allowed)
-    open_group, place = np.unique(np.c_[token, expert * groups // experts], axis=0, return_inverse=True)
-    # The variables are 0 or 1: whether a token uses an expert (`count` of them), and a group (`pairs` of them).
-    count, pairs = len(token), len(open_group)
-    ones = np.ones(count)
-    expert_variables = np.arange(count)
-    group_variables = np.arange(pairs)
-    of_token = sparse.csr_array((ones, (token, expert_variables)), (tokens, count + pairs))
-    of_expert = sparse.csr_array((ones, (expert, expert_variables)), (experts, count + pairs))
+    token_groups, pair_of_use = np.unique(np.c_[token, expert * groups // experts], axis=0, return_inverse=True)
+    # The variables are 0 or 1: whether a token uses an expert (`n_uses` of them), and a group (`n_pairs` of them).
+    n_uses, n_pairs = len(token), len(token_groups)
+    ones = np.ones(n_uses)
+    expert_variables = np.arange(n_uses)
+    group_variables = np.arange(n_pairs)
+    experts_per_token = sparse.csr_array((ones, (token, expert_variables)), (tokens, n_uses + n_pairs))
+    loads_of_experts = sparse.csr_array((ones, (expert, expert_variables)), (experts, n_uses + n_pairs))
     # A token may only use an expert if it uses its group.
     within_groups = sparse.csr_array(
         (
             np.r_[ones, -ones],
-            (np.r_[expert_variables, expert_variables], np.r_[expert_variables, count + place.ravel()]),
+            (np.r_[expert_variables, expert_variables], np.r_[expert_variables, n_uses + pair_of_use.ravel()]),
         )
     )
     groups_of_token = sparse.csr_array(
-        (np.ones(pairs), (open_group[:, 0], count + group_variables)), (tokens, count + pairs)
+        (np.ones(n_pairs), (token_groups[:, 0], n_uses + group_variables)), (tokens, n_uses + n_pairs)
     )
     answer = milp(
-        np.r_[-gamma[token, expert], np.zeros(pairs)],
+        np.r_[-gamma[token, expert], np.zeros(n_pairs)],
         constraints=[
-            LinearConstraint(of_token, top_k, top_k),
-            LinearConstraint(of_expert, low, low + (extra > 0)),
+            LinearConstraint(experts_per_token, top_k, top_k),
+            LinearConstraint(loads_of_experts, low, low + (extra > 0)),
             LinearConstraint(within_groups, -np.inf, 0),
             LinearConstraint(groups_of_token, -np.inf, limited),
         ],
@@ -160,13 +162,14 @@ def _solved(
     if answer.x is None:
         return None
     chosen = np.zeros(gamma.shape, np.bool_)
-    chosen[token, expert] = answer.x[:count] > 0.5
+    chosen[token, expert] = answer.x[:n_uses] > 0.5
     return chosen
 
 
 def _choices(biased: Floats, opened: NDArray[np.int64], groups: int, top_k: int) -> Choices:
     """Return each token's sum of its top-k scores, and the least of them, for every set of open groups."""
     choices = Choices(np.empty((len(biased), len(opened))), np.empty((len(biased), len(opened))))
+    # Each group's scores descend, and end in -inf, so that the merge never runs past a group.
     ordered = -np.sort(-biased.reshape(len(biased), groups, -1), axis=2)
     _merge(np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf), opened, top_k, *choices)
     return choices
@@ -175,19 +178,19 @@ def _choices(biased: Floats, opened: NDArray[np.int64], groups: int, top_k: int)
 @njit(cache=True)
 def _merge(ordered, opened, top_k, value, least):  # pragma: no cover - compiled
     """Write the sum and the smallest of each token's K best scores in the selected groups, whose scores are sorted."""
-    taken = np.zeros(ordered.shape[1], np.int64)
+    n_taken = np.zeros(ordered.shape[1], np.int64)
     for i in range(ordered.shape[0]):
         for s in range(opened.shape[0]):
-            taken[:] = 0
+            n_taken[:] = 0
             total, last = 0.0, 0.0
             for _ in range(top_k):
                 best = opened[s, 0]
                 for place in range(1, opened.shape[1]):
                     g = opened[s, place]
-                    if ordered[i, g, taken[g]] > ordered[i, best, taken[best]]:
+                    if ordered[i, g, n_taken[g]] > ordered[i, best, n_taken[best]]:
                         best = g
-                last = ordered[i, best, taken[best]]
+                last = ordered[i, best, n_taken[best]]
                 total += last
-                taken[best] += 1
+                n_taken[best] += 1
             value[i, s] = total
             least[i, s] = last

@@ -42,6 +42,7 @@ class Part:
         self.selected = self._selected(first)
 
     def _selected(self, first: int) -> Selected:
+        """Return the experts under the balancing rule. `first` is the number of tokens on the earlier hosts."""
         rule = self.rule
         s = self.s
         scores = self.scores
@@ -53,13 +54,13 @@ class Part:
             base = scores if self.logits is None else self.logits
             return self._of(s.select(base, rules.sinkhorn_bias(base, rule.rule_rounds)).experts)
         if rule.bias_rule == "expert_choice":
-            taken = rules.expert_choice(scores, s.top_k)
-            self._routed = int(taken.any(axis=1).sum())
-            score = float(scores[taken].sum())
-            return Selected(np.empty((len(scores), 0), np.int64), taken.sum(axis=0), score, score)
+            is_taken = rules.expert_choice(scores, s.top_k)
+            self._routed = int(is_taken.any(axis=1).sum())
+            score = float(scores[is_taken].sum())
+            return Selected(np.empty((len(scores), 0), np.int64), is_taken.sum(axis=0), score, score)
         if rule.bias_rule == "aux_loss":
             return self._of(s.select(self._shifted(), np.zeros(s.experts)).experts)
-        return s.select(scores, self.bias, rule.bias_rule == "mult")
+        return s.select(scores, self.bias, multiply=rule.bias_rule == "mult")
 
     def _of(self, experts: NDArray[np.int64]) -> Selected:
         chosen = np.take_along_axis(self.scores, experts, axis=1).sum()
@@ -114,6 +115,7 @@ def _aux_slope(
     """Return the gradient of `E sum f_k P_k` with respect to the shift of the logits, for constant f."""
     assert logits is not None
     share = s.experts * loads / (len(scores) * s.top_k)
+    # `slope` is the derivative of a score by its own logit. Softmax scores are coupled, and already normalised.
     if s.p.score_func == "sigmoid":
         slope = scores * (1 - scores)
     elif s.p.score_func == "softmax":

@@ -46,8 +46,8 @@ def sequence_loss(shape: Shape, scores: torch.Tensor, sequences: int) -> torch.T
     differentiated. P_k is the mean of the scores after normalisation over the experts. `scores` has the shape
     `[sequences S, E]`.
     """
-    plain = np.zeros(shape.experts)
-    chosen, _ = selected(scores, plain, shape.top_k)  # from all experts, without group limits
+    zero_bias = np.zeros(shape.experts)
+    chosen, _ = selected(scores, zero_bias, shape.top_k)  # from all experts, without group limits
     counts = torch.zeros_like(scores).scatter(1, chosen, 1.0)
     share = counts.view(sequences, -1, shape.experts).mean(dim=1) * (shape.experts / shape.top_k)
     mean = (scores / scores.sum(dim=1, keepdim=True)).view(sequences, -1, shape.experts).mean(dim=1)

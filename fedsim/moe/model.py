@@ -134,6 +134,7 @@ def attend(shape: Shape, w: Weights, block: int, x: torch.Tensor) -> torch.Tenso
     """Return x plus causal attention on the normalised x."""
     batch, length, d = x.shape
     h = normalised(x, w[f"{block}.norm1"]) @ w[f"{block}.qkv"]
+    # Each of the three is [batch, heads, length, d / heads].
     q, k, v = h.view(batch, length, 3, shape.heads, d // shape.heads).permute(2, 0, 3, 1, 4)
     weights = q @ k.transpose(-1, -2) / math.sqrt(d // shape.heads)
     mask = torch.ones(length, length, dtype=torch.bool, device=x.device).triu(1)
@@ -220,6 +221,7 @@ def dense_loss(
     for layer in range(shape.layers):
         x, h = before_experts(shape, w, layer + 1, x)
         g = gate(shape, w, layer + 1, h, bias[layer], rule)
+        # Sort the slots `token * top_k + choice` by expert, so that each expert gets one block of tokens.
         order = torch.argsort(g.experts.reshape(-1), stable=True)
         parts = h[order // shape.top_k].split(g.loads.tolist())
         results = torch.cat([feed_forward(weights, part) for weights, part in zip(experts[layer], parts, strict=True)])

@@ -16,7 +16,8 @@ def selected(
         return torch.from_numpy(chosen.experts), chosen.loads
     experts = by_sorting(scores.detach(), torch.from_numpy(bias).to(scores.device), top_k, groups, limited, multiply)
     slots = experts.flatten()
-    return experts, slots.new_zeros(len(bias)).index_add_(0, slots, torch.ones_like(slots)).numpy(force=True)
+    loads = slots.new_zeros(len(bias)).index_add_(0, slots, torch.ones_like(slots))
+    return experts, loads.numpy(force=True)
 
 
 def by_sorting(
@@ -25,6 +26,7 @@ def by_sorting(
     """Return the selected experts `[T, K]`, computed by torch."""
     biased = scores.double() * (1.0 + bias) if multiply else scores.double() + bias
     if groups > limited:
+        # A group scores the sum of its two best experts, and only the `limited` best groups stay open.
         grouped = biased.view(len(biased), groups, -1)
         totals = grouped.topk(min(2, grouped.shape[2]), dim=2).values.sum(dim=2)
         is_closed = torch.ones_like(totals, dtype=torch.bool).scatter_(1, _largest(totals, limited), False)

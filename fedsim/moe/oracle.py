@@ -65,6 +65,7 @@ def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignme
     low, extra = divmod(len(gamma) * top_k, gamma.shape[1])
     chosen = np.zeros(gamma.shape, np.bool_)
     np.put_along_axis(chosen, select(gamma, bias, top_k).experts, True, axis=1)
+    # If the load is no whole number, `extra` experts get one more token. The most popular ones start with it.
     pooled = np.zeros(gamma.shape[1], np.bool_)
     pooled[np.argsort(bias, kind="stable")[:extra]] = True
     prices = _paths(gamma, chosen, pooled, low)
@@ -84,20 +85,20 @@ def exact_prices(scores: NDArray, top_k: int) -> Floats:
 def _warm(gamma: Floats, top_k: int, rounds: int) -> Floats:
     """Return biases near the dual optimum: the best point of a subgradient method with steps `spread / sqrt(n)`."""
     bias = np.zeros(gamma.shape[1])
-    best = np.zeros(gamma.shape[1])
-    least = np.inf
+    best_bias = np.zeros(gamma.shape[1])
+    lowest_value = np.inf
     target = len(gamma) * top_k / gamma.shape[1]
     step = 0.5 * float(gamma.std())
     for n in range(1, rounds + 1):
         selected = select(gamma, bias, top_k)
         value = selected.biased - target * bias.sum()
-        if value < least:
-            best = bias.copy()
-            least = value
+        if value < lowest_value:
+            best_bias = bias.copy()
+            lowest_value = value
         if (selected.loads == target).all():
             break
         bias = bias + step / n**0.5 * (target - selected.loads) / max(target, 1.0)
-    return best
+    return best_bias
 
 
 @njit(cache=True)
@@ -188,6 +189,7 @@ def _paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
                 least = distance[k]
         node = end
         moves = 0
+        # The edges (from, to) of the path are collected backwards from its end.
         path = np.empty((2 * experts + 2, 2), np.int64)
         while before[node] >= 0:
             path[moves, 0] = before[node]

@@ -171,8 +171,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
         s = self._problem
         u = self.bias_update_rate
         notes = [*rules.notes(self, s.p.score_func)]
-        constant = self.bias_rule == "prop" and self.bias_schedule == "const" and self._is_dual
-        if constant and s.bends and u > self._limit:
+        has_constant_rate = self.bias_rule == "prop" and self.bias_schedule == "const" and self._is_dual
+        if has_constant_rate and s.bends and u > self._limit:
             notes.append(f"bias_update_rate {u:g} is above prop_limit {self._limit:.3g}: loads will swing")
         if self.oracle == "auto" and not self._has_optimum:
             size = f"{s.layers} x {s.tokens} x {s.experts} scores"
@@ -202,8 +202,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
         plain = not self.bias_delay and self.bias_update_interval == 1 and self.bias_freeze_step is None
         if not (s.iid and plain and self.bias_cap is None):
             return None
-        rate = self.bias_update_rate, self.error_unit, s.tokens, s.top_k
-        return theory.predicted_regret(self.bias_rule, self.bias_schedule, *rate, s.bends[0][1])
+        curvature = s.bends[0][1]
+        return theory.predicted_regret(
+            self.bias_rule, self.bias_schedule, self.bias_update_rate, self.error_unit, s.tokens, s.top_k, curvature
+        )
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ReplayState:
         """Route the first batch with the initial biases."""
@@ -218,10 +220,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     def local_model(self, s: ReplayState, f: Oracle) -> torch.Tensor:
         """Return for each host its biases (at its position among all hosts), its loads, its sums, and the optimum."""
-        mine = torch.zeros(len(s.bias), f.n, s.bias[0].numel(), dtype=torch.float64)
-        mine[torch.arange(len(s.bias)), torch.from_numpy(f.nodes)] = s.bias.flatten(1)
+        # Each host fills only its own place, so that the mean over hosts still contains every host's biases.
+        placed_biases = torch.zeros(len(s.bias), f.n, s.bias[0].numel(), dtype=torch.float64)
+        placed_biases[torch.arange(len(s.bias)), torch.from_numpy(f.nodes)] = s.bias.flatten(1)
         optimum = s.optimum.expand(len(s.bias), 1)
-        return torch.cat([mine.flatten(1), s.own.flatten(1).double(), s.sums, optimum], dim=1)
+        return torch.cat([placed_biases.flatten(1), s.own.flatten(1).double(), s.sums, optimum], dim=1)
 
     def metrics(self, setting: Setting) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return all metrics that have a meaning for this rule and these scores."""
@@ -264,6 +267,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     @property
     def _has_optimum(self) -> bool:
+        """Whether the exact optimum is computed. With `oracle: auto`, only small problems get it."""
         s = self._problem
         size = s.layers * s.tokens * s.experts
         if s.limited_groups:
@@ -283,6 +287,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return s.best_fixed
 
     async def _updated(self, s: ReplayState, n: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the biases and velocities after step n, from the oldest known loads or from the proposals."""
         if self.bias_rule not in ("qb", "aux_loss"):
             return rules.updated(self, s.bias, s.velocity, s.known[:, -1], self._problem.top_k, n)
         if self.bias_sync == "global":
@@ -293,7 +298,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
         rate = self.rate(n)
         if self.bias_rule == "aux_loss":
             return s.bias - rate * proposal, s.velocity
-        return (self.ema * s.bias + (1 - self.ema) * proposal if rate > 0 else s.bias), s.velocity
+        if rate > 0:
+            return self.ema * s.bias + (1 - self.ema) * proposal, s.velocity
+        return s.bias, s.velocity
 
     def _penalty(self, s: ReplayState, bias: torch.Tensor) -> torch.Tensor:
         """Return each host's n-th part of `sum_k eps_k (A_k - L)^2 = -sum_k dp_k (A_k - L)` `[rows, layers]`."""
@@ -325,9 +332,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
             known = newest.repeat(1, self.bias_delay + 1, 1, 1)
         else:
             known = torch.cat([newest, last.known[:, :-1]], dim=1)
-            before = last.sums.reshape(sums.shape)
-            sums[:, SUMS.index("benefit")] -= before[:, SUMS.index("score")]
+            previous_sums = last.sums.reshape(sums.shape)
+            sums[:, SUMS.index("benefit")] -= previous_sums[:, SUMS.index("score")]
             sums[:, SUMS.index("penalty")] = self._penalty(last, bias)
-            sums[:, SUMS.index("regret")] += before[:, SUMS.index("regret")]
+            sums[:, SUMS.index("regret")] += previous_sums[:, SUMS.index("regret")]
         optimum = bias.new_full((1, 1), problem.optimum_of(batch) if self._has_optimum else 0.0)
         return ReplayState(bias, velocity, proposal, host_loads, known, sums.flatten(1), loads, optimum)

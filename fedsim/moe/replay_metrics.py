@@ -22,8 +22,9 @@ class View:
         self.s = s
         n = s.n
         size = s.layers * s.experts
-        whole = mean * n
-        parts = np.split(whole, np.cumsum([n * size, size, len(SUMS) * s.layers]))
+        total = mean * n
+        # The vector has the biases of all hosts, the loads, the sums over tokens, and last the optimum.
+        parts = np.split(total, np.cumsum([n * size, size, len(SUMS) * s.layers]))
         self.bias = parts[0].reshape(n, s.layers, s.experts)
         self.first_bias = self.bias[0]
         self.loads = np.round(parts[1]).reshape(s.layers, s.experts)

@@ -191,11 +191,11 @@ class RouterScores(Problem):
 
         if batch.optimum is None:
             if self.limited < min(self.groups, self.top_k):
-                limits = (self.groups, self.limited)
+                best = (limited_assignment(s, self.top_k, self.groups, self.limited) for s in batch.scores)
             else:
-                limits = ()
-            find = limited_assignment if limits else exact_assignment
-            batch.optimum = sum(find(s, self.top_k, *limits).value for s in batch.scores)
+                # With K or more open groups, or with all of them, the limit excludes no choice.
+                best = (exact_assignment(s, self.top_k) for s in batch.scores)
+            batch.optimum = sum(assignment.value for assignment in best)
         return batch.optimum
 
     def sample(self, tokens: int) -> NDArray:
@@ -204,23 +204,26 @@ class RouterScores(Problem):
         For recorded scores, and for one batch that all steps use, these are tokens of the simulation itself. If steps
         have new batches, they are other tokens. If the distribution changes, they are spread over a period.
         """
-        parts = -(-tokens // self.tokens)
+        # Both divisions of the form `-(-a // b)` round up.
+        n_batches = -(-tokens // self.tokens)
         if self.steps > 1:
-            places = np.unique(np.linspace(0, self.steps - 1, parts).round().astype(int))
-            return np.concatenate([self._made(int(step), None).scores for step in places], axis=1)
+            steps = np.unique(np.linspace(0, self.steps - 1, n_batches).round().astype(int))
+            return np.concatenate([self._made(int(step), None).scores for step in steps], axis=1)
         if self.stationary:
             return self.batch(0, generator(self._seed, "router scores")).scores
         if self.moving:
             if self.p.fresh:
-                parts = max(parts, min(self.p.period, 32))
+                n_batches = max(n_batches, min(self.p.period, 32))
             else:
-                parts = min(parts, self.p.period)
+                n_batches = min(n_batches, self.p.period)
         if self.p.fresh:
-            streams = generators(self._seed, "router sample", range(parts))
+            streams = generators(self._seed, "router sample", range(n_batches))
         else:
-            streams = [None] * parts
-        logits = [self._drawn(k * self.p.period // parts, fresh) for k, fresh in enumerate(streams)]
-        return to_scores(np.concatenate([part[:, : -(-tokens // parts)] for part in logits], axis=1), self.p.score_func)
+            streams = [None] * n_batches
+        logits = [self._drawn(k * self.p.period // n_batches, fresh) for k, fresh in enumerate(streams)]
+        return to_scores(
+            np.concatenate([part[:, : -(-tokens // n_batches)] for part in logits], axis=1), self.p.score_func
+        )
 
     @cached_property
     def held_out(self) -> NDArray:
@@ -279,6 +282,7 @@ class RouterScores(Problem):
         return {**names, **source, "maxvio_floor": floor}
 
     def _made(self, step: int, fresh: np.random.Generator | None) -> Batch:
+        """Return the batch of a step: from the recording, which repeats, or from random logits."""
         if self._recorded is not None:
             raw = self._recorded[step % self.steps]
             logits = raw if self.p.file_holds == "logits" else None
@@ -292,6 +296,7 @@ class RouterScores(Problem):
         return Batch(logits, scores, self._hosts(scores))
 
     def _drawn(self, step: int, rng: np.random.Generator | None) -> NDArray[np.float64]:
+        """Return random logits `[layers, T, E]`. Without a generator, every step has the same noise."""
         if rng is None:
             rng = np.random.default_rng(self._seed)
         shape = (self.layers, self.tokens, self.experts)
@@ -302,6 +307,7 @@ class RouterScores(Problem):
         return noise + offsets(self.p.workload, self.p.skew, self.experts, self.n, step, self.p.period)
 
     def _shares(self) -> list[NDArray[np.int64]]:
+        """Return consecutive token numbers for each host. With `shard: ragged`, the sizes grow as 1, 2, ..., n."""
         if self.p.shard == "ragged":
             weights = np.arange(1, self.n + 1)
         else:

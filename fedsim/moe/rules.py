@@ -185,10 +185,10 @@ def expert_choice(scores: NDArray, top_k: int) -> NDArray[np.bool_]:
     The balance is perfect, but a token has 0 to E experts. The function uses the whole batch, including later tokens,
     so a causal language model must not train with it.
     """
-    taken = np.zeros(scores.shape, bool)
+    is_taken = np.zeros(scores.shape, bool)
     order = np.argsort(-scores, axis=0, kind="stable")[: _places(scores, top_k)]
-    np.put_along_axis(taken, order, True, axis=0)
-    return taken
+    np.put_along_axis(is_taken, order, True, axis=0)
+    return is_taken
 
 
 def forced(tokens: int, first: int, experts: int, top_k: int, hosts: int = 1) -> NDArray[np.int64]:
@@ -198,11 +198,11 @@ def forced(tokens: int, first: int, experts: int, top_k: int, hosts: int = 1) ->
     most 1 per expert and per host. `first` is the number of the first token in the global batch, so that each host
     continues the assignment of the host before it.
     """
-    around = np.arange(experts)
+    expert_cycle = np.arange(experts)
     if experts % hosts == 0:
-        around = around.reshape(hosts, -1).T.ravel()
+        expert_cycle = expert_cycle.reshape(hosts, -1).T.ravel()
     slots = (np.arange(tokens, dtype=np.int64) + first)[:, None] * top_k + np.arange(top_k)
-    return around[slots % experts]
+    return expert_cycle[slots % experts]
 
 
 def aux_loss(scores: NDArray, loads: NDArray[np.int64], top_k: int) -> tuple[float, NDArray[np.float64]]:

@@ -168,29 +168,30 @@ def _names(
     file: str, rows: Sequence[Sequence[str]], top: int, header: bool | None, label: str
 ) -> tuple[tuple[str, ...], int]:
     """Return the names of the columns, and the index of the first record."""
-    first = rows[top]
-    below = [row for row in rows[top + 1 :] if len(row) == len(first) and any(row)]
+    first_row = rows[top]
+    below = [row for row in rows[top + 1 :] if len(row) == len(first_row) and any(row)]
     above = next((row for row in reversed(rows[:top]) if any(row)), [])
-    is_record = _is_record(first, below)
-    has_short_header = len(above) < len(first) and sum(map(bool, above)) > 1
+    is_record = _is_record(first_row, below)
+    has_short_header = len(above) < len(first_row) and sum(map(bool, above)) > 1
+    # `header` and `is_record` are None if they leave the question open.
     if header is not False and has_short_header and is_record is not False:
-        return _completed(file, above, [first, *below]), top
-    if header is False or (header is None and _is_record_by_label(file, first, below, label, is_record)):
-        return tuple(map(str, range(len(first)))), top
+        return _completed(file, above, [first_row, *below]), top
+    if header is False or (header is None and _is_record_by_label(file, first_row, below, label, is_record)):
+        return tuple(map(str, range(len(first_row)))), top
     if header is None and len(below) > 1 and _is_second_header(below[0], below[1:]):
-        raise InputError(f"{file}: the table has two header lines ({few(map(repr, first), 5)}; then"
+        raise InputError(f"{file}: the table has two header lines ({few(map(repr, first_row), 5)}; then"
                          f" {few(map(repr, below[0]), 5)}). Keep one line with names of columns.")  # fmt: skip
-    return tuple(name.removeprefix("# ") for name in first), top + 1
+    return tuple(name.removeprefix("# ") for name in first_row), top + 1
 
 
 def _completed(file: str, names: Sequence[str], records: Sequence[Sequence[str]]) -> tuple[str, ...]:
     """Return a name for every cell of records that end in a separator, or that begin with a label, as in R."""
     width = len(records[0])
-    missing = width - len(names)
-    if not any(any(row[-missing:]) for row in records):
-        return (*names, *[""] * missing)
+    n_unnamed = width - len(names)
+    if not any(any(row[-n_unnamed:]) for row in records):
+        return (*names, *[""] * n_unnamed)
     labels = [row[0] for row in records]
-    if missing == 1 and names[0] and len(set(labels)) == len(labels):
+    if n_unnamed == 1 and names[0] and len(set(labels)) == len(labels):
         return ("", *names)
     raise InputError(
         f"{file}: row 1 has {width} cells under {len(names)} names. Put double quotes around cells that contain a"
@@ -212,6 +213,7 @@ def _is_record_by_label(
         return False
     if by_cells is not None:
         return by_cells
+    # The label settles it if it is a name in this row, or a column number that is not in this row.
     if label.isdecimal() == is_named:
         raise InputError(
             f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
@@ -237,17 +239,17 @@ def _is_record(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | N
     columns = list(zip(*below, strict=True))
     kinds = [_kind(cells) for cells in columns]
     # A word above a column of numbers or dates is a name.
-    typed = [(cell, kind) for cell, kind in zip(first, kinds, strict=False) if kind and cell not in MISSING]
-    if not below or any(not kind.fullmatch(cell) for cell, kind in typed):
+    typed_cells = [(cell, kind) for cell, kind in zip(first, kinds, strict=False) if kind and cell not in MISSING]
+    if not below or any(not kind.fullmatch(cell) for cell, kind in typed_cells):
         return False
     # A word that occurs again in its column is a value.
-    texts = [(cell, cells) for cell, cells, kind in zip(first, columns, kinds, strict=False) if not kind and cell]
-    repeated = sum(cell in cells for cell, cells in texts)
-    if not typed:
-        return bool(repeated) and 2 * repeated >= len(texts) and len(below) > 2
-    if repeated or len({*first}) < len(first) or any(kind is DATE for _, kind in typed):
+    text_cells = [(cell, cells) for cell, cells, kind in zip(first, columns, kinds, strict=False) if not kind and cell]
+    n_repeated = sum(cell in cells for cell, cells in text_cells)
+    if not typed_cells:
+        return bool(n_repeated) and 2 * n_repeated >= len(text_cells) and len(below) > 2
+    if n_repeated or len({*first}) < len(first) or any(kind is DATE for _, kind in typed_cells):
         return True
-    return _are_values([cell for cell, _ in typed])
+    return _are_values([cell for cell, _ in typed_cells])
 
 
 def _are_values(numbers: Sequence[str]) -> bool | None:
@@ -279,8 +281,8 @@ def _point(
     columns = dict[str, list[str]]()
     for name, cells in zip(names, zip(*records, strict=True), strict=False):
         present = [cell for cell in cells if cell not in MISSING]
-        numbers = sum(bool(NUMBER.fullmatch(cell)) for cell in present)
-        if name not in drop and 10 * numbers >= 9 * len(present):
+        n_numbers = sum(bool(NUMBER.fullmatch(cell)) for cell in present)
+        if name not in drop and 10 * n_numbers >= 9 * len(present):
             columns[name] = ["".join(cell.split()) for cell in present]
 
     def example(pattern: re.Pattern[str]) -> tuple[str, str] | None:

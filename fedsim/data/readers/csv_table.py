@@ -93,7 +93,10 @@ def _columns(
         file = io.BytesIO(utf8(start + file.read()))
         start = file.read(FIRST)
     # If the table has many columns, its lines are long: read more, to have at least 20 lines.
-    while start.count(b"\n") < 20 and (more := file.read(len(start))):
+    while start.count(b"\n") < 20:
+        more = file.read(len(start))
+        if not more:
+            break
         start += more
     whole = not file.read(1)
     if b"\0" in start:
@@ -115,25 +118,25 @@ def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDA
     """
     file.seek(0)
     start = file.read(TYPED)
-    quoted_cells = _contains(file, form.quote.encode())
+    has_quoted_cells = _contains(file, form.quote.encode())
     # pyarrow gets numbers instead of names, because names may repeat. `named_columns` reports this later.
     places = [str(place) for place in range(len(form.names))]
 
     # Larger blocks would not fit into the processor's cache. Each line must fit into one block.
-    block = max(1 << 19, 4 * max(map(len, start.split(b"\n"))))
+    block_size = max(1 << 19, 4 * max(map(len, start.split(b"\n"))))
 
     def options(types: dict[str, Any], only: Sequence[str] = ()) -> dict[str, Any]:
         return {
             "read_options": pyarrow.csv.ReadOptions(
                 skip_rows=form.above,
                 column_names=places,
-                block_size=block,
+                block_size=block_size,
                 use_threads=pyarrow.cpu_count() > 1,
             ),
             "parse_options": pyarrow.csv.ParseOptions(
                 delimiter=form.separator,
                 quote_char=form.quote,
-                newlines_in_values=quoted_cells,
+                newlines_in_values=has_quoted_cells,
                 invalid_row_handler=lambda row: "error" if row.text.strip(form.separator + " \t") else "skip",
             ),
             "convert_options": pyarrow.csv.ConvertOptions(
@@ -153,23 +156,23 @@ def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDA
         end = start.rfind(b"\n") + 1
         while end and start.count(form.quote.encode(), 0, end) % 2:
             end = start.rfind(b"\n", 0, end - 1) + 1
-        first = table(io.BytesIO(start[:end]), {})
-        first = _with_long_numbers(first, io.BytesIO(start[:end]), table)
-        types = {field.name: _lasting(field.type) for field in first.schema}
-        records = len(first) * file.seek(0, io.SEEK_END) // max(1, end)
+        first_rows = table(io.BytesIO(start[:end]), {})
+        first_rows = _with_long_numbers(first_rows, io.BytesIO(start[:end]), table)
+        types = {field.name: _lasting(field.type) for field in first_rows.schema}
+        expected_records = len(first_rows) * file.seek(0, io.SEEK_END) // max(1, end)
         file.seek(0)
         try:
             reader = pyarrow.csv.open_csv(_source(file), **options(types))
-            return _cleaned(*in_one_pass(reader, form.names, apart, records), form)
+            return _cleaned(*in_one_pass(reader, form.names, apart, expected_records), form)
         except pyarrow.ArrowInvalid as error:
             # The types at the beginning do not fit the rest of the file, or a line is longer than a block.
             if "straddling" in str(error):
-                block = 1 << 26
+                block_size = 1 << 26
             elif "conversion error" not in str(error):
                 raise
     file.seek(0)
-    whole = _with_long_numbers(table(_source(file), {}), file, table)
-    return _cleaned(whole.columns, None, form)
+    whole_table = _with_long_numbers(table(_source(file), {}), file, table)
+    return _cleaned(whole_table.columns, None, form)
 
 
 def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[..., pyarrow.Table]) -> pyarrow.Table:
@@ -222,6 +225,7 @@ def _lasting(kind: pyarrow.DataType) -> pyarrow.DataType:
 
 
 def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]]:
+    """Return the columns of a table whose cells are separated by runs of blanks, which pyarrow cannot read."""
     import pandas as pd
 
     file.seek(0)
@@ -243,7 +247,7 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
 def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[str, NDArray[Any]]:
     """Return the columns without the empty rows, and the empty columns without a name, that spreadsheets add."""
     names = [name.strip() for name in form.names]
-    kept = list[int]()
+    kept_places = list[int]()
     for place, column in enumerate(columns):
         if isinstance(column, pyarrow.ChunkedArray):
             if not names[place] and column.null_count == len(column):
@@ -252,8 +256,9 @@ def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[st
                 columns[place] = _plain(column, form.point)
                 if not names[place] and missing_cells(columns[place]).all():
                     continue
-        kept.append(place)
-    arrays = named_columns([names[place] for place in kept], [columns[place] for place in kept])
+        kept_places.append(place)
+    arrays = named_columns([names[place] for place in kept_places], [columns[place] for place in kept_places])
+    # The search for empty rows usually ends with the first column, which has no missing cell.
     is_empty_row: NDArray[np.bool_] | None = None
     for values in arrays.values():
         if values.dtype.kind == "f":
@@ -276,8 +281,8 @@ def _plain(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
     numbers = list(takewhile(lambda number: number is not None, (_number(text, point) for text in texts)))
     if texts and len(numbers) == len(texts) and not all(map(np.isnan, numbers)):  # type: ignore[arg-type]
         values = np.append(np.array(numbers, np.float64), np.nan)[codes]
-        whole = all(re.fullmatch(r"[-+−]?\d{1,15}", text) for text in texts if text not in MISSING)
-        if whole and not np.isnan(values).any():
+        are_whole = all(re.fullmatch(r"[-+−]?\d{1,15}", text) for text in texts if text not in MISSING)
+        if are_whole and not np.isnan(values).any():
             return values.astype(np.int64)
         return values
     # Cells with the same text share one object.

@@ -74,6 +74,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
     Raises:
         InputError: the table cannot be read. If a command can convert it, the message contains this command.
     """
+    # The format is the last suffix that is not one of compression, as `.csv` in `table.csv.gz`.
     ending = next((end.lower() for end in reversed(path.suffixes) if end.lower() not in ENDINGS), "")
     where = f"data.file: {path}"
     if ending in CONVERSIONS:
@@ -132,6 +133,7 @@ def read_by_arrow(path: Path, ending: str) -> Columns:
 
 
 def _frame(path: Path, where: str, function: str, arguments: dict[str, Any]) -> Any:
+    """Return the frame that the reader of pandas with the name `function` returns for a file."""
     import pandas as pd
 
     read: Callable[..., Any] = getattr(pd, function)
@@ -166,13 +168,13 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
             if lines:
                 return arrow_columns(pyarrow.json.read_json(file))
             content = json.load(file)
-            names, numbered = None, False
+            names, has_row_numbers = None, False
             if isinstance(content, dict) and isinstance(content.get("data"), list):
-                numbered = "schema" in content
+                has_row_numbers = "schema" in content
                 names = content.get("columns")
                 content = content["data"]
             frame = pd.DataFrame(content, columns=names).rename(columns=str)
-            if numbered and "index" in frame and list(frame["index"]) == list(range(len(frame))):
+            if has_row_numbers and "index" in frame and list(frame["index"]) == list(range(len(frame))):
                 # With `orient="table"`, pandas also saves the row numbers.
                 frame = frame.drop(columns="index")
             return frame_columns(frame)
@@ -212,8 +214,8 @@ def _of_arff(path: Path, where: str) -> Columns:
     """Return the columns of an ARFF file, the format of Weka and OpenML. Nominal attributes become text."""
     with opened(path, where) as file:
         text = file.read().decode("utf-8-sig", "replace")
-    head, *rest = re.split(r"(?im)^\s*@data.*$", text, maxsplit=1)
-    body = "".join(rest)
+    head, *after_head = re.split(r"(?im)^\s*@data.*$", text, maxsplit=1)
+    body = "".join(after_head)
     attributes = [match.groups() for line in head.splitlines() if (match := ATTRIBUTE.match(line.strip()))]
     rows = [line for line in body.splitlines() if line.strip() and not line.lstrip().startswith("%")]
     if not attributes or not rows:
@@ -223,15 +225,17 @@ def _of_arff(path: Path, where: str) -> Columns:
     if any(WEIGHT.search(row) for row in rows):
         raise InputError(f"{where}: the records have weights in braces, which fedsim does not use. Remove them.")
     # The records are read as CSV, with neutral names for the columns.
-    places = [f"column {place}" for place in range(len(attributes))]
-    content = "\n".join([",".join(places), *rows]).encode()
+    neutral_names = [f"column {number}" for number in range(len(attributes))]
+    content = "\n".join([",".join(neutral_names), *rows]).encode()
     table = csv_columns(content, name=where, header=True, quote="'" if '"' not in body else '"')
     columns = Columns()
-    if any(place not in table for place in places):
-        raise InputError(f"{where}: it has {len(places)} attributes, but other numbers of values. Correct the file.")
-    for place, (quoted_name, kind) in zip(places, attributes, strict=True):
+    if any(neutral_name not in table for neutral_name in neutral_names):
+        raise InputError(
+            f"{where}: it has {len(neutral_names)} attributes, but other numbers of values. Correct the file."
+        )
+    for neutral_name, (quoted_name, kind) in zip(neutral_names, attributes, strict=True):
         name = quoted_name.strip("'\"").replace("\\'", "'")
-        columns[name] = _as_levels(table[place], kind) if kind.startswith("{") else table[place]
+        columns[name] = _as_levels(table[neutral_name], kind) if kind.startswith("{") else table[neutral_name]
     return columns
 
 
