@@ -82,13 +82,17 @@ class Answer:
     def as_dict(self, file: Path | None = None) -> dict[str, Any]:
         """Return the result as plain data for programs."""
         case = self.case
-        kept = {name: field_values(self)[name] for name in ("speed", "found", "advice")}
-        if self.speed is None:
-            proved = None
-        else:
-            proved = case.contraction(self.speed)
-        known = {"problems": case.problems, "networks": case.networks, "proved": proved, "exact": case.rests}
-        return {**known, **kept, "nodes": self.instance and self.instance["topology"]["n"], "file": file}
+        return {
+            "problems": case.problems,
+            "networks": case.networks,
+            "proved": None if self.speed is None else case.contraction(self.speed),
+            "exact": case.rests,
+            "speed": self.speed,
+            "found": self.found,
+            "advice": self.advice,
+            "nodes": self.instance and self.instance["topology"]["n"],
+            "file": file,
+        }
 
 
 def certify(case: Case) -> Answer:
@@ -120,6 +124,7 @@ def at_once(p: Prepared) -> Answer | None:
         speed = fastest(case.needed(), digits=digits)
     except OverflowError:  # for example, if L is 1e300
         return None
+    # Only the first memory was tried, so a failure does not show that there is no certificate.
     if speed is None and isinstance(case, RoundCase) and len(case.memories) > 1:
         return None
     return Answer(case, None if speed is None else float(speed))

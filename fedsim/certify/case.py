@@ -197,9 +197,9 @@ class RoundCase(Case):
 
     @property
     def problems(self) -> str:
-        kept = {o.delta for o in self.mean.operators if o.kind == "error"}
-        if kept:
-            sent = f", messages that keep delta = {float(min(kept)):.4g} in the mean square"
+        deltas = {o.delta for o in self.mean.operators if o.kind == "error"}
+        if deltas:
+            sent = f", messages that keep delta = {float(min(deltas)):.4g} in the mean square"
         else:
             sent = ""
         return f"{_problem(self.claim.L, self.claim.mu)}{sent}"
@@ -261,8 +261,9 @@ class EventCase(Case):
             ) from None
         # The inequalities divide by L - mu. With a smaller mu, they also hold for the original functions.
         mu = min(mu, L * Fraction(999, 1000))
-        busiest = 2 * float(laplacian(p.topology, p.setting.rates).diagonal().max())
-        chi1, chi2, largest = (_bound(value, 1) for value in (p.setting.chi1, p.setting.chi2, busiest))
+        # Twice the largest exchange rate of a node bounds the eigenvalues of the Laplacian.
+        twice_busiest_rate = 2 * float(laplacian(p.topology, p.setting.rates).diagonal().max())
+        chi1, chi2, largest = (_bound(value, 1) for value in (p.setting.chi1, p.setting.chi2, twice_busiest_rate))
         known = events.Network(L, mu, Fraction(1, p.topology.n), chi1, chi2, largest)
         return cls(p, events.EventInequalities(known, mean, rest))
 

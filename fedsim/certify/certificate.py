@@ -62,6 +62,7 @@ def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int =
 
     if not solves(above):
         return None
+    # Bisection on the logarithm of the speed.
     low = math.log(above)  # a provable speed
     high = math.log(inequalities.limit)  # an unprovable speed
     while high - low > 10.0**-digits:
@@ -91,7 +92,7 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
     parts = list(inequalities.multipliers(speed))
     ends = np.cumsum([0, *(len(part.basis) for part in parts)])
     inequality_blocks = [np.zeros((ends[-1], size, size)) for size in inequalities.sizes]
-    of_cones = []
+    embedded_cone_blocks = []
     for part, begin, end in zip(parts, ends, ends[1:], strict=False):
         basis = part.basis.astype(float)
         for place, form in part.forms.items():
@@ -104,9 +105,9 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
             entries = basis[:, basis.any(axis=0)].T
             cone_blocks = entries[:, :, None, None]
         for block in cone_blocks:
-            of_cones.append(np.zeros((ends[-1], *block.shape[1:])))
-            of_cones[-1][begin:end] = block
-    return [*inequality_blocks, *of_cones]
+            embedded_cone_blocks.append(np.zeros((ends[-1], *block.shape[1:])))
+            embedded_cone_blocks[-1][begin:end] = block
+    return [*inequality_blocks, *embedded_cone_blocks]
 
 
 def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float64]) -> bool:
@@ -125,4 +126,4 @@ def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float6
             entries = matrix[(multiplier.basis != 0).any(axis=0)]
             if not (entries >= 0).all():
                 return False
-    return all(positive_definite(of_inequality) for of_inequality in inequality_matrices)
+    return all(map(positive_definite, inequality_matrices))

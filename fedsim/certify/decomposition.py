@@ -70,14 +70,20 @@ def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> 
         later: the recursion of every later round.
         spectrum: the interval of the eigenvalues of `W` and `laplacian`, without that of the mean.
     """
-    of_mean = {"W": 1, "mean": 1, "laplacian": 0}
-    of_rest = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
-    nothing = np.zeros_like(later.shared)
-    shared = later.shared
-    return (
-        _smallest(_substituted(first, of_mean, nothing[:1], nothing), _substituted(later, of_mean, nothing, nothing)),
-        _smallest(_substituted(first, of_rest, first.shared, shared), _substituted(later, of_rest, shared, shared)),
+    # These operators multiply a direction by a known number.
+    mean_factors = {"W": 1, "mean": 1, "laplacian": 0}
+    rest_factors = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
+    # States that all nodes share have no disagreement. In the mean, no state is absent.
+    none_absent = np.zeros_like(later.shared)
+    mean = _smallest(
+        _substituted(first, mean_factors, none_absent[:1], none_absent),
+        _substituted(later, mean_factors, none_absent, none_absent),
     )
+    disagreement = _smallest(
+        _substituted(first, rest_factors, first.shared, later.shared),
+        _substituted(later, rest_factors, later.shared, later.shared),
+    )
+    return mean, disagreement
 
 
 def _substituted(
@@ -123,19 +129,22 @@ def _smallest(first: Direction, later: Direction) -> Direction:
     used = np.concatenate([[True], _awake(first, identity(1))])
     space = invariant_space(later.next[:, :size], first.next[:, used], noise)
     awake = np.array([])
-    while not np.array_equal(awake, found := _awake(later, space)):
-        awake = found
+    while True:
+        now_awake = _awake(later, space)
+        if np.array_equal(awake, now_awake):
+            break
+        awake = now_awake
         space = invariant_space(later.next[:, :size], np.hstack([space, later.next[:, size:][:, awake]]), noise)
     inputs = identity(len(awake))[:, awake]
-    old = _blocks(space, inputs)
-    later = later.over(old, _solved(space, later.next @ old, noise))
+    old_from_new = _blocks(space, inputs)
+    later = later.over(old_from_new, _solved(space, later.next @ old_from_new, noise))
 
     # Observable states: those that an operator or the output can see, now or in a later round.
     size = later.size
     seen = np.stack([later.output, *(row for o in later.operators for row in (o.argument, o.value))])
     observed = invariant_space(later.next[:, :size].T, seen[:, :size].T, noise).T  # the new state from the old
-    old = _blocks(_solved(observed, identity(len(observed)), noise), identity(inputs.shape[1]))
-    later = later.over(old, observed @ later.next @ old)
+    old_from_new = _blocks(_solved(observed, identity(len(observed)), noise), identity(inputs.shape[1]))
+    later = later.over(old_from_new, observed @ later.next @ old_from_new)
     first = first.over(identity(len(used))[:, used], observed @ _solved(space, first.next[:, used], noise))
     return replace(later, remembered=tuple(_remembered(first, later)))
 
@@ -149,16 +158,17 @@ def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
     # The change of each state in a round, next to its value at the start.
     gains = np.hstack([later.next - identity(width)[:size], first.next])
     for kind in ("W", "laplacian"):
-        of_later = [operator for operator in later.operators if operator.kind == kind and operator.value.any()]
-        of_first = [operator for operator in first.operators if operator.kind == kind and operator.value.any()]
-        if not of_later:
+        later_operators = [operator for operator in later.operators if operator.kind == kind and operator.value.any()]
+        first_operators = [operator for operator in first.operators if operator.kind == kind and operator.value.any()]
+        if not later_operators:
             continue
         arguments = _blocks(
-            np.array([operator.argument for operator in of_later]),
-            np.array([operator.argument for operator in of_first]),
+            np.array([operator.argument for operator in later_operators]),
+            np.array([operator.argument for operator in first_operators]),
         )
         values = _blocks(
-            np.array([operator.value for operator in of_later]), np.array([operator.value for operator in of_first])
+            np.array([operator.value for operator in later_operators]),
+            np.array([operator.value for operator in first_operators]),
         )
         # A pair gains the same combination of the arguments and of the values in every round.
         equations = np.vstack([_blocks(gains, gains), -np.hstack([arguments, values])])
@@ -174,12 +184,12 @@ def _awake(direction: Direction, space: Exact) -> NDArray[np.bool_]:
     and subgradients are equal if all nodes apply the prox to the same point.
     """
     count = len(direction.operators)
-    of_state = np.ones(space.shape[1], bool)
+    state_columns = np.ones(space.shape[1], bool)
     known = _blocks(space, identity(count))
     awake = np.zeros(count, bool)
     for place, operator in enumerate(direction.operators):
-        moved = (operator.argument @ known)[np.concatenate([of_state, awake])]
-        awake[place] = operator.kind in ("gradient", "error") or (abs(moved) > direction.noise).any()
+        argument_coefficients = (operator.argument @ known)[np.concatenate([state_columns, awake])]
+        awake[place] = operator.kind in ("gradient", "error") or (abs(argument_coefficients) > direction.noise).any()
     return awake
 
 
@@ -206,11 +216,12 @@ def rests_at_optimum(mean: Direction, rest: Direction, spectrum: dict[str, Inter
     number of mixing steps. Therefore, it suffices to check a finite number of eigenvalues.
     """
     composite = any(o.kind == "subgradient" for o in mean.operators)
+    # An optimum is (point, gradient, subgradient). All others are linear combinations of these.
     optima = [(1, 0, 0), (0, -1, 1)] if composite else [(1, 0, 0)]
     if not all(_rests(mean, *optimum, {}) for optimum in optima):
         return False
     samples = _some(rest, {} if changing else spectrum)
-    return all(_rests(rest, 0, 1, 0, eigenvalues) for eigenvalues in samples)
+    return all(_rests(rest, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples)
 
 
 def _some(direction: Direction, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
@@ -232,6 +243,7 @@ def _rests(direction: Direction, point: int, gradient: int, subgradient: int, ei
     `gradient` and `subgradient` are the values at this point.
     """
     size = direction.size
+    # The linear system first asks that a round changes no state. `ask` adds the equation `row @ unknowns = value`.
     rows = list(direction.next - identity(direction.next.shape[1])[:size])
     values = [0] * size
 

@@ -93,25 +93,25 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
     point, residual, message, output = readings
     whole = Table(flow, gradient, gossip, point, residual, message, output)
     starts = [own] if common_start else [x0, own]
-    of_mean = _smallest(whole, [gradient, x0, own + mean], [point, residual, output], noise)
-    of_rest = _smallest(whole, [gradient, gossip, *starts], [point, residual, output, message], noise)
-    mean_stays = _rests(of_mean, 1, 0, [], noise)
-    disagreement_stays = _rests(of_rest, 0, 1, [of_rest.message], noise)
+    mean_table = _smallest(whole, [gradient, x0, own + mean], [point, residual, output], noise)
+    rest_table = _smallest(whole, [gradient, gossip, *starts], [point, residual, output, message], noise)
+    mean_stays = _rests(mean_table, 1, 0, [], noise)
+    disagreement_stays = _rests(rest_table, 0, 1, [rest_table.message], noise)
     if not (mean_stays and disagreement_stays):
         raise Unsupported("it converges only to a neighbourhood of the minimiser if the gradients of the nodes differ")
-    of_mean = replace(of_mean, gossip=0 * of_mean.gossip)  # exchanges do not change the mean
-    return of_mean, of_rest
+    mean_table = replace(mean_table, gossip=0 * mean_table.gossip)  # exchanges do not change the mean
+    return mean_table, rest_table
 
 
 def _smallest(table: Table, columns: list[Exact], rows: list[Exact], noise: Fraction) -> Table:
     """Remove variables that the columns do not reach, and variables that do not influence any of the rows."""
     space = invariant_space(table.flow, np.stack(columns).T, noise)
-    left = solve(space.T @ space, space.T, noise)
-    assert left is not None, "a basis is independent"
-    seen = invariant_space((left @ table.flow @ space).T, (np.stack(rows) @ space).T, noise).T
-    back = solve(seen, identity(len(seen)), noise)
-    assert back is not None, "its rows are independent"
-    return table.over(seen @ left, space @ back)
+    left_inverse = solve(space.T @ space, space.T, noise)
+    assert left_inverse is not None, "a basis is independent"
+    observed = invariant_space((left_inverse @ table.flow @ space).T, (np.stack(rows) @ space).T, noise).T
+    right_inverse = solve(observed, identity(len(observed)), noise)
+    assert right_inverse is not None, "its rows are independent"
+    return table.over(observed @ left_inverse, space @ right_inverse)
 
 
 def _rests(table: Table, point: int, gradient: int, silent: list[Exact], noise: Fraction) -> bool:
@@ -169,33 +169,35 @@ class EventInequalities:
         return replace(self, network=self.network.rounded(), mean=self.mean.rounded(), rest=self.rest.rounded())
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
+        # The keys of the forms number the inequalities: 0 and 1 are the decrease of `V` for the mean and the
+        # disagreement, 2 and 3 are their lower bounds, and 4 and 5 are the scalars.
         net = self.network
         others = 1 - self.network.share
         tables = (self.mean, self.rest, self.mean, self.rest)
         sides = tuple(_Side.of(*side) for side in zip(tables, self.sizes, strict=False))
         mean, rest, mean_size, rest_size = sides
-        of_mean = self.mean.gradient
-        of_rest = self.rest.gradient
+        mean_jump = self.mean.gradient
+        rest_jump = self.rest.gradient
         # P1 is the weight of the mean. The squared jump of a node counts there with the factor 1/n.
         yield Multiplier(
-            symmetric(len(of_mean)),
+            symmetric(len(mean_jump)),
             "free",
             {
-                0: lambda P: -mean.drift(P, mean.v, speed) - net.share * _times(_at(P, of_mean), mean.e, mean.e),
-                1: lambda P: -net.share * _times(_at(P, of_mean), rest.e, rest.e),
+                0: lambda P: -mean.drift(P, mean.v, speed) - net.share * _times(_at(P, mean_jump), mean.e, mean.e),
+                1: lambda P: -net.share * _times(_at(P, mean_jump), rest.e, rest.e),
                 2: lambda P: even(mean_size.v.T @ P @ mean_size.v),
             },
         )
         # P2 is the weight of the disagreement, which the rest of this jump and all exchanges change.
         yield Multiplier(
-            symmetric(len(of_rest)),
+            symmetric(len(rest_jump)),
             "free",
             {
-                0: lambda P: -others * _times(_at(P, of_rest), mean.e, mean.e),
+                0: lambda P: -others * _times(_at(P, rest_jump), mean.e, mean.e),
                 1: lambda P: (
                     -(
                         rest.drift(P, rest.v, speed)
-                        + others * _times(_at(P, of_rest), rest.e, rest.e)
+                        + others * _times(_at(P, rest_jump), rest.e, rest.e)
                         + rest.exchange(P, rest.sent)
                         + 2 * _times(_at(P, self.rest.gossip), rest.sent, rest.m)
                     )
@@ -205,20 +207,20 @@ class EventInequalities:
         )
         # P3 is the weight of v / Lam. Two numbers bound its increase at a gradient event (4) and at an exchange (5).
         yield Multiplier(
-            symmetric(len(of_rest)),
+            symmetric(len(rest_jump)),
             "free",
             {
                 1: lambda P: -rest.drift(P, rest.over, speed) - rest.exchange(P, rest.m),
                 3: lambda P: even(rest_size.over.T @ P @ rest_size.v),
-                4: lambda P: -_at(P, of_rest),
+                4: lambda P: -_at(P, rest_jump),
                 5: lambda P: -_at(P, self.rest.gossip),
             },
         )
-        own = {
+        gradient_event_forms = {
             0: lambda s: -net.chi1 * s * np.outer(mean.e, mean.e),
             1: lambda s: -net.chi1 * s * np.outer(rest.e, rest.e),
         }
-        yield Multiplier(ONE, "positive", {**own, 4: lambda s: s})
+        yield Multiplier(ONE, "positive", {**gradient_event_forms, 4: lambda s: s})
         yield Multiplier(ONE, "positive", {1: lambda s: -2 * net.chi2 * _times(s, rest.sent, rest.m), 5: lambda s: s})
         yield self._of_functions(speed, sides)
         # v / Lam and Lam m are related to v and m, because Lam is between its extreme eigenvalues.
@@ -241,6 +243,7 @@ class EventInequalities:
         """
         L = self.network.L
         constants = smooth(self.network.L, self.network.mu)
+        # Rows and columns 0 and 1 have the first flow, 2 and 3 the second one, and 4 has the weight a.
         basis = np.zeros((3, 5, 5), object)
         basis[0, 0, 1] = basis[0, 1, 0] = basis[1, 2, 3] = basis[1, 3, 2] = basis[2, 4, 4] = 1
         basis[2, 1, 0] = speed / constants[0]

@@ -55,10 +55,11 @@ def functions(points: Array, gradients: Array, constants: tuple[Any, ...]) -> Fo
     slope, square_u, square_y, product = constants
 
     def form(flow: Array) -> Array:
-        inner = flow[..., :-1, :-1]
-        out, into = (_diagonal(flow.sum(axis=axis)[..., :-1]) for axis in (-1, -2))
-        apart = out + into - inner - _turned(inner)  # sum of flow_ab (x_a - x_b)(z_a - z_b)
-        mixed = slope * (_turned(inner) - into) - 2 * product * apart
+        # The last row and column of a flow belong to the optimum.
+        between_points = flow[..., :-1, :-1]
+        outflow, inflow = (_diagonal(flow.sum(axis=axis)[..., :-1]) for axis in (-1, -2))
+        apart = outflow + inflow - between_points - _turned(between_points)  # sum of flow_ab (x_a - x_b)(z_a - z_b)
+        mixed = slope * (_turned(between_points) - inflow) - 2 * product * apart
         total = square_u * (gradients.T @ apart @ gradients) + square_y * (points.T @ apart @ points)
         return total + even(gradients.T @ mixed @ points)
 
@@ -108,8 +109,9 @@ def skew(size: int) -> Array:
 
 
 def _entries(rows: NDArray[np.int64], columns: NDArray[np.int64], size: int, sign: int) -> Array:
+    """Return one matrix for each pair (row, column), with 1 at this entry and `sign` at the mirrored one."""
     basis = np.zeros((len(rows), size, size), object)
-    every = np.arange(len(rows))
-    basis[every, columns, rows] = sign
-    basis[every, rows, columns] = 1
+    numbers = np.arange(len(rows))
+    basis[numbers, columns, rows] = sign
+    basis[numbers, rows, columns] = 1
     return basis

@@ -115,6 +115,7 @@ def extract(
 def _extract(
     algorithm: SyncAlgorithm, problem: Problem, others: Sequence[int], common_start: bool, width: int
 ) -> tuple[Recursion, Recursion]:
+    """Extract the recursions with vectors of this width, and check that later rounds and other nodes follow them."""
     tape: Any = _Tape(width, problem)
     state = tape.play(algorithm.start(tape.fresh(1), tape, tape.draws))
     for k in range(SETTLED):
@@ -123,6 +124,7 @@ def _extract(
     later = _one_round(algorithm, state, SETTLED, _Tape(width, problem))
 
     def plays_so(k: int, size: float, node: int = 0) -> bool:
+        """Return whether round k of a node follows `later`, on random vectors of this size."""
         tape = _Tape(width, problem, size, node)
         return _agree(later, _one_round(algorithm, state, k, tape), torch.cat(tape.given).numpy())
 
@@ -161,8 +163,10 @@ def _agree(recursion: Recursion, found: Recursion, given: Matrix) -> bool:
     """Return whether a round that was simulated with the vectors `given` `[d + r, width]` agrees with the recursion."""
 
     def close(coefficients: Matrix, values: Matrix) -> bool:
-        near = TOLERANCE * np.abs(given).max()
-        return coefficients.shape[-1] == len(given) and np.allclose(coefficients @ given, values, rtol=0, atol=near)
+        tolerance = TOLERANCE * np.abs(given).max()
+        return coefficients.shape[-1] == len(given) and np.allclose(
+            coefficients @ given, values, rtol=0, atol=tolerance
+        )
 
     return (
         [o.kind for o in recursion.operators] == [o.kind for o in found.operators]
@@ -218,6 +222,7 @@ class _Tape:
         # If a round depends on the number of records, the two simulations differ, and the method is rejected.
         self.records = np.array([problem.records.min() if size is None else problem.records.max()])
         self.given: list[torch.Tensor] = []
+        # Without a size, new vectors are unit vectors. Otherwise they are random, with this standard deviation.
         self._size = size
         self._rng = np.random.default_rng(0)
         self._operators: list[tuple[Any, torch.Tensor, torch.Tensor, float]] = []

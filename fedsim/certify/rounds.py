@@ -147,6 +147,8 @@ class RoundInequalities:
         return RoundInequalities(self.claim.rounded(), tuple(play.rounded() for play in self.plays))
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
+        # The keys of the forms number the inequalities: 0 and 1 are the decrease of `V` for the mean and the
+        # disagreement, and 2 and 3 are their lower bounds.
         square = (1 - speed) ** 2
         for place in (0, 1):
             play = self.plays[place]
@@ -155,8 +157,10 @@ class RoundInequalities:
         yield from self._of_functions("gradient", smooth(self.claim.L, self.claim.mu), square)
         yield from self._of_functions("subgradient", CONVEX, square)
         for place in (0, 2):
-            for of_both in zip(*(self.plays[k].operators("error") for k in (place, place + 1)), strict=True):
-                yield Multiplier(ONE, "positive", {place + k: error(operator) for k, operator in enumerate(of_both)})
+            for operator_pair in zip(*(self.plays[k].operators("error") for k in (place, place + 1)), strict=True):
+                yield Multiplier(
+                    ONE, "positive", {place + k: error(operator) for k, operator in enumerate(operator_pair)}
+                )
         for place in (1, 3):
             for kind, interval in self.claim.spectrum.items():
                 yield from self._of_network(place, kind, interval)
@@ -165,12 +169,13 @@ class RoundInequalities:
         """Yield the multipliers for the inequalities of the nodes' functions, or of the composite term."""
         forms = [functions(*play.rows(kind), constants) for play in self.plays]
         points, _, past, _ = (len(play.rows(kind)[0]) for play in self.plays)
+        # The two decreases use the first block of a flow, and the two lower bounds use the second one.
         parts = [slice(0, points + 1)] * 2 + [slice(points + 1, None)] * 2
-        inside = {k: _of_part(form, part) for k, (form, part) in enumerate(zip(forms, parts, strict=True))}
-        yield Multiplier(flows(points, past, square if self.claim.rests else None), "positive", inside)
+        block_forms = {k: _of_part(form, part) for k, (form, part) in enumerate(zip(forms, parts, strict=True))}
+        yield Multiplier(flows(points, past, square if self.claim.rests else None), "positive", block_forms)
         # All nodes have the same composite term. Its inequalities also hold for the disagreement alone.
         if kind == "subgradient" and self.claim.rests:
-            yield Multiplier(flows(points, past, None), "positive", {k: inside[k] for k in (1, 3)})
+            yield Multiplier(flows(points, past, None), "positive", {k: block_forms[k] for k in (1, 3)})
 
     def _of_network(self, place: int, kind: str, interval: tuple[Any, Any]) -> Iterator[Multiplier]:
         """Yield the multipliers for a symmetric matrix with these eigenvalues, which may change in every round."""

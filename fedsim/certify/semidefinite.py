@@ -35,9 +35,9 @@ class Solver:
         units = self._units or [np.eye(block.shape[1]) for block in blocks]
         for _ in range(1 if self._units else TRIES):
             scaled = [unit @ block @ unit.T for unit, block in zip(units, blocks, strict=True)]
-            size = np.max([np.abs(block).max(axis=(1, 2)) for block in scaled], axis=0)
-            size[size == 0] = 1.0
-            theta = _widest([block / size[:, None, None] for block in scaled]) / size
+            coefficient_scales = np.max([np.abs(block).max(axis=(1, 2)) for block in scaled], axis=0)
+            coefficient_scales[coefficient_scales == 0] = 1.0
+            theta = _widest([block / coefficient_scales[:, None, None] for block in scaled]) / coefficient_scales
             spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]
             largest = max(float(values[-1]) for values, _ in spectra)
             if not largest > 0:
@@ -63,6 +63,7 @@ def _widest(blocks: list[Array]) -> Array:
     from scipy.sparse import csc_matrix
 
     library: Any = clarabel  # clarabel has no type annotations
+    # The unknowns are theta and then t. Clarabel requires `right - constraints @ unknowns` to lie in the cones.
     matrix_rows = []
     cones = []
     scalar_rows = []
@@ -71,9 +72,11 @@ def _widest(blocks: list[Array]) -> Array:
         if size == 1:
             scalar_rows.append(np.append(-block[:, 0, 0], 1.0))
             continue
-        columns, places = np.tril_indices(size)  # Clarabel expects the scaled upper triangle, column by column
-        scale = np.where(columns == places, 1.0, np.sqrt(2.0))
-        matrix_rows.append(np.column_stack([-(block[:, places, columns] * scale).T, columns == places]))
+        # Clarabel expects the scaled upper triangle, column by column.
+        columns, rows = np.tril_indices(size)
+        is_diagonal = columns == rows
+        scale = np.where(is_diagonal, 1.0, np.sqrt(2.0))
+        matrix_rows.append(np.column_stack([-(block[:, rows, columns] * scale).T, is_diagonal]))
         cones.append(library.PSDTriangleConeT(size))
     traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
     constraints = np.vstack([*matrix_rows, *scalar_rows, np.append(traces, 0.0)])

@@ -43,16 +43,16 @@ def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
     value = best.value(key)
     factor = WIDEST
     while speed is not None and factor > FINEST:
-        for near in (value * factor, value / factor):
+        for candidate in (value * factor, value / factor):
             try:
-                other = case.having(key, near)
+                other = case.having(key, candidate)
             except InputError:  # the value is outside its range
                 continue
             faster = other.speed(above=speed * BETTER)
             if faster is not None:
                 best = other
                 speed = faster
-                value = near
+                value = candidate
                 break
         else:
             factor **= 0.5
@@ -65,6 +65,7 @@ def with_gap(case: RoundCase, gap: float) -> RoundCase:
     A symmetric interval of eigenvalues stays symmetric. Other intervals keep their lower end.
     """
     low, high = case.claim.spectrum["W"]
-    new = 1 - Fraction(gap).limit_denominator(10**6)
-    spectrum = {**case.claim.spectrum, "W": (-new if low == -high else min(low, new), new)}
+    new_high = 1 - Fraction(gap).limit_denominator(10**6)
+    new_low = -new_high if low == -high else min(low, new_high)
+    spectrum = {**case.claim.spectrum, "W": (new_low, new_high)}
     return replace(case, claim=replace(case.claim, spectrum=spectrum))

@@ -59,10 +59,10 @@ def worst(claim: Claim, mean: Direction, rest: Direction, seed: int = 0) -> tupl
         instances = _drawn(claim, n, rng)
         rates = growth(mean, rest, instances)
         for climb in range(CLIMBS):
-            kept = np.argsort(-rates)[:KEPT]
-            near = _near(claim, instances[np.repeat(kept, KEPT)], 0.7**climb, rng)
-            instances = instances[kept] + near
-            rates = np.concatenate([rates[kept], growth(mean, rest, near)])
+            slowest = np.argsort(-rates)[:KEPT]
+            neighbours = _near(claim, instances[np.repeat(slowest, KEPT)], 0.7**climb, rng)
+            instances = instances[slowest] + neighbours
+            rates = np.concatenate([rates[slowest], growth(mean, rest, neighbours)])
         top = int(rates.argmax())
         # Prefer the instance with fewer nodes if the rates are equal.
         if best[1] is None or rates[top] > best[0] * (1 + 1e-6):
@@ -74,17 +74,24 @@ def growth(mean: Direction, rest: Direction, instances: Instances) -> Array:
     """Return the spectral radius `[count]` of a round for each instance."""
     n = instances.curvature.shape[1]
     sides = [mean] + [rest] * (n - 1)  # one for each eigenvector of W
-    states = np.cumsum([0, *(side.size for side in sides)])
-    inputs = states[-1] + np.cumsum([0, *(side.next.shape[1] - side.size for side in sides)])
-    every = np.eye(inputs[-1])
+    # The unknowns are the states of all directions, and then their inputs.
+    state_ends = np.cumsum([0, *(side.size for side in sides)])
+    input_ends = state_ends[-1] + np.cumsum([0, *(side.next.shape[1] - side.size for side in sides)])
+    unit_rows = np.eye(input_ends[-1])
     # For each direction, the rows that select its states and inputs from those of all directions.
-    selectors = [every[np.r_[states[k] : states[k + 1], inputs[k] : inputs[k + 1]]] for k in range(n)]
+    selectors = [
+        unit_rows[np.r_[state_ends[k] : state_ends[k + 1], input_ends[k] : input_ends[k + 1]]] for k in range(n)
+    ]
 
     # `value = multiple @ argument` for every operator, over all states and inputs
-    coupled = np.swapaxes(instances.basis, 1, 2) @ (instances.curvature[:, :, None] * instances.basis)
-    apart = instances.eigenvalues[:, :, None] * np.eye(n - 1)
+    curvature_matrix = np.swapaxes(instances.basis, 1, 2) @ (instances.curvature[:, :, None] * instances.basis)
+    eigenvalue_matrix = instances.eigenvalues[:, :, None] * np.eye(n - 1)
     system = []
-    for kind, multiple, first in (("gradient", coupled, 0), ("subgradient", 0 * coupled, 0), ("W", apart, 1)):
+    for kind, multiple, first in (
+        ("gradient", curvature_matrix, 0),
+        ("subgradient", 0 * curvature_matrix, 0),
+        ("W", eigenvalue_matrix, 1),
+    ):
         of_kind = [[operator for operator in side.operators if operator.kind == kind] for side in sides[first:]]
         for operators in zip(*of_kind, strict=True):
             pairs = list(zip(operators, selectors[first:], strict=True))
@@ -93,17 +100,19 @@ def growth(mean: Direction, rest: Direction, instances: Instances) -> Array:
             is_active = argument.any(axis=1) | value.any(axis=1)  # The input of the others is always 0.
             system.append((value - multiple @ argument)[:, is_active])
     # The equations give the inputs as a function of the states, which turns a round into one matrix.
-    of_states, of_inputs = np.split(np.concatenate(system, axis=1), [states[-1]], axis=2)
+    state_coefficients, input_coefficients = np.split(np.concatenate(system, axis=1), [state_ends[-1]], axis=2)
     following = np.concatenate(
         [side.next.astype(float) @ selector for side, selector in zip(sides, selectors, strict=True)]
     )
-    step = following[:, : states[-1]] - following[:, states[-1] :] @ np.linalg.solve(of_inputs, of_states)
+    step = following[:, : state_ends[-1]] - following[:, state_ends[-1] :] @ np.linalg.solve(
+        input_coefficients, state_coefficients
+    )
     # Remove states that violate a remembered relation, because the method never reaches them.
     for operator in rest.remembered:
         argument = np.stack([operator.argument.astype(float) @ selector for selector in selectors[1:]])
         value = np.stack([operator.value.astype(float) @ selector for selector in selectors[1:]])
-        broken = (value - instances.eigenvalues[:, :, None] * argument)[..., : states[-1]]
-        step = step - np.linalg.pinv(broken) @ broken
+        violations = (value - instances.eigenvalues[:, :, None] * argument)[..., : state_ends[-1]]
+        step = step - np.linalg.pinv(violations) @ violations
     return np.abs(np.linalg.eigvals(step)).max(axis=1)
 
 

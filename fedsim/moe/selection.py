@@ -142,13 +142,13 @@ def _in_groups(scores, bias, groups, limited, multiply, experts, loads):  # prag
             total = first + second if width > 1 else first
             if g < limited or total > sums[limited - 1]:
                 _insert(total, g, sums, open_groups, min(g, limited), limited)
-        found = 0
+        n_chosen = 0
         chosen = experts[i]
         for g in np.sort(open_groups):
             for e in range(g * width, (g + 1) * width):
-                if found < top_k or row[e] > best[top_k - 1]:
-                    _insert(row[e], e, best, chosen, found, top_k)
-                    found = min(found + 1, top_k)
+                if n_chosen < top_k or row[e] > best[top_k - 1]:
+                    _insert(row[e], e, best, chosen, n_chosen, top_k)
+                    n_chosen = min(n_chosen + 1, top_k)
         for slot in range(top_k):
             loads[chosen[slot]] += 1
             score += scores[i, chosen[slot]]
@@ -164,14 +164,15 @@ def kept(experts: Ints, scores: NDArray, capacity: int, policy: str) -> NDArray[
             tokens.
     """
     tokens, top_k = experts.shape
-    flat = experts.ravel()
+    expert_of_slot = experts.ravel()
     if policy == "probs":
-        value = np.take_along_axis(scores, experts, axis=1).ravel()
+        priority = np.take_along_axis(scores, experts, axis=1).ravel()
     else:
-        value = np.zeros(len(flat))
-    order = np.lexsort((np.arange(len(flat)), -value, flat))
-    starts = np.searchsorted(flat[order], np.arange(scores.shape[1]))
-    rank = np.arange(len(flat)) - starts[flat[order]]
-    fits = np.empty(len(flat), bool)
+        priority = np.zeros(len(expert_of_slot))
+    # Sort the slots by expert, then by falling priority, then by position. `rank` is a slot's place in its expert's queue.
+    order = np.lexsort((np.arange(len(expert_of_slot)), -priority, expert_of_slot))
+    starts = np.searchsorted(expert_of_slot[order], np.arange(scores.shape[1]))
+    rank = np.arange(len(expert_of_slot)) - starts[expert_of_slot[order]]
+    fits = np.empty(len(expert_of_slot), bool)
     fits[order] = rank < capacity
     return fits.reshape(tokens, top_k)

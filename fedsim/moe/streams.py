@@ -31,23 +31,23 @@ def offsets(workload: Workload, size: float, experts: int, hosts: int, step: int
     changes every `period` steps. `burst`: the first eighth is preferred in the first quarter of each period. `drift`: a
     cosine over the experts, which makes one turn per period.
     """
-    each = np.arange(experts)
-    host = each * hosts // experts
+    expert = np.arange(experts)
+    host = expert * hosts // experts
     eighth = max(1, experts // 8)
     blocks = math.ceil(experts / eighth)
     if workload == "skew":
         return size * np.linspace(-1, 1, experts)
     if workload == "drift":
-        return size * np.cos(2 * np.pi * (each / experts - step / period))
+        return size * np.cos(2 * np.pi * (expert / experts - step / period))
     if workload == "zero_expert_host":
         return np.where(host == hosts - 1, -20.0 * size, 0.0)
     hot = {
         "balanced": np.zeros(experts, bool),
-        "hot_experts": each < eighth,
+        "hot_experts": expert < eighth,
         "hot_host": host == 0,
         "spread_hot": np.concatenate([[True], np.diff(host) > 0]),
-        "rotating": (each // eighth) == (step // period) % blocks,
-        "burst": (each < eighth) & (step % period < max(1, period // 4)),
+        "rotating": (expert // eighth) == (step // period) % blocks,
+        "burst": (expert < eighth) & (step % period < max(1, period // 4)),
     }[workload]
     return size * hot
 
@@ -96,13 +96,13 @@ def recorded(file: Path) -> NDArray:
             f"problem.file: {file}: scores must be finite; {len(bad)} are not, the first at {list(place)}"
             f" ({array[place]})"
         )
-    return np.ascontiguousarray(
-        array.reshape((1,) * (4 - array.ndim) + array.shape),
-        dtype=np.float32 if array.dtype.itemsize < 8 else np.float64,
-    )
+    four_axes = (1,) * (4 - array.ndim) + array.shape
+    dtype = np.float32 if array.dtype.itemsize < 8 else np.float64
+    return np.ascontiguousarray(array.reshape(four_axes), dtype=dtype)
 
 
 def _from_numpy(file: Path) -> NDArray:
+    """Return the array of a .npy file, or the array `scores` of a .npz file."""
     try:
         content = np.load(file, allow_pickle=False)
         if isinstance(content, np.ndarray):

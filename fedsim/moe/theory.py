@@ -49,6 +49,7 @@ def names_by_expert(layers: int, experts: int) -> list[str]:
 
 def balance_metric(name: str, loads: Floats, bias: Floats, biases: Floats) -> float:
     """Return a metric of the loads or the bias `[layers, E]`, or of the biases of all hosts `[n, layers, E]`."""
+    # Names such as `load.0.3` ask for the value of one layer and expert.
     what, *place = name.split(".")
     if place:
         values = loads if what == "load" else bias
@@ -142,7 +143,8 @@ def best_fixed(scores: NDArray, top_k: int) -> Floats:
     first = scores[:32768]
     bias = exact_prices(first, top_k)
     inverse = np.linalg.pinv(curvature(first, bias, top_k).laplacian, rcond=1e-6)
-    best, least = bias, math.inf
+    best = bias
+    least = math.inf
     for _ in range(8):
         excess = select(scores, bias, top_k).loads / len(scores) - top_k / scores.shape[1]
         if np.abs(excess).max() < least:

@@ -154,13 +154,13 @@ class MoETraining(Step, SyncAlgorithm):
         p = self._problem
         s = p.shape
         tokens = self.tokens(p)
-        width = s.d * (4 if p.p.dtype == "float32" else 8)
-        crossing = tokens / self.accumulation * s.top_k * width * (1 - 1 / p.n)
+        bytes_per_token = s.d * (4 if p.p.dtype == "float32" else 8)
+        crossing_bytes = tokens / self.accumulation * s.top_k * bytes_per_token * (1 - 1 / p.n)
         return (
             Constant("parameters", p.dim, "common weights and all experts"),
             Constant("L", tokens * s.top_k / s.experts, "K T / E, tokens per expert and step"),
             Constant("maxvio_floor", theory.sampling_floor(tokens, s.experts, s.top_k), "of a batch, i.i.d. tokens"),
-            Constant("bytes_per_route", crossing, "T K d width (1 - 1/n), one all-to-all of balanced rows"),
+            Constant("bytes_per_route", crossing_bytes, "T K d width (1 - 1/n), one all-to-all of balanced rows"),
         )
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrainingState:
@@ -171,12 +171,15 @@ class MoETraining(Step, SyncAlgorithm):
         weights = p.initial[None, : p.common].to(x0.device, copy=True)
         experts = p.initial[p.common :].view(p.n, -1)[f.nodes].to(x0.device)
         bias = torch.zeros(rows, s.layers, s.experts, dtype=torch.float64)
-        counts = torch.zeros(rows, self.bias_delay + 1, s.layers, s.experts, dtype=torch.int64)
-        zero = torch.zeros_like(weights)
-        none = torch.zeros_like(experts)
+        known = torch.zeros(rows, self.bias_delay + 1, s.layers, s.experts, dtype=torch.int64)
+        # These zeros are both moments of AdamW. The zero biases are also their velocity.
+        moment = torch.zeros_like(weights)
+        expert_moment = torch.zeros_like(experts)
         loss = torch.zeros(rows, 1, dtype=torch.float64)
-        loads = counts[:, 0]
-        return TrainingState(weights, zero, zero, experts, none, none, bias, bias, loads, loads, counts, loss)
+        loads = known[:, 0]
+        return TrainingState(
+            weights, moment, moment, experts, expert_moment, expert_moment, bias, bias, loads, loads, known, loss
+        )
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
         problem: ByteLanguage = self._problem
@@ -185,14 +188,14 @@ class MoETraining(Step, SyncAlgorithm):
         losses = np.zeros(len(hosts))
         for micro in range(self.accumulation):
             part = slice(micro * self.sequences, (micro + 1) * self.sequences)
-            for host, node, of_host in zip(hosts, f.nodes, places, strict=True):
-                host.begin(problem.sequences(int(node), of_host[part]))
+            for host, node, host_places in zip(hosts, f.nodes, places, strict=True):
+                host.begin(problem.sequences(int(node), host_places[part]))
             losses += await self._micro_batch(hosts, f)
         f.charge(gradients=len(hosts) * self.accumulation, samples=places.numel())
         common = await Mean(torch.stack([_flat([host.weights]) for host in hosts]))
         # The loss is a mean over the hosts. The gradient of an expert already sums over their tokens.
-        of_hosts = [_flat([expert for layer in host.experts for expert in layer]) for host in hosts]
-        experts = torch.stack(of_hosts) / problem.n
+        expert_gradients = [_flat([expert for layer in host.experts for expert in layer]) for host in hosts]
+        experts = torch.stack(expert_gradients) / problem.n
         scale = await self._clipping(common, experts)
         weights = self._adamw(s.weights, s.m, s.v, common * scale, k, problem.shape.common())
         own_experts = self._adamw(s.experts, s.m_experts, s.v_experts, experts * scale, k, problem.shape.one_expert())
@@ -202,13 +205,14 @@ class MoETraining(Step, SyncAlgorithm):
             newest = host_loads
         else:
             newest = loads.expand_as(host_loads)
+        # `known [rows, bias_delay + 1, layers, E]` has the loads of the last steps, the newest first.
         known = torch.cat([newest[:, None], s.known[:, :-1]], dim=1)
         # Before round `bias_delay`, no loads are known. With equal ones, the error is 0.
         if k >= self.bias_delay:
-            due = known[:, -1]
+            delayed_loads = known[:, -1]
         else:
-            due = torch.ones_like(host_loads)
-        bias, velocity = rules.updated(self, s.bias, s.velocity, due, problem.shape.top_k, k + 1)
+            delayed_loads = torch.ones_like(host_loads)
+        bias, velocity = rules.updated(self, s.bias, s.velocity, delayed_loads, problem.shape.top_k, k + 1)
         sent = torch.from_numpy(np.stack([host.sent for host in hosts]))
         loss = torch.from_numpy(losses)[:, None]
         return TrainingState(*weights, *own_experts, bias, velocity, host_loads, sent, known, loss)
@@ -269,8 +273,10 @@ class MoETraining(Step, SyncAlgorithm):
             # The gradients take the same ways as the tokens in the forward pass.
             gradients = [host.returned_gradient(layer) for host in hosts]
             arrived = await Route(torch.cat(gradients), *to_experts)
-            of_inputs = [host.back_experts(layer, part) for host, part in zip(hosts, arrived.by_row(), strict=True)]
-            returned = await Route(torch.cat(of_inputs), *to_owners)
+            input_gradients = [
+                host.back_experts(layer, part) for host, part in zip(hosts, arrived.by_row(), strict=True)
+            ]
+            returned = await Route(torch.cat(input_gradients), *to_owners)
             for row, (host, part) in enumerate(zip(hosts, returned.by_row(), strict=True)):
                 host.back(layer, part, aux_gradients[row, layer], self._losses, share)
         return losses
@@ -278,14 +284,18 @@ class MoETraining(Step, SyncAlgorithm):
     async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> tuple[Any, Any]:
         """Send tokens to their experts and back. Return the addresses (destinations, sources) for both directions."""
         n = f.n
-        each = self._problem.shape.experts // f.n
+        experts_per_host = self._problem.shape.experts // f.n
         sends = [host.dispatch(layer) for host in hosts]
         row = np.arange(len(hosts))
-        table = torch.from_numpy(np.concatenate([counts.reshape(n, each) for _, counts in sends]))
+        table = torch.from_numpy(np.concatenate([counts.reshape(n, experts_per_host) for _, counts in sends]))
         # The hosts first learn how many tokens each of their experts gets from each host.
         counts_here = await Route(table.to(self._problem.text.device), np.tile(np.arange(n), len(hosts)), row.repeat(n))
-        per_host = np.stack([counts.reshape(n, each).sum(axis=1) for _, counts in sends])
-        to_experts = np.tile(np.arange(n), len(hosts)).repeat(per_host.ravel()), row.repeat(per_host.sum(axis=1))
+        tokens_per_host = np.stack([counts.reshape(n, experts_per_host).sum(axis=1) for _, counts in sends])
+        # `tokens_per_host` is [local hosts, n]. Each token gets its destination host, and the row of its sender.
+        to_experts = (
+            np.tile(np.arange(n), len(hosts)).repeat(tokens_per_host.ravel()),
+            row.repeat(tokens_per_host.sum(axis=1)),
+        )
         arrived = await Route(torch.cat([rows for rows, _ in sends]), *to_experts)
         results = [
             host.play_experts(layer, rows, counts.numpy(force=True))
@@ -328,9 +338,10 @@ class MoETraining(Step, SyncAlgorithm):
         """
         if self.learning_rate_end is None or k < self.warmup:
             return self.learning_rate * min(1.0, (k + 1) / max(1, self.warmup))
-        done = min(1.0, (k + 1 - self.warmup) / (self._steps - self.warmup))
+        progress = min(1.0, (k + 1 - self.warmup) / (self._steps - self.warmup))
         return (
-            self.learning_rate_end + (self.learning_rate - self.learning_rate_end) * (1 + math.cos(math.pi * done)) / 2
+            self.learning_rate_end
+            + (self.learning_rate - self.learning_rate_end) * (1 + math.cos(math.pi * progress)) / 2
         )
 
     async def _clipping(self, common: torch.Tensor, experts: torch.Tensor) -> float:
@@ -346,12 +357,13 @@ class MoETraining(Step, SyncAlgorithm):
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Return the weights and moments after step k (Loshchilov & Hutter, 2019). Weight decay applies to matrices."""
         rate = self.rate_of_learning(k)
-        keep = model.decayed(sizes, x.device).to(x.dtype)
-        keep = keep.repeat(x.shape[1] // len(keep))
+        is_decayed = model.decayed(sizes, x.device).to(x.dtype)
+        # A row of experts has several of them, so the mask of one is repeated.
+        is_decayed = is_decayed.repeat(x.shape[1] // len(is_decayed))
         m = self.beta1 * m + (1 - self.beta1) * g
         v = self.beta2 * v + (1 - self.beta2) * g * g
         step = (m / (1 - self.beta1 ** (k + 1))) / ((v / (1 - self.beta2 ** (k + 1))).sqrt() + self.epsilon)
-        return x - rate * (step + self.weight_decay * keep * x), m, v
+        return x - rate * (step + self.weight_decay * is_decayed * x), m, v
 
 
 def _flat(groups: list[model.Weights]) -> torch.Tensor:

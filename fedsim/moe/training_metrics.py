@@ -68,7 +68,8 @@ class TrainingView:
             return theory.load_metrics(evaluation["loads"].astype(float), problem.n)["maxvio"]
         if name == "maxvio_floor":
             return theory.sampling_floor(rule.tokens(problem), problem.shape.experts, problem.shape.top_k)
-        if not (name.startswith("bias") or self.loads.any()):
+        has_trained = self.loads.any()
+        if not name.startswith("bias") and not has_trained:
             return None
         if name == "train_loss":
             return self.train_loss
@@ -105,10 +106,14 @@ class TrainingView:
         rule = self.rule
         crossing = self._crossing()
         shape = problem.shape
-        busiest = np.maximum(crossing.sum(axis=2).max(axis=1), crossing.sum(axis=1).max(axis=1)).sum()
+        busiest_rows = np.maximum(crossing.sum(axis=2).max(axis=1), crossing.sum(axis=1).max(axis=1)).sum()
         tokens = self._between().sum(axis=1).max(axis=1).sum()
+        # Forward and backward cost three passes, with two operations for each entry of an expert's three matrices.
         flops = 3 * 2 * 3 * shape.d * shape.expert * tokens
+        # A layer has five exchanges: the counts, and the four of the rows.
         messages = 5 * shape.layers * rule.accumulation * (problem.n - 1)
         return float(
-            rule.latency * messages + 4 * busiest * self._width * rule.seconds_per_byte + flops * rule.seconds_per_flop
+            rule.latency * messages
+            + 4 * busiest_rows * self._width * rule.seconds_per_byte
+            + flops * rule.seconds_per_flop
         )

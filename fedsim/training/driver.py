@@ -96,7 +96,10 @@ def averaged(row: torch.Tensor, method: Method) -> torch.Tensor:
     """Return the mean of all ranks' models `[dim + buffers]`, with the personal layers of this one."""
     problem = method.problem
     mean = row.clone()
-    for shared in (slice(problem.dim - problem.local_dim), slice(problem.dim, len(row) - problem.local_buffers)):
+    # Personal tensors are at the end of the parameters, and at the end of the buffers.
+    shared_parameters = slice(problem.dim - problem.local_dim)
+    shared_buffers = slice(problem.dim, len(row) - problem.local_buffers)
+    for shared in (shared_parameters, shared_buffers):
         # Clients of a server already have the same model, which a slow link need not carry again.
         digest = hashlib.sha256(row[shared].contiguous().numpy().data).digest()
         if len(set(method.layout.transport.gather_objects(digest))) > 1:

@@ -177,6 +177,7 @@ class GossipDriver:
         job.pause_gossip = self._pause
 
     def _start(self, gradient: Gradient | None) -> _LoopEvents:
+        """Start the method from x0. `gradient` answers its first question, if its start needs a gradient."""
         method = self._method
         problem = method.problem
         # The method only sees the parameters, and takes its first gradient from the first batch.
@@ -222,6 +223,7 @@ class GossipDriver:
         self.question = Question(self._events.point(), None, None)
 
     def _current_table(self, events: _LoopEvents) -> kernel.Table:
+        """Return the coefficients for the current `lr`. Those for the last changed value are cached."""
         groups = self._groups
         if groups.step_key is None or groups.lr == groups.defaults["lr"]:
             return events.moves.table
@@ -232,10 +234,10 @@ class GossipDriver:
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Yield batches until every rank has finished its loader once. Fast ranks start theirs again."""
-        steps = self.round
+        steps_before = self.round
         yield from loader
         self._epochs += 1
-        if self.round == steps:
+        if self.round == steps_before:
             return
         for batch in repeatedly(loader):
             self._raise_error()
@@ -293,9 +295,11 @@ class GossipDriver:
         assert events is not None
         durations = self._durations.copy()
         place = self._place
-        seconds = statistics.median(durations) if durations and place is None else None
-        own = _Progress(self.round, events.counts.messages, seconds, self._epochs, place, events.is_finite)
-        ranks: list[_Progress] = self._job.transport.gather_objects(own)
+        step_seconds = statistics.median(durations) if durations and place is None else None
+        own_progress = _Progress(
+            self.round, events.counts.messages, step_seconds, self._epochs, place, events.is_finite
+        )
+        ranks: list[_Progress] = self._job.transport.gather_objects(own_progress)
         if not all(rank.is_finite for rank in ranks):
             raise Diverged("a value is no longer finite after an exchange: the run diverges")
         # A rank that waits at a meeting does not keep the others in their epoch.
@@ -306,10 +310,11 @@ class GossipDriver:
             self._progress = ranks
             return False
         steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
+        # A unit of the method's time lasts as many seconds as a step at the mean speed of the ranks.
         unit = len(ranks) / steps_per_second if steps_per_second else math.inf
-        length = max(WINDOW_SECONDS / unit, WINDOW_UNITS)
+        window_length = max(WINDOW_SECONDS / unit, WINDOW_UNITS)
         # The method expects one gradient of each node in a unit, so the time waits while the loops do something else.
-        until = min(events.now, statistics.mean(rank.steps for rank in ranks)) + length
+        until = min(events.now, statistics.mean(rank.steps for rank in ranks)) + window_length
         if unit < math.inf and until > events.now:
             events.gossip(until, unit)
             self.wire_bytes = events.counts.bytes

@@ -54,6 +54,7 @@ class Groups:
         self.step_key = key if isinstance(step, int | float) else None
         self.lr = float(step) if self.step_key else 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
+        # This is the step size that the method has read, and keeps for the rest of the round.
         self.kept: float | None = None
         self._was_read = False
         # These are class attributes that a subclass does not inherit, since it may use the step size differently.
@@ -123,18 +124,20 @@ class Groups:
         algorithm = self._algorithm
         # With a known amount of work, ranks would share the clients evenly, and separate them from their data.
         members: dict[str, Any] = {"work": lambda _self, _records: None}
-        of_optimiser: dict[str, Any] = {}
+        optimiser_members: dict[str, Any] = {}
         if self.step_key == "optimiser.step":
-            of_optimiser["step"] = self._step_property()
+            optimiser_members["step"] = self._step_property()
         elif self.step_key:
             members[self.step_key] = self._step_property()
         if self._optimiser and not algorithm._changing:
-            of_optimiser["_step"] = self._decaying_step(type(self._optimiser)._step)
-        if of_optimiser:
-            algorithm = algorithm.derived(optimiser=_with_members(_value_at(algorithm, "optimiser"), of_optimiser))
+            optimiser_members["_step"] = self._decaying_step(type(self._optimiser)._step)
+        if optimiser_members:
+            algorithm = algorithm.derived(optimiser=_with_members(_value_at(algorithm, "optimiser"), optimiser_members))
         return _with_members(algorithm, members)
 
     def _step_property(self) -> property:
+        """Return the property that replaces the step size of the method, and follows `lr`."""
+
         def get(instance: Any) -> float:
             if "_fixed_step" in vars(instance):
                 return instance._fixed_step
@@ -156,6 +159,7 @@ class Groups:
             if self._decays is None:
                 return plain_step(optimiser, x, g, moments, k, step, reuse)
             step = optimiser.step if step is None else step
+            # AdamW and Muon shrink the weights directly. The others add the decay to the gradient.
             if optimiser.kind in ("adamw", "muon"):
                 x = x if reuse else x.clone()
                 shrinking = warmed_up(step, optimiser.warm_up_steps, k, x)
@@ -171,6 +175,7 @@ class Groups:
 
 
 def _value_at(component: Any, key: str | None) -> Any:
+    """Return the attribute with a dotted name such as `optimiser.step`, or None without a name."""
     if key is None:
         return None
     for name in key.split("."):

@@ -95,8 +95,8 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
         InputError: an argument is wrong, or a training loop cannot serve the method.
     """
     size = job.transport.size
-    counted = _counted(job.meet("a new optimiser", records))
-    problem = LoopProblem(model, counted, _weighs_samples(options.algorithm), options.L, options.mu)
+    record_counts = _counted(job.meet("a new optimiser", records))
+    problem = LoopProblem(model, record_counts, _weighs_samples(options.algorithm), options.L, options.mu)
     topology = _topology(options.topology, size, options.seed)
     scenario = _scenario(options, topology, problem)
     algorithm = scenario.provided.algorithm or scenario.make_algorithm()
@@ -191,8 +191,10 @@ def _topology(spec: Any, size: int, seed: int) -> Topology:
 def _refuse_method(algorithm: Algorithm, options: Options, has_records: bool) -> None:
     """Raise an error for a method that needs something which a training loop cannot give."""
     name = algorithm.called
-    built_in = [vars(cls).get("kind") for cls in type(algorithm).__mro__ if cls.__module__.startswith("fedsim.")]
-    needs = REJECTED.get(next(filter(None, built_in), ""))
+    # A custom subclass has the needs of its nearest built-in ancestor with a kind.
+    built_in_kinds = [vars(cls).get("kind") for cls in type(algorithm).__mro__ if cls.__module__.startswith("fedsim.")]
+    nearest_kind = next(filter(None, built_in_kinds), "")
+    needs = REJECTED.get(nearest_kind)
     if needs:
         raise cannot_give(needs, name)
     if isinstance(algorithm, PrivateAlgorithm):

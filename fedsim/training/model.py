@@ -88,6 +88,7 @@ class LoopModel:
         if transport.size > 1:
             for tensor in tensors:
                 if tensor.numel():
+                    # Tensors travel as bytes, because NumPy lacks some of their types.
                     data = tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy()
                     arrived = torch.from_numpy(transport.broadcast(data if transport.rank == 0 else None))
                     tensor.copy_(arrived.view(tensor.dtype).view(tensor.shape))
@@ -159,6 +160,7 @@ class LoopModel:
         return Gradient(values, self.statistics(), missing)
 
     def _refuse_other_parameters(self) -> None:
+        """Raise an InputError if a parameter was replaced, moved, frozen or unfrozen since the start."""
         layout = self.layout
         for number, (name, parameter) in enumerate(zip(layout.names, layout.trained, strict=True)):
             is_same_kind = parameter.device == self.device and parameter.shape == layout.shapes[number]

@@ -119,10 +119,12 @@ class LoopProblem(Problem):
         if batch is None and self.is_sampled:
             raise cannot_give(SINGLE_RECORDS)
         statistics = None if training is None else training.buffers[0]
-        number = None if batch is None else int(batch.indices[0, 0])
-        gradient = self.ask(Question(x[0].detach(), statistics, number))
+        # A minibatch only carries the number of one of the loop's batches.
+        batch_number = None if batch is None else int(batch.indices[0, 0])
+        gradient = self.ask(Question(x[0].detach(), statistics, batch_number))
         if training is not None:
             training.buffers = gradient.statistics[None]
+        # The only row, 0, lacks the gradients of these tensors.
         self._last = Pass(None, dict.fromkeys(gradient.missing, (0,)), nodes)
         scale = float(self.scale[nodes[0]])
         if scale != 1:

@@ -89,6 +89,7 @@ class Optimizer(torch.optim.Optimizer):
         self._groups = Groups(self._method.algorithm, self._model)
         self.defaults.update(self._groups.defaults)
         for group in self.param_groups:
+            # The values of a group take precedence over the defaults.
             group.update(self.defaults | group)
         self._groups.read(self.param_groups)
         self.steps = 0
@@ -148,13 +149,14 @@ class Optimizer(torch.optim.Optimizer):
         same_numbers = nullcontext if closure is None else repeater()
         loss = self._call(closure)
         is_skipped = bool(getattr(self, "found_inf", 0))
+        # Repeat the closure for as long as the method asks for gradients of the same batch.
         while True:
             batch = self._driver.question.batch
             self._pass_gradient(is_skipped)
-            following = self._driver.question.batch
-            if batch is None or following is None or following > batch:
+            next_batch = self._driver.question.batch
+            if batch is None or next_batch is None or next_batch > batch:
                 break
-            if following < batch:
+            if next_batch < batch:
                 raise InputError(
                     "algorithm: this method returns to an earlier batch, which a loop cannot. Use fedsim.run"
                 )
@@ -268,6 +270,7 @@ class Optimizer(torch.optim.Optimizer):
         self._load_question()
 
     def _mistake_in(self, state: dict[str, Any] | None) -> str | None:
+        """Return the reason why this rank cannot load a state, or None."""
         if state is None:
             return "the state does not come from fedsim.Optimizer"
         if state["format"] > FORMAT:

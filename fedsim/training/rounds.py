@@ -141,10 +141,11 @@ class RoundsDriver:
         self._resume([None])
 
     def _resume(self, answer: list[Any]) -> None:
+        """Give the method its answer, take its next question, and count the bytes that it has sent meanwhile."""
         assert self._suspended is not None
-        sent = self._job.transport.moved
+        bytes_before = self._job.transport.moved
         self.question = self._suspended.resume(answer)
-        self.wire_bytes += self._job.transport.moved - sent
+        self.wire_bytes += self._job.transport.moved - bytes_before
 
     def _play(self, saved: dict[str, NDArray] | None) -> None:
         with self._recycler.serving():
@@ -152,6 +153,7 @@ class RoundsDriver:
             self._play_rounds()
 
     def _begin(self, saved: dict[str, NDArray] | None) -> None:
+        """Run the start of the method, and then restore the `saved` state, if there is one."""
         runner = self._runner
         # The engine loads a checkpoint into the state of the start, whose gradients do not matter.
         self._is_loading = saved is not None
@@ -164,6 +166,7 @@ class RoundsDriver:
             self._start.resumed_step = float(saved["step"]) if "step" in saved else None
 
     def _play_rounds(self) -> None:
+        """Run rounds without an end, unless too many in a row ask for no gradient."""
         runner = self._runner
         idle_rounds = 0
         while idle_rounds < MOST_IDLE:
@@ -177,6 +180,7 @@ class RoundsDriver:
         raise cannot_give(IDLE_NODES)
 
     def _ask(self, question: Question) -> Gradient:
+        """Suspend the method until the user's loop has computed this gradient. A checkpoint's start gets zeros."""
         if self._is_loading:
             statistics = question.point[:0] if question.statistics is None else question.statistics
             return Gradient(torch.zeros_like(question.point), statistics, [])

@@ -81,12 +81,14 @@ class Suspended:
         self._is_usable = False
 
     def _wait(self) -> Any:
+        """Wait for the next answer, and take it out of its list. Raise `_Cancelled` after `cancel`."""
         answer = self._answers.get()
         if isinstance(answer, _Cancelled):
             raise answer
         return answer.pop()
 
     def _run(self, function: Callable[[], None]) -> None:
+        """Run the function on the second thread. An error goes to the user's thread in place of a question."""
         try:
             self._wait()
             with self._on_device():

@@ -29,6 +29,7 @@ class Wrappers:
         self.silence()
 
     def _adopt(self, wrapper: torch.nn.Module, _name: str, module: torch.nn.Module | None) -> None:
+        """Watch a wrapper if its module has one of the parameters. torch calls this for every new submodule."""
         if not isinstance(wrapper, DistributedDataParallel) or module is None:
             return
         if not self._parameters.isdisjoint(map(id, module.parameters())):
