@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.api.algorithm import Guarantee
-from fedsim.api.frozen import field_values
 from fedsim.certify.case import Case, RoundCase, read
 from fedsim.certify.certificate import DIGITS, SLOWEST, fastest
 from fedsim.certify.scenarios import quadratics

@@ -75,8 +75,10 @@ class Keys:
         input_key = candidates[0]
         further = self._further(item, others, input_key)
         # The first argument gets the input, whatever its name is.
-        keeps_own_name = input_key in names or not names or names[0] in further
-        first_argument = input_key if keeps_own_name else names[0]
+        if names and input_key not in names and names[0] not in further:
+            first_argument = names[0]
+        else:
+            first_argument = input_key
         self._answer = label_key
         self._arguments = {input_key: first_argument, **{key: key for key in further}}
         self.left_out = tuple(key for key in others if key not in self._arguments)

@@ -169,7 +169,8 @@ def kept(experts: Ints, scores: NDArray, capacity: int, policy: str) -> NDArray[
         priority = np.take_along_axis(scores, experts, axis=1).ravel()
     else:
         priority = np.zeros(len(expert_of_slot))
-    # Sort the slots by expert, then by falling priority, then by position. `rank` is a slot's place in its expert's queue.
+    # Sort the slots by expert, then by falling priority, then by position.
+    # `rank` is a slot's place in the queue of its expert.
     order = np.lexsort((np.arange(len(expert_of_slot)), -priority, expert_of_slot))
     starts = np.searchsorted(expert_of_slot[order], np.arange(scores.shape[1]))
     rank = np.arange(len(expert_of_slot)) - starts[expert_of_slot[order]]

@@ -54,7 +54,6 @@ class Groups:
         self.step_key = key if isinstance(step, int | float) else None
         self.lr = float(step) if self.step_key else 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
-        # This is the step size that the method has read, and keeps for the rest of the round.
         self.kept: float | None = None
         self._was_read = False
         # These are class attributes that a subclass does not inherit, since it may use the step size differently.

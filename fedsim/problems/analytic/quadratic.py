@@ -101,12 +101,14 @@ class Quadratic(CompiledProblem):
             else:
                 values = np.linalg.eigvalsh(curvature)
             extremes = np.asarray(values[:, [0, -1]], dtype=np.float64)
-        self.mu, self.L = np.ascontiguousarray(extremes.T)  # `extremes` is [n, 2]
-        if not (self.mu > 0).all():
-            node = int(np.argmin(self.mu))
+        smallest, largest = np.ascontiguousarray(extremes.T)  # `extremes` is [n, 2]
+        self.mu = smallest
+        self.L = largest
+        if not (smallest > 0).all():
+            node = int(np.argmin(smallest))
             raise InputError(
                 f"problem {self.kind}: the curvature of node {node} has the eigenvalue "
-                f"{self.mu[node]:g}. All eigenvalues must be positive"
+                f"{smallest[node]:g}. All eigenvalues must be positive"
             )
 
     def hessian_product(
