@@ -164,9 +164,8 @@ def _agree(recursion: Recursion, found: Recursion, given: Matrix) -> bool:
 
     def close(coefficients: Matrix, values: Matrix) -> bool:
         tolerance = TOLERANCE * np.abs(given).max()
-        return coefficients.shape[-1] == len(given) and np.allclose(
-            coefficients @ given, values, rtol=0, atol=tolerance
-        )
+        has_same_width = coefficients.shape[-1] == len(given)
+        return has_same_width and np.allclose(coefficients @ given, values, rtol=0, atol=tolerance)
 
     return (
         [o.kind for o in recursion.operators] == [o.kind for o in found.operators]

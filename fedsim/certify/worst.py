@@ -104,9 +104,9 @@ def growth(mean: Direction, rest: Direction, instances: Instances) -> Array:
     following = np.concatenate(
         [side.next.astype(float) @ selector for side, selector in zip(sides, selectors, strict=True)]
     )
-    step = following[:, : state_ends[-1]] - following[:, state_ends[-1] :] @ np.linalg.solve(
-        input_coefficients, state_coefficients
-    )
+    n_states = state_ends[-1]
+    negative_inputs = np.linalg.solve(input_coefficients, state_coefficients)
+    step = following[:, :n_states] - following[:, n_states:] @ negative_inputs
     # Remove states that violate a remembered relation, because the method never reaches them.
     for operator in rest.remembered:
         argument = np.stack([operator.argument.astype(float) @ selector for selector in selectors[1:]])

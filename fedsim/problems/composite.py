@@ -132,9 +132,8 @@ class GroupLasso(Term):
         for columns, root_of_size, norm in self._groups(v):
             limit = step * self.weight * root_of_size
             survives = ~(norm <= limit)  # this also keeps nan, which must not be hidden
-            factor = torch.where(survives, 1.0 - limit / torch.where(survives, norm, torch.ones_like(norm)), 0.0)[
-                :, None
-            ]
+            safe_norm = torch.where(survives, norm, torch.ones_like(norm))
+            factor = torch.where(survives, 1.0 - limit / safe_norm, 0.0)[:, None]
             out[:, columns] = torch.where(
                 survives[:, None], v[:, columns] * factor.to(v.dtype), torch.zeros_like(factor)
             )

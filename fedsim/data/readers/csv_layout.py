@@ -102,9 +102,8 @@ def _quote(lines: Sequence[str]) -> str:
 
 def _separator(lines: Sequence[str], quote: str) -> str:
     """Return the separator: a character that occurs equally often in most lines, or a blank."""
-    masked_lines = [
-        re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines
-    ]  # Quoted cells become one letter.
+    # Quoted cells become one letter.
+    masked_lines = [re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines]
     mark = _most_regular_mark(masked_lines)
     if mark == "\t":
         # Tabs may only separate groups of numbers, which have blanks between them.

@@ -104,9 +104,8 @@ class BlackBox(Problem):
         seeds = self._seeds
         values = self.values(points, nodes)
         n_failed = 0
-        is_finite_point = points.isfinite().all(
-            dim=2
-        )  # infinite points come from a diverging method, not from a broken function
+        # Infinite points come from a diverging method, not from a broken function.
+        is_finite_point = points.isfinite().all(dim=2)
         for retries_left in reversed(range(self.failures.retries + 1)):
             row, place = (values.isnan() & is_finite_point).nonzero(as_tuple=True)
             if not len(row):
