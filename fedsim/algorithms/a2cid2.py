@@ -116,6 +116,7 @@ def with_momentum(table: Dynamics, step: float, momentum: float) -> Dynamics:
         return table
     k = table.k
     gradient_map = np.eye(k + 1)
+    # The buffer is the last variable. Its column moves the others by `-step momentum b`, and scales b itself.
     gradient_map[:, k] = [-step * momentum] * k + [momentum]
 
     def padded(row: np.ndarray) -> np.ndarray:

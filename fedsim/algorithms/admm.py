@@ -95,11 +95,13 @@ class ADMM(SyncAlgorithm):
 
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
         """Run one round: one exchange, one solve."""
-        apart = await Mix(s.x, "laplacian")
+        disagreement = await Mix(s.x, "laplacian")
         penalty = float(self.penalty)
-        both = 2 * penalty * self._degrees[f.nodes].to(s.x)
-        a = s.a + penalty * apart
-        return MultiplierState(f.local_prox(s.x - (penalty * apart + a) / both, 1 / both), a)
+        proximal_weight = 2 * penalty * self._degrees[f.nodes].to(s.x)
+        a = s.a + penalty * disagreement
+        return MultiplierState(
+            f.local_prox(s.x - (penalty * disagreement + a) / proximal_weight, 1 / proximal_weight), a
+        )
 
 
 @dataclass(frozen=True)
@@ -150,9 +152,9 @@ class DLM(BoundedStep):
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
         """Run one round: one gradient, one exchange."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
-        apart = self.penalty * await Mix(s.x, "laplacian")
-        z = s.a + apart
-        return MultiplierState(s.x - self.step * (g + apart + z), z, memory)
+        disagreement = self.penalty * await Mix(s.x, "laplacian")
+        z = s.a + disagreement
+        return MultiplierState(s.x - self.step * (g + disagreement + z), z, memory)
 
 
 @dataclass
@@ -230,8 +232,9 @@ class LTADMM(GradientMethod):
         for t in range(self.local_steps):
             g, memory = self.estimator(f, x, memory, k * self.local_steps + t, self.batch, rng)
             x = x - self.step * g - (self.dual_step or self.step) * pull
-        of_neighbours = own_weight * x - self.penalty * await Mix(x, "laplacian")
+        # The Laplacian gives `degree x_i - sum_j x_j`, so this is the penalty times the sum of the neighbours' models.
+        neighbour_sum = own_weight * x - self.penalty * await Mix(x, "laplacian")
         a = self.relaxation
-        new_s = (1 - a) * s.s - a * s.t + 2 * a * of_neighbours
+        new_s = (1 - a) * s.s - a * s.t + 2 * a * neighbour_sum
         new_t = (1 - a) * s.t - a * s.s + 2 * a * own_weight * x
         return EdgeState(x, new_s, new_t, memory)

@@ -87,6 +87,7 @@ class ADOMPlus(SyncAlgorithm):
         if setting.mixing_changes or setting.has_mixing_section:
             setting.require(self.called, "mixing")
             chi = 1 / setting.mixing_gap
+            # The value 0 makes `_mixed` use the mixing matrix instead of the Laplacian.
             largest = 0.0
         else:
             smallest, largest = setting.laplacian_eigenvalues
@@ -168,10 +169,10 @@ class ADOMPlus(SyncAlgorithm):
 
     async def _mixed(self, v: torch.Tensor) -> torch.Tensor:
         """Return `G v`, or `v - (I - G)^T v` with multi-consensus."""
-        rest = v
+        remainder = v
         for _ in range(self._T):
             if self._largest:
-                rest = rest - (await Mix(rest, "laplacian")) / self._largest
+                remainder = remainder - (await Mix(remainder, "laplacian")) / self._largest
             else:
-                rest = await Mix(rest)
-        return v - rest
+                remainder = await Mix(remainder)
+        return v - remainder

@@ -124,11 +124,11 @@ class FedAsync(Asynchronous):
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error if a client's model could have a weight above 1."""
-        most = 1 / (setting.n * float(setting.problem.shares.max()))
-        if self.mixing > most:
+        max_mixing = 1 / (setting.n * float(setting.problem.shares.max()))
+        if self.mixing > max_mixing:
             raise InputError(
                 f"algorithm.mixing: got {self.mixing:g}, which is multiplied by the clients' problem.weights (1 "
-                f"on average). Use at most {most}"
+                f"on average). Use at most {max_mixing}"
             )
         return super().resolve(setting)
 
@@ -210,6 +210,7 @@ class FedBuff(Asynchronous):
         return RobustlyBuffered(x, 0, x[:0], 0, torch.zeros_like(x))
 
     def _with_robust_change(self, s: RobustlyBuffered, change: torch.Tensor, rng: Draws | None) -> RobustlyBuffered:
+        """Append a change to the buffer `[count, dim]`. If the buffer is full, update the model by the robust rule."""
         assert self.robust is not None
         changes = torch.cat([s.changes, change])
         if len(changes) < self.buffer:
@@ -227,7 +228,10 @@ class FedBuff(Asynchronous):
         client: int = 0,
         rng: Draws | None = None,
     ) -> Buffered:
-        """Add a client's change to the buffer. If the buffer is full, update the model."""
+        """Add a client's change to the buffer. If the buffer is full, update the model.
+
+        The client has started from the model `given`, and its local steps have led to `made`.
+        """
         if isinstance(s, RobustlyBuffered):
             return self._with_robust_change(s, self.share(staleness, weight) * (made - given), rng)
         changes = s.changes + self.share(staleness, weight) * (made - given)

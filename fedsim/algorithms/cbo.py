@@ -97,9 +97,11 @@ class CBO(SyncAlgorithm):
         return (weights[:, None] * particles[:, :-1]).sum(dim=0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        # Each row has a particle's position, followed by its function value.
         sent = torch.cat([s.x, f.query(s.x[:, None]).to(s.x)], dim=1)
         if self.graph:
-            groups = zip(sent, (await Gather(sent)).by_row(), strict=True)
+            neighbours = (await Gather(sent)).by_row()
+            groups = zip(sent, neighbours, strict=True)
             centre = torch.stack([self.consensus(torch.cat([row[None], others])) for row, others in groups])
         else:
             centre = await Collect(sent, self.consensus)

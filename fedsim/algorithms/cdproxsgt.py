@@ -55,24 +55,27 @@ class Compressed(WithUpdateRule):
         """
         resolved = super().resolve(setting)
         sizes = tuple(setting.tensor_sizes)
-        values: dict[str, Any] = {}
+        fields: dict[str, Any] = {}
         unscaled: dict[str, Any] = {}
-        scaled = []
-        for name, key, gamma, who in self._messages():
+        scaling_notes = []
+        for gamma_key, compressor_key, gamma, compressor in self._messages():
             if gamma != "auto":
-                unscaled[key] = who
+                unscaled[compressor_key] = compressor
                 continue
-            if not allowed_gamma(who, sizes) and who.contraction() != who:
-                scaled.append(
-                    f"{self.kind}: with omega = {who.quality(sizes).omega:.3g} of {who.kind}, the nodes' models would"
-                    " drift apart, so fedsim divides its values by 1 + omega"
+            if not allowed_gamma(compressor, sizes) and compressor.contraction() != compressor:
+                scaling_notes.append(
+                    f"{self.kind}: with omega = {compressor.quality(sizes).omega:.3g} of {compressor.kind}, the nodes'"
+                    " models would drift apart, so fedsim divides its values by 1 + omega"
                 )
-                values[key] = who = who.contraction()
-            values[name] = min(GAMMA, allowed_gamma(who, sizes)) or GAMMA
-        if scaled:
+                compressor = compressor.contraction()
+                fields[compressor_key] = compressor
+            # If no stable step is known, `allowed_gamma` is 0, and the default applies.
+            fields[gamma_key] = min(GAMMA, allowed_gamma(compressor, sizes)) or GAMMA
+        if scaling_notes:
             # Both messages may share one compressor. It stays unscaled for a message whose gamma is set.
-            values = unscaled | values
-        return resolved.derived(**values, _sizes=sizes, _scaled=tuple(dict.fromkeys(scaled)))
+            fields = unscaled | fields
+        distinct_notes = tuple(dict.fromkeys(scaling_notes))
+        return resolved.derived(**fields, _sizes=sizes, _scaled=distinct_notes)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a note for each scaled compressor, and for each gamma that is too large for its compressor."""
@@ -80,12 +83,14 @@ class Compressed(WithUpdateRule):
         for name, _, gamma, compressor in self._messages():
             allowed = allowed_gamma(compressor, self._sizes)
             if gamma > 2 * allowed:
-                kept = f"keeps delta = {_kept(compressor.quality(self._sizes)):.3g}"
+                quality_text = f"keeps delta = {_kept(compressor.quality(self._sizes)):.3g}"
                 if allowed:
                     cure = f"{name}: {allowed:.2g} is safer"
                 else:
                     cure = "scaled: true, or a finer compressor, cures it"
-                notes.append(f"{self.kind}: {name} = {gamma:g} with a compressor that {kept} may diverge; {cure}")
+                notes.append(
+                    f"{self.kind}: {name} = {gamma:g} with a compressor that {quality_text} may diverge; {cure}"
+                )
         return tuple(notes)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
@@ -94,11 +99,11 @@ class Compressed(WithUpdateRule):
             Constant(name, gamma, "from the scenario, or the largest value that suits the compressor")
             for name, _, gamma, _ in self._messages()
         ]
-        of_y = getattr(self, "compress_y", None)
-        kept = quality_constants(self.compress.quality(self._sizes), " of x" if of_y else "")
-        if of_y:
-            kept += quality_constants(of_y.quality(self._sizes), " of y")
-        return (*super().constants(setting), *gammas, *kept)
+        compress_y = getattr(self, "compress_y", None)
+        qualities = quality_constants(self.compress.quality(self._sizes), " of x" if compress_y else "")
+        if compress_y:
+            qualities += quality_constants(compress_y.quality(self._sizes), " of y")
+        return (*super().constants(setting), *gammas, *qualities)
 
     async def _tell(
         self, who: Compressor, v: torch.Tensor, copy: torch.Tensor, rng: Draws, name: str
@@ -298,6 +303,7 @@ class ChocoSGD(Compressed):
         u, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
         half = f.prox(u, self.eta)
         exchange = self._tell(self.compress, half, s.x_hat, rng, "compress x")
+        # The exchange only runs when it is awaited.
         if type(self).round is ChocoSGD.round:
             # Large models need this memory for the exchange. A custom subclass may still read the old state.
             del s.x, s.x_hat, s.half, g, u

@@ -63,7 +63,10 @@ class ClippedGossip(GradientMethod):
         """Run one round: one gradient, one exchange."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         h = s.x - self.step * g
-        heard = await Gather(h)
-        row = torch.from_numpy(np.repeat(np.arange(len(h)), np.diff(heard.offsets))).to(h.device)
-        pulls = torch.from_numpy(heard.weights).to(h)[:, None] * clipped(heard.values - h[row], self.radius)
-        return ClippedState(h.index_add(0, row, pulls), memory)
+        received = await Gather(h)
+        # `received.values` has one row per message, grouped by receiver.
+        receiver_rows = torch.from_numpy(np.repeat(np.arange(len(h)), np.diff(received.offsets))).to(h.device)
+        pulls = torch.from_numpy(received.weights).to(h)[:, None] * clipped(
+            received.values - h[receiver_rows], self.radius
+        )
+        return ClippedState(h.index_add(0, receiver_rows, pulls), memory)

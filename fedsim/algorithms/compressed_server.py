@@ -112,8 +112,8 @@ class EF21(CompressedGradients):
         """Take the server's step, then receive the compressed changes."""
         s = KnownState(s.x - self.eta * s.mean, s.known, s.mean)
         packet = self.news(s, f, rng)
-        news = await self.mean(packet, f)
-        return KnownState(s.x, s.known + packet.dense, s.mean + self.share(f) * news)
+        mean_change = await self.mean(packet, f)
+        return KnownState(s.x, s.known + packet.dense, s.mean + self.share(f) * mean_change)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,16 +144,16 @@ class DIANA(CompressedGradients):
 
     def resolve(self, setting: Setting) -> Self:
         """Compute alpha from the compressor. Raise an error for biased compressors."""
-        made = super().resolve(setting)
-        omega = made.compress.quality(made._sizes).omega
+        resolved = super().resolve(setting)
+        omega = resolved.compress.quality(resolved._sizes).omega
         if omega is None:
             raise InputError(
                 "algorithm.compress: diana needs an unbiased compressor. Use random_k, qsgd or natural, or the "
                 "method ef21 for biased ones"
             )
         if self.alpha != "auto":
-            return made
-        return made.derived(alpha=1 / (1 + omega))
+            return resolved
+        return resolved.derived(alpha=1 / (1 + omega))
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the constants of the base class, and alpha."""

@@ -46,8 +46,8 @@ class Continuized(DynamicsAlgorithm):
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return the dynamics of y and z, which have no gradient events."""
-        eta, gamma, gamma_z, total = _constants(setting)
-        eta *= total
+        eta, gamma, gamma_z, total_rate = _constants(setting)
+        eta *= total_rate
         return Dynamics(
             variables=("y", "z"),
             flow=np.array([[-eta, eta], [eta, -eta]]),
@@ -57,7 +57,7 @@ class Continuized(DynamicsAlgorithm):
             message=np.zeros(2),
             gossip_jump=np.array([0.0, -gamma_z]),
             edge_jump=np.array([-gamma, 0.0]),
-            edge_scale=setting.resistances * total,
+            edge_scale=setting.resistances * total_rate,
             start=np.zeros((2, 3)),
             output=np.array([0.0, 1.0]),
             dual=True,
@@ -66,10 +66,10 @@ class Continuized(DynamicsAlgorithm):
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return chi1 and chi2 of the normalised rates, and the three constants."""
-        eta, gamma, gamma_z, total = _constants(setting)
+        eta, gamma, gamma_z, total_rate = _constants(setting)
         return (
-            Constant("chi1", setting.chi1 * total, "chi1 of rates normalised to one event per unit of time"),
-            Constant("chi2", setting.chi2 * total, "chi2 of rates normalised to one event per unit of time"),
+            Constant("chi1", setting.chi1 * total_rate, "chi1 of rates normalised to one event per unit of time"),
+            Constant("chi2", setting.chi2 * total_rate, "chi2 of rates normalised to one event per unit of time"),
             Constant("eta", eta, "sqrt(mu_g/Rmax) sqrt(mu/L), mu_g = 1/chi1, Rmax = 2 chi2"),
             Constant("gamma", gamma, "mu / (2 Rmax)"),
             Constant("gamma_z", gamma_z, "sqrt(L mu / (2 mu_g Rmax))"),

@@ -102,8 +102,8 @@ class DADAO(DynamicsAlgorithm):
             raise InputError(
                 "algorithm.init: theorem4 needs a common starting point. Use init: local, or start: {kind: zeros}"
             )
-        missing = [name for name in FORMULAS if field_values(self)[name] == "auto"]
-        if not missing:
+        auto_names = [name for name in FORMULAS if field_values(self)[name] == "auto"]
+        if not auto_names:
             return replace(self, init=init)
         if self.nu == "auto" and setting.L is not None and setting.mu == 0:
             raise InputError(
@@ -113,7 +113,7 @@ class DADAO(DynamicsAlgorithm):
         needs_mu = ["mu"] if self.nu == "auto" else []
         setting.require("dadao", "L", *needs_mu, "rates")
         values = theory(setting, self.nu)
-        return replace(self, init=init, **{name: values[name] for name in missing})
+        return replace(self, init=init, **{name: values[name] for name in auto_names})
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return eq. (3) as a table. Its rows and columns are x, xt, y, yt, z, zt."""
@@ -170,16 +170,16 @@ class DADAO(DynamicsAlgorithm):
         kappa = setting.L / setting.mu
         rate = 1.0 / (8 * math.sqrt(2 * kappa) * slowdown(setting))
         changed = [name for name in FORMULAS if not self._is_derived(name, setting)]
-        broken = []
+        unmet_assumptions = []
         if self.init != "theorem4":
-            broken.append("the start is not Theorem 4's (init: theorem4)")
+            unmet_assumptions.append("the start is not Theorem 4's (init: theorem4)")
         if self.batch is not None:
-            broken.append("gradients are stochastic")
+            unmet_assumptions.append("gradients are stochastic")
         if changed:
-            broken.append(f"set in the scenario instead of derived: {', '.join(changed)}")
+            unmet_assumptions.append(f"set in the scenario instead of derived: {', '.join(changed)}")
         source = "JMLR 26(207), Theorem 4, with the rate its proof gives"
-        void = self.batch is not None or bool(changed)
-        return Guarantee("distance", rate, 4 * (1 + kappa + kappa * kappa), source, tuple(broken), void)
+        is_void = self.batch is not None or bool(changed)
+        return Guarantee("distance", rate, 4 * (1 + kappa + kappa * kappa), source, tuple(unmet_assumptions), is_void)
 
 
 FORMULAS = {
@@ -234,7 +234,10 @@ def _row(index: int) -> np.ndarray:
 
 
 def _start(init: str, nu: float) -> np.ndarray:
-    """Return `start [6, 3]` over (x0, grad f_i(x0), mean gradient)."""
+    """Return the starting values `[6, 3]` as coefficients of (x0, grad f_i(x0), mean gradient).
+
+    The rows are x, xt, y, yt, z, zt.
+    """
     x, zero = [1.0, 0, 0], [0.0, 0, 0]
     if init == "authors_code":
         return np.array([x, zero, zero, zero, zero, zero])

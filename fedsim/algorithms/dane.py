@@ -60,5 +60,8 @@ class DANE(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         g = f.gradient(s.x)
         correction = g - self.eta * await Mean(g)
-        solved = f.local_prox(s.x + correction / self.mu, 1 / self.mu) if self.mu else f.dual_gradient(correction)
+        if self.mu:
+            solved = f.local_prox(s.x + correction / self.mu, 1 / self.mu)
+        else:
+            solved = f.dual_gradient(correction)
         return State((await Mean(solved)).expand_as(solved).contiguous())

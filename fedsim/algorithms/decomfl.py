@@ -74,7 +74,8 @@ class DeComFL(SyncAlgorithm):
     def resolve(self, setting: Setting) -> Self:
         if (self.participants or 0) > setting.n:
             raise InputError(f"algorithm.participants: got {self.participants} for {setting.n} clients. Use fewer")
-        setting.require(self.called, *(["sampled values"] if self.batch else []))
+        needs = ["sampled values"] if self.batch else []
+        setting.require(self.called, *needs)
         return super().resolve(setting)
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64]:
@@ -88,19 +89,21 @@ class DeComFL(SyncAlgorithm):
         return f.inside(x - self.eta * sum(slopes[:, p, None] * z[p] for p in range(len(z))) / len(z))
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        """Send the slopes along shared directions, and repeat the local steps with their means."""
         clients = np.arange(f.n) if f.cohort is None else f.cohort
         # Each client first downloads the slopes of the rounds that it has missed.
-        owed = s.missed[0, clients, None].cpu() * (self.local_steps * self.directions)
-        if owed.any():
+        n_missed_slopes = s.missed[0, clients, None].cpu() * (self.local_steps * self.directions)
+        if n_missed_slopes.any():
             # Old slopes lead to the model that the state already has, so only their number matters.
-            mask = torch.arange(int(owed.max())) < owed
-            slopes_owed = (mask.to(s.x.dtype), mask)
-            await Serve(None, lambda *_: (Packed(lambda slopes: slopes, slopes_owed), None))
+            mask = torch.arange(int(n_missed_slopes.max())) < n_missed_slopes
+            placeholders = (mask.to(s.x.dtype), mask)
+            await Serve(None, lambda *_: (Packed(lambda slopes: slopes, placeholders), None))
         shape = self.local_steps, self.directions, s.x.shape[1]
         directions = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
         x = s.x.expand(len(f.nodes), -1)
         slopes = []
         for z in directions:
+            # The points are `[rows, 1 + directions, dim]`, with x itself first.
             points = torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1)
             values = f.query(points, batch=f.sample(self.batch, rng))
             # A failed evaluation gives no slope.

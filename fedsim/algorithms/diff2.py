@@ -129,17 +129,33 @@ class DIFF2GD(PrivateAlgorithm):
 
     def _advised(self, setting: Setting) -> Advice | None:
         """Return the recommended period and budget share, or None without an epsilon and both clipping radii."""
-        p = setting.privacy
-        if p is None or p.epsilon is None or not setting.rounds or self.clip_grad is None or self.clip_diff is None:
+        privacy = setting.privacy
+        if (
+            privacy is None
+            or privacy.epsilon is None
+            or not setting.rounds
+            or self.clip_grad is None
+            or self.clip_diff is None
+        ):
             return None
         if self.refresh_share == "auto":
-            share = None
+            refresh_share = None
         else:
-            share = float(self.refresh_share)
+            refresh_share = float(self.refresh_share)
         weight = setting.unit_weight
         eta = float(self.eta)
-        part = 1 - self.local_part
-        return advise(p, setting.rounds, setting.dim, weight, self.clip_grad, self.clip_diff, eta, share, part)
+        global_part = 1 - self.local_part
+        return advise(
+            privacy,
+            setting.rounds,
+            setting.dim,
+            weight,
+            self.clip_grad,
+            self.clip_diff,
+            eta,
+            refresh_share,
+            global_part,
+        )
 
     @property
     def local_part(self) -> float:
@@ -170,13 +186,13 @@ class DIFF2GD(PrivateAlgorithm):
             await Spend(k, (REFRESH, *self.local_charges(k, f)))
             c1 = radius(self.clip_grad)
             return await Release(k, f.clipped(s.x, self._clip(c1)), REFRESH, c1)
-        moved = float(torch.linalg.vector_norm(s.x - s.x_before))
-        if moved == 0.0:
+        distance = float(torch.linalg.vector_norm(s.x - s.x_before))
+        if distance == 0.0:
             # All differences are 0 for any data, so nothing is released.
             await Spend(k, tuple(self.local_charges(k, f)))
             return s.v
         await Spend(k, (DIFFERENCE, *self.local_charges(k, f)))
-        c2 = radius(self.clip_diff, moved)
+        c2 = radius(self.clip_diff, distance)
         return s.v + await Release(k, f.clipped(s.x, self._clip(c2), before=s.x_before), DIFFERENCE, c2)
 
     async def routine(
@@ -204,11 +220,17 @@ class DIFF2GD(PrivateAlgorithm):
             Constant("T", float(self.restart_period), "rounds from refresh to refresh"),
             Constant("eta", float(self.eta), "step"),
         ]
-        p = setting.privacy
-        if p is not None:
+        privacy = setting.privacy
+        if privacy is not None:
             constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
-            z = multipliers(p, self.plan(setting))
-            noise = float(self.eta) * p.factor * radius(self.clip_diff) * setting.unit_weight * z.get("difference", 0.0)
+            noise_multipliers = multipliers(privacy, self.plan(setting))
+            noise = (
+                float(self.eta)
+                * privacy.factor
+                * radius(self.clip_diff)
+                * setting.unit_weight
+                * noise_multipliers.get("difference", 0.0)
+            )
             kappa = setting.dim * noise**2
             constants.append(Constant("kappa T", kappa * float(self.restart_period), "below 1: noise stays bounded"))
         if self._advice is not None:

@@ -69,13 +69,14 @@ class DIFF2BVRLSGD(DIFF2GD):
 
     def plan(self, setting: Setting) -> tuple[Planned, ...]:
         """Return the planned releases: full gradients, differences, and those of the worker with most local steps."""
-        kinds = super().plan(setting)
-        part = self.local_part
+        releases = super().plan(setting)
+        local_part = self.local_part
         if self.local_steps == 1:
-            return kinds
-        rest = tuple(Planned(p.name, p.count, p.share * (1 - part), p.rate) for p in kinds)
-        turns = -(-setting.rounds // setting.n)
-        return (*rest, Planned("local", turns * (self.local_steps - 1), part, self.batch_rate))
+            return releases
+        global_releases = tuple(Planned(p.name, p.count, p.share * (1 - local_part), p.rate) for p in releases)
+        # The workers take turns, so each has at most rounds / n turns, rounded up.
+        max_turns = (setting.rounds + setting.n - 1) // setting.n
+        return (*global_releases, Planned("local", max_turns * (self.local_steps - 1), local_part, self.batch_rate))
 
     @property
     def local_part(self) -> float:
@@ -93,30 +94,30 @@ class DIFF2BVRLSGD(DIFF2GD):
         eta = float(self.eta)
         shape = (len(f.nodes), x.shape[1])
         has_turn = np.arange(f.n) == k % f.n
-        weight = torch.from_numpy(has_turn[f.nodes]).double()
+        turn_weight = torch.from_numpy(has_turn[f.nodes]).double()
         before = x.expand(shape)
         u = v.expand(shape)
         y = before - eta * (u + f.regular_gradient(before))
         candidate_step = 1 + int(rng.shared("local candidate").integers(self.local_steps))
         candidate = y
         for step, charge in enumerate(self.local_charges(k, f), start=2):
-            weights = await Subsample(k, charge)
+            record_weights = await Subsample(k, charge)
             distance = torch.linalg.vector_norm(y - before, dim=1, keepdim=True)
             if self.clip_local is None:
                 radius = torch.full_like(distance, torch.inf)
             else:
                 radius = self.clip_local * distance
-            difference = f.clipped(y, self._clip(radius), before=before, weights=weights, rows=has_turn)
+            difference = f.clipped(y, self._clip(radius), before=before, weights=record_weights, rows=has_turn)
             u = u + await Perturb(k, difference, charge, radius)
             before = y
             y = y - eta * (u + f.regular_gradient(y))
             if step == candidate_step:
                 candidate = y
         # Only the worker whose turn it is has the weight 1, so a sum sends its iterate to all.
-        last = await Sum(y, weight=weight)
+        last = await Sum(y, weight=turn_weight)
         if self.returned == "last" or candidate_step == self.local_steps:
             return last, last
-        return last, await Sum(candidate, weight=weight)
+        return last, await Sum(candidate, weight=turn_weight)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the constants of `diff2_gd`, and the number of rounds in which one worker takes local steps."""

@@ -133,13 +133,13 @@ class DPFedAvg(PrivateAlgorithm):
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Run the clients' local steps, then move the server's model by the private mean of the changes."""
-        plain = self._plain()
-        change = plain.train(s.x, k, f, rng).x - s.x
-        most = radius(self.clip_model)
+        fedavg = self._plain()
+        change = fedavg.train(s.x, k, f, rng).x - s.x
+        max_norm = radius(self.clip_model)
         if self.clip_model is not None:
-            change = _clipped(change, most)
-        mean = await Release(k, change / self.client_rate, self._charge, most)
-        return ServerState(*await plain.advance(s, k, s.x + self.server_eta * mean, f))
+            change = _clipped(change, max_norm)
+        mean = await Release(k, change / self.client_rate, self._charge, max_norm)
+        return ServerState(*await fedavg.advance(s, k, s.x + self.server_eta * mean, f))
 
 
 def _clipped(change: torch.Tensor, most: float) -> torch.Tensor:
@@ -148,6 +148,6 @@ def _clipped(change: torch.Tensor, most: float) -> torch.Tensor:
     Changes whose squared norm overflows become 0.
     """
     squares = torch.linalg.vector_norm(change, dim=1, keepdim=True, dtype=torch.float64).square()
-    usable = squares < torch.finfo(change.dtype).max
-    short = factors(torch.where(usable, squares, 0.0), most, False, change.dtype).to(change.dtype)
-    return torch.where(usable, change, 0.0) * short
+    is_usable = squares < torch.finfo(change.dtype).max
+    shrinkage = factors(torch.where(is_usable, squares, 0.0), most, False, change.dtype).to(change.dtype)
+    return torch.where(is_usable, change, 0.0) * shrinkage

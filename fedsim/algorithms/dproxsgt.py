@@ -130,10 +130,10 @@ class DProxSGT(WithUpdateRule):
         if self.gossip != 1:  # mixing twice with the same random matching has no further effect
             setting.require(f"{self.kind} with several mixings per exchange", "fixed mixing")
         if self.gossip == "auto":
-            rounds = math.ceil(1.0 / setting.mixing_gap - 1e-9)
+            n_mixings = math.ceil(1.0 / setting.mixing_gap - 1e-9)
         else:
-            rounds = self.gossip
-        return resolved.derived(gossip=rounds, estimator=self.estimator.resolve(setting, self.batch))
+            n_mixings = self.gossip
+        return resolved.derived(gossip=n_mixings, estimator=self.estimator.resolve(setting, self.batch))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackedState:
         """Start trackers and gradients at 0. Nothing is sent, and only an estimator's state needs gradients."""

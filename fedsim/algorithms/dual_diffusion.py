@@ -63,6 +63,7 @@ class DualDiffusion(SyncAlgorithm):
         return State(x0, x0[:, f.part("y")])
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        # x and y are the columns of the private variables and of the multiplier.
         x = f.part("x")
         y = f.part("y")
         z = s.x.clone()

@@ -45,10 +45,10 @@ class FiniteDifferences:
         Raises:
             InputError: Q exceeds dim, although the directions must differ.
         """
-        differ = self.kind in ("coordinate", "orthonormal")
+        must_differ = self.kind in ("coordinate", "orthonormal")
         if self.directions is None:
-            return replace(self, directions=min(DIRECTIONS, dim) if differ else DIRECTIONS)
-        if differ and self.directions > dim:
+            return replace(self, directions=min(DIRECTIONS, dim) if must_differ else DIRECTIONS)
+        if must_differ and self.directions > dim:
             raise InputError(
                 f"algorithm.estimator.directions: got {self.directions}, but there are only {dim} {self.kind}"
                 f" directions in dimension {dim}. Use at most {dim}, or kind: gaussian."
@@ -67,6 +67,7 @@ class FiniteDifferences:
         if self.directions is None:
             return self.resolve(x.shape[1])(f, x, rng, purpose, batch)
         u = self.along(rng, purpose, x.shape[1])
+        # The points are `[rows, 1 + Q, dim]`, with x itself first.
         points = f.inside(torch.cat([x[:, None].double(), x[:, None].double() + self.smoothing * u], dim=1))
         y = f.query(points, batch=batch)
         if self.kind in ("sphere", "coordinate"):
@@ -74,8 +75,11 @@ class FiniteDifferences:
         else:
             scale = 1
         slopes = (y[:, 1:] - y[:, :1]) * (scale / (self.smoothing * self.directions))
-        known = ~slopes.isnan()
-        slopes = torch.where(known, slopes, 0.0) * (self.directions / known.sum(dim=1, keepdim=True).clamp(min=1))
+        has_value = ~slopes.isnan()
+        # The directions with a value make up for the others.
+        slopes = torch.where(has_value, slopes, 0.0) * (
+            self.directions / has_value.sum(dim=1, keepdim=True).clamp(min=1)
+        )
         return (slopes[:, :, None] * u).sum(dim=1).to(x.dtype)
 
     def along(self, rng: Draws, purpose: str, dim: int) -> torch.Tensor:

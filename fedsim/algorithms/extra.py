@@ -132,11 +132,11 @@ class ExactDiffusion(BoundedStep):
         """Replace `eta: auto`. Raise an error if the mixing matrix is missing or needs the lazy average."""
         if not self.lazy:
             setting.require(f"{self.kind} with lazy: false", "symmetric mixing")
-            least = (setting.mixing_eigenvalues or (-1.0, 0.0))[0]
-            if least <= -1 / 3 + 1e-9:
+            smallest_eigenvalue = (setting.mixing_eigenvalues or (-1.0, 0.0))[0]
+            if smallest_eigenvalue <= -1 / 3 + 1e-9:
                 raise InputError(
                     "algorithm.lazy: false needs a mixing matrix with all eigenvalues above -1/3, but the "
-                    f"smallest is {least:.4g}, and {self.kind} would diverge. Remove lazy"
+                    f"smallest is {smallest_eigenvalue:.4g}, and {self.kind} would diverge. Remove lazy"
                 )
         return super().resolve(setting)
 

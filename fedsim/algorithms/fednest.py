@@ -93,13 +93,17 @@ class FedNest(SyncAlgorithm):
         return z
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        """Solve the inner problem approximately, estimate the hypergradient h, and descend along it."""
         inner = f.of("inner")
+        # x and y are the columns of the outer and the inner variables.
         x = f.part("x")
         y = f.part("y")
         z = s.x
         for _ in range(self.inner_rounds):
-            z = await self.descended(inner, z, y, await Mean(inner.gradient(z, self.batch, rng)[:, y]), self.beta, rng)
+            mean_gradient = await Mean(inner.gradient(z, self.batch, rng)[:, y])
+            z = await self.descended(inner, z, y, mean_gradient, self.beta, rng)
         direct = f.gradient(z, self.batch, rng)
+        # The Neumann series p approximates the inverse inner Hessian times the outer gradient in y.
         term = torch.zeros_like(z)
         term[:, y] = await Mean(direct[:, y]) / self.smoothness
         p = term.clone()

@@ -88,7 +88,9 @@ class FedNL(SyncAlgorithm):
         return super().resolve(setting).derived(_mu=setting.mu)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        """Send the Hessians at the start to the server, which keeps their mean."""
         h = hessians(f, x0)
+        # Only the upper triangles are sent. The server mirrors and flattens them to `[rows, dim * dim]`.
         triangle = Packed(lambda t: (t + t.triu(1).mT).flatten(1), (h, torch.ones_like(h).triu() > 0))
         _, mean = await Serve(triangle, lambda uploads, _: (None, uploads.mean(dim=0, keepdim=True)))
         return State(x0, triangle.dense, mean)
@@ -106,6 +108,7 @@ class FedNL(SyncAlgorithm):
         message = Packed(decoded, f.gradient(s.x), error, values.gather(1, top), top_vectors)
 
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
+            # A decoded upload has the gradient, the norm of the residual (option 2), and the flattened correction.
             g, shift, correction = uploads.mean(dim=0).split([d, error.shape[1], d * d])
             if self.option == 1:
                 curvatures, axes = torch.linalg.eigh(s.mean.view(d, d).nan_to_num())

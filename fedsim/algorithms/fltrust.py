@@ -28,10 +28,11 @@ class State:
 
 def trusted_mean(changes: torch.Tensor, _: Any) -> tuple[torch.Tensor, None]:
     """Return the mean of the clients' changes, scaled to the length of the server's, which is the first row."""
-    changes = changes.nan_to_num(0.0, 0.0, 0.0)
+    changes = changes.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
     tiny = torch.finfo(changes.dtype).tiny
     norms = changes.norm(dim=1, keepdim=True)
     units = changes / norms.clamp(min=tiny)
+    # A client's trust is the cosine between its change and the server's, or 0 if that is negative.
     trust = (units[1:] * units[0]).sum(dim=1, keepdim=True).relu()
     return norms[0] * (trust * units[1:]).sum(dim=0, keepdim=True) / trust.sum().clamp(min=tiny), None
 

@@ -179,22 +179,24 @@ class FZooS(Federated):
 
     def resolve(self, setting: Setting) -> Self:
         """Apply the preset. Raise an error for options that contradict each other."""
-        made = super().resolve(setting)
-        values = field_values(made)
-        for few, many in (("active", "candidates"), ("server_active", "server_candidates")):
-            if values[few] > values[many]:
-                raise InputError(f"algorithm.{few}: got {values[few]}. Use at most {many} = {values[many]}")
-        if made.gamma == "theory" and made.heterogeneity is None:
+        resolved = super().resolve(setting)
+        values = field_values(resolved)
+        for chosen_key, candidates_key in (("active", "candidates"), ("server_active", "server_candidates")):
+            if values[chosen_key] > values[candidates_key]:
+                raise InputError(
+                    f"algorithm.{chosen_key}: got {values[chosen_key]}. Use at most {candidates_key} = {values[candidates_key]}"
+                )
+        if resolved.gamma == "theory" and resolved.heterogeneity is None:
             raise InputError(
                 "algorithm.heterogeneity: missing. gamma: theory needs this bound of mean_i ||grad f_i - grad F||^2. "
                 "Set it, or use another gamma"
             )
-        if made.memory is not None and made.memory < made.per_round:
+        if resolved.memory is not None and resolved.memory < resolved.per_round:
             raise InputError(
-                f"algorithm.memory: got {made.memory}, but a round has {made.per_round} queries. Use at least "
-                f"{made.per_round}"
+                f"algorithm.memory: got {resolved.memory}, but a round has {resolved.per_round} queries. Use at least "
+                f"{resolved.per_round}"
             )
-        return made
+        return resolved
 
     @property
     def per_round(self) -> int:
@@ -204,11 +206,13 @@ class FZooS(Federated):
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the costs of a round per client."""
-        sent = setting.dim + self.features + (STEPS if self.length_scale == "fit" else 0)
+        n_numbers = setting.dim + self.features + (STEPS if self.length_scale == "fit" else 0)
         queries = self.per_round + 2 * self.safeguard
         return (
             Constant("queries per client and round", queries, "T + active (T - 1) + 1 + server_active, and repeats"),
-            Constant("numbers sent per client and round", sent + 2 * self.safeguard, "dim + M, and 16 likelihoods"),
+            Constant(
+                "numbers sent per client and round", n_numbers + 2 * self.safeguard, "dim + M, and 16 likelihoods"
+            ),
         )
 
     def state_metrics(self, s: FZooSState, f: Oracle) -> dict[str, torch.Tensor]:
@@ -222,8 +226,8 @@ class FZooS(Federated):
         dim = x0.shape[1]
         no_points = x0.new_zeros((rows, 0, dim), dtype=torch.float64)
         no_values = x0.new_zeros((rows, 0), dtype=torch.float64)
-        asks = self.initial if self.repeat_query else self.initial + 1  # The start itself is queried only once.
-        clients = Clients(f, no_points, no_values, np.zeros(f.n, np.int64), asks, None, self._history)
+        n_queries = self.initial if self.repeat_query else self.initial + 1  # The start itself is queried only once.
+        clients = Clients(f, no_points, no_values, np.zeros(f.n, np.int64), n_queries, None, self._history)
         centre = x.double().expand(rows, -1)
         design = self._around(centre, self.radius, rng.uniform("initial", self.initial * dim, dtype=torch.float64), f)
         clients.ask(design if self.repeat_query else torch.cat([centre[:, None], design], dim=1))
@@ -258,6 +262,7 @@ class FZooS(Federated):
             history.kernel = Kernel(self.kernel, float(s.scale[row]))
         x = self._local_steps(s, k, clients, f, rng)
         if self.server_active:
+            # The weights depend on queries around the mean point, so this first message has none.
             server_point, scale, _ = await self._average(x, x[:, :0], s, clients, f)
             self._ask_around(server_point, x, clients, f, rng)
             weights, wide = self._weights(server_point.double().expand(len(x), -1), s, scale, clients)
