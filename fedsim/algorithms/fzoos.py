@@ -290,10 +290,11 @@ class FZooS(Federated):
 
     async def _catch_up(self, s: FZooSState, f: Oracle) -> None:
         """Count the download of x for participating clients that missed the last round and therefore do not know x."""
-        late = ~s.here[0].numpy()
-        if f.cohort is not None and late[f.cohort].any():
-            nobody = torch.zeros(len(f.nodes), dtype=torch.float64)
-            await Sum(s.x.expand(len(f.nodes), -1), nobody, late)
+        missed_last_round = ~s.here[0].numpy()
+        if f.cohort is not None and missed_last_round[f.cohort].any():
+            zero_weights = torch.zeros(len(f.nodes), dtype=torch.float64)
+            # The sum only serves to count the download. Its result is not needed.
+            await Sum(s.x.expand(len(f.nodes), -1), zero_weights, missed_last_round)
 
     def _local_steps(self, s: FZooSState, k: int, clients: Clients, f: Oracle, rng: Draws) -> torch.Tensor:
         """Return the clients' points after the local steps, `[rows, dim]` float64."""
@@ -318,12 +319,12 @@ class FZooS(Federated):
     ) -> torch.Tensor:
         """Return the corrected gradients at `x [rows, dim]`."""
 
-        def own(row: int, history: History) -> torch.Tensor:
+        def surrogate_gradient(row: int, history: History) -> torch.Tensor:
             if self.length_scale == "fit_each_call":
                 history.fit(self.kernel, x[row])
             return history.gradient(x[row])
 
-        g = clients.per_row(own, x)
+        g = clients.per_row(surrogate_gradient, x)
         if phi is None:
             return g
         corrections = phi.gradients(x, s.wide, s.delta)
@@ -334,7 +335,8 @@ class FZooS(Federated):
         for row, history in enumerate(clients.histories):
             correction = corrections[row]
             drift = None if global_gradients is None else global_gradients[row] - g[row]
-            g[row] += self._length(t, history, x[row], correction, drift, s.counts.shape[1]) * correction
+            n_clients = s.counts.shape[1]
+            g[row] += self._length(t, history, x[row], correction, drift, n_clients) * correction
         return g
 
     def _length(
@@ -360,19 +362,19 @@ class FZooS(Federated):
         """
         likelihoods = self._likelihoods(clients, x)
         parts = tuple(part.to(s.x.dtype) for part in (x, additional, likelihoods))
-        to, others, joint = await Mean(parts, self.weight(f), models=(True, False, False))
+        mean_point, mean_additional, joint_likelihood = await Mean(parts, self.weight(f), models=(True, False, False))
         if self.length_scale == "fit":
-            scale = torch.full_like(s.scale, best(joint[0].double(), x.shape[1]))
+            scale = torch.full_like(s.scale, best(joint_likelihood[0].double(), x.shape[1]))
         else:
             scale = s.scale
-        return await self.guarded(to.clone(), s.x, f), scale, others
+        return await self.guarded(mean_point.clone(), s.x, f), scale, mean_additional
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
         """Return the clients' likelihoods of 16 length scales `[rows, 16]`, or `[rows, 0]` if there is no joint fit."""
-        sent = torch.zeros((len(x), STEPS if self.length_scale == "fit" else 0), dtype=torch.float64)
+        zeros = torch.zeros((len(x), STEPS if self.length_scale == "fit" else 0), dtype=torch.float64)
         if self.length_scale != "fit":
-            return sent
-        return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), sent)
+            return zeros
+        return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), zeros)
 
     def _ask_around(self, new: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws) -> None:
         """Query the server's point, and points around it within half of the client's mean drift."""
@@ -388,16 +390,19 @@ class FZooS(Federated):
         """Return the additional queries around `centre [rows, dim]`, `[rows, count, dim]`."""
         at_server = purpose.startswith("server")
         if at_server:
-            many = self.server_candidates
-            keep = self.server_active
+            n_candidates = self.server_candidates
+            n_chosen = self.server_active
         else:
-            many = self.candidates
-            keep = self.active
-        many = many if self.selection == "trace" else keep
-        drawn = self._around(centre, radius, rng.uniform(purpose, many * centre.shape[1], dtype=torch.float64), f)
+            n_candidates = self.candidates
+            n_chosen = self.active
+        if self.selection != "trace":
+            n_candidates = n_chosen
+        candidates = self._around(
+            centre, radius, rng.uniform(purpose, n_candidates * centre.shape[1], dtype=torch.float64), f
+        )
         if self.selection == "trace":
-            return clients.most_uncertain(centre, drawn, keep)
-        return drawn
+            return clients.most_uncertain(centre, candidates, n_chosen)
+        return candidates
 
     def _around(
         self, centre: torch.Tensor, radius: torch.Tensor | float, uniform: torch.Tensor, f: Oracle
@@ -412,20 +417,20 @@ class FZooS(Federated):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the feature weights `[rows, M]` for the clients' queries around `centre`, and the length scales."""
         if self.feature_scale is None:
-            wide = scale
+            feature_scales = scale
         else:
-            wide = torch.full_like(scale, self.feature_scale)
+            feature_scales = torch.full_like(scale, self.feature_scale)
         phi = self._features(s, centre.shape[1])
 
         def weights(row: int, history: History) -> torch.Tensor:
             points, values, spread, noise = history.normalised(centre[row], self.feature_window)
             if self.feature_noise is not None:
                 noise = self.feature_noise
-            normalised, raised = phi.weights(points, values, float(wide[row]), noise)
-            history.raised += raised
+            normalised, n_raised = phi.weights(points, values, float(feature_scales[row]), noise)
+            history.raised += n_raised
             return normalised * spread
 
-        return clients.per_row(weights, s.delta).to(s.x.dtype), wide
+        return clients.per_row(weights, s.delta).to(s.x.dtype), feature_scales
 
     def _features(self, s: FZooSState, dim: int) -> Features:
         return features(self.feature_kernel or self.kernel, self.features, dim, int(s.seed))

@@ -132,9 +132,11 @@ class AcceleratedGossip(_Averaging):
             Constant("chi2", setting.chi2, "half the largest effective resistance over edges"),
         )
         values = {name: float(field_values(self)[name]) for name in formulas}
-        return head + tuple(
-            Constant(n, v, formulas[n] if v == auto[n] else "from the scenario") for n, v in values.items()
-        )
+        constants = [
+            Constant(name, value, formulas[name] if value == auto[name] else "from the scenario")
+            for name, value in values.items()
+        ]
+        return (*head, *constants)
 
 
 def momentum(setting: Setting) -> dict[str, float]:

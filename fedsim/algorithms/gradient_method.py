@@ -71,16 +71,16 @@ class BoundedStep(GradientMethod):
 
     def resolve(self, setting: Setting) -> Self:
         """Replace `eta: auto`. Raise an error if the problem or the graph lacks something that the method needs."""
-        fitted = super().resolve(setting)
+        resolved = super().resolve(setting)
         if self.eta != "auto":
-            return fitted
+            return resolved
         if self.batch is not None or self.estimator.kind != "plain":
             raise InputError(f"algorithm.eta: auto ({self.bound}) is for full gradients only. Give a number")
-        largest = self.largest_step(setting)
-        if largest is None:
+        largest_step = self.largest_step(setting)
+        if largest_step is None:
             setting.require(f"{self.kind} with eta: auto", "L", "symmetric mixing")
-        assert largest is not None
-        return fitted.derived(eta=largest / 2)
+        assert largest_step is not None
+        return resolved.derived(eta=largest_step / 2)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step size and its theoretical bound."""

@@ -40,7 +40,8 @@ def weights_in_order(problem: Problem) -> list[str]:
             if operation not in weights_by_operation:
                 name = names.get(id(getattr(operation, "variable", None)))
                 sources = [weights_of(source) for source, _ in operation.next_functions]
-                weights = weights_by_operation[operation] = frozenset([name] if name else []).union(*sources)
+                weights = frozenset([name] if name else []).union(*sources)
+                weights_by_operation[operation] = weights
                 if len(sources) > 1:
                     for weight in weights:
                         needed[weight] = min(needed.get(weight, weights), weights, key=len)
@@ -50,6 +51,7 @@ def weights_in_order(problem: Problem) -> list[str]:
             weights_of(model.loss(model(inputs), labels).grad_fn)
         return torch.zeros(())
 
+    # One record of the first node is enough to build the backward graph.
     first = np.zeros(1, np.int64)
     problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first, (), records=1)
     order = sorted(needed, key=lambda weight: len(needed[weight]))
@@ -67,22 +69,22 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
     """
     parts = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
     unused = set(parts)
-    kept = units = 1  # outputs of the previous layer: those in the submodel, and all
+    kept_units = units = 1  # outputs of the previous layer: those in the submodel, and all
     for weight in order:
         outputs, inputs, *_ = shapes[weight]
         # After a convolution, a layer may have several inputs for each channel.
         if inputs % units:
             raise InputError(NO_CHAIN)
-        kept_inputs = kept * inputs // units
+        kept_inputs = kept_units * inputs // units
         units = outputs
         # Without rounding, 0.55 * 100 would be above 55.
         is_last = weight == order[-1]
-        kept = units if is_last else math.ceil(round(rate * units, 9))
+        kept_units = units if is_last else math.ceil(round(rate * units, 9))
         factor = 1.0 if is_last else 1 / rate
-        parts[weight][:kept, :kept_inputs] = factor
+        parts[weight][:kept_units, :kept_inputs] = factor
         bias = weight.removesuffix("weight") + "bias"
         if bias in parts:
-            parts[bias][:kept] = factor
+            parts[bias][:kept_units] = factor
         unused -= {weight, bias}
     if unused:
         raise InputError(NO_CHAIN)
@@ -127,6 +129,7 @@ class HeteroFL(WithEta):
     _weights: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
+        """Compute the submodel of each rate. Raise an error if the layers form no chain, or for too many rates."""
         shapes = {tensor["name"]: tensor["shape"] for tensor in setting.problem.tensors()[0]}
         if sum(map(math.prod, shapes.values())) != setting.dim:
             raise InputError(NO_CHAIN)
@@ -173,15 +176,16 @@ class HeteroFL(WithEta):
         """Return the changes, each compressed as a vector of the parameters of its submodel."""
         assert self.compress is not None
         assert f.rng is not None
-        name = f.rng.fresh(purpose)
+        stream_name = f.rng.fresh(purpose)
         values = torch.zeros_like(change)
         lengths = np.zeros(len(change), np.int64)
-        for place, factor in enumerate(self._factors):
-            inside = (factor > 0).to(change.device)
-            sizes = [int(part.sum()) for part in inside.split(self._sizes)]
-            packet = compressed(self.compress, change[:, inside], f.rng, name, sizes)
-            has_rate = f.nodes % len(self.rates) == place
-            entries = torch.from_numpy(has_rate).to(change.device)[:, None] & inside
+        # The clients have the rates in turn. Each pass compresses all rows, and keeps those of one rate.
+        for rate_index, factor in enumerate(self._factors):
+            in_submodel = (factor > 0).to(change.device)
+            sizes = [int(part.sum()) for part in in_submodel.split(self._sizes)]
+            packet = compressed(self.compress, change[:, in_submodel], f.rng, stream_name, sizes)
+            has_rate = f.nodes % len(self.rates) == rate_index
+            entries = torch.from_numpy(has_rate).to(change.device)[:, None] & in_submodel
             values[entries] = packet.dense[has_rate].flatten()
             lengths[has_rate] = packet.lengths()[has_rate]
         return Decoded(values, lengths)
@@ -206,6 +210,10 @@ class HeteroFL(WithEta):
         return (mean,), memory
 
     def _robust_mean(self, changes: torch.Tensor, trained: torch.Tensor, s: ServerState, f: Oracle) -> torch.Tensor:
+        """Apply the robust rule to each parameter, over the clients that have trained it.
+
+        `changes` and the mask `trained` are `[clients, dim]`. Parameters with too few clients get the change 0.
+        """
         assert self.robust is not None
         assert s.change is not None
         changes = changes.cpu()
@@ -215,6 +223,7 @@ class HeteroFL(WithEta):
         counts = trained.sum(dim=0)
         for count in counts[counts >= self.min_clients].unique().tolist():
             group = counts == count
-            rows = changes[trained[:, group][:, 0]][:, group]
+            is_member = trained[:, group][:, 0]
+            rows = changes[is_member][:, group]
             mean[0, group] = applied(self.robust, rows, s.change[0].cpu()[group], f.rng)
         return mean.to(s.x.device)

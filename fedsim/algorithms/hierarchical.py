@@ -91,20 +91,25 @@ class HierarchicalFedAvg(WithEta):
     constants = SyncAlgorithm.constants
 
     def resolve(self, setting: Setting) -> Self:
+        """Store the weights of the nodes and groups. Raise an error for missing edges, and for too small groups."""
         nodes = np.arange(1, setting.n)
+        # The first node of a group is its edge server. The server of the edge servers is node 0, the cloud.
         servers = np.where(nodes % self.group, nodes - nodes % self.group, 0)
-        missing = nodes[~np.isin(servers * setting.n + nodes, setting.edges @ [setting.n, 1])]
+        # An edge (u, v) is encoded as the number u n + v.
+        needed_edges = servers * setting.n + nodes
+        missing = nodes[~np.isin(needed_edges, setting.edges @ [setting.n, 1])]
         if len(missing):
             raise InputError(f"topology: node {missing[0]} has no edge to its server. Use a graph such as complete")
-        firsts = np.arange(0, setting.n, self.group)
-        if setting.n - firsts[-1] < self.min_clients or self.group < self.min_clients:
+        group_starts = np.arange(0, setting.n, self.group)
+        if setting.n - group_starts[-1] < self.min_clients or self.group < self.min_clients:
             raise InputError(f"algorithm.robust: the rule needs {self.min_clients} nodes in every group. Reduce bad")
-        masses = np.add.reduceat(setting.problem.scale, firsts)
+        masses = np.add.reduceat(setting.problem.scale, group_starts)
         return super().resolve(setting).derived(_scales=setting.problem.scale, _masses=torch.from_numpy(masses))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
         """Start every node at its own point, unless an option needs a model that a server and its clients share."""
-        if not (self._sends_changes or self.participants is not None or self.server is not None):
+        needs_shared_model = self._sends_changes or self.participants is not None or self.server is not None
+        if not needs_shared_model:
             return State(x0)
         x = await self.begin(x0, f)
         return State(x.expand_as(x0).clone(), None, None if self.server is None else x, self.memory(x))
@@ -171,14 +176,15 @@ class HierarchicalFedAvg(WithEta):
 
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
         """Send the models of the edge servers to their groups. In every `every`-th round, the cloud averages them."""
+        # `to` is the result of `target`: for each row, the group's model and its term in the sum of the cloud.
         means = to[:, 0].clone()
-        servers = np.flatnonzero(f.nodes % self.group == 0)
-        has_cloud = (k + 1) % self.every == 0
-        if has_cloud:
-            at_cloud = await Route(to[servers, 1], np.zeros_like(servers), servers)
-            means[servers] = await answered(at_cloud, totals(at_cloud) / float(self._masses.sum()))
-        x = await self._sent_to_groups(means, servers, f)
-        if not has_cloud or s.cloud is None:
+        server_rows = np.flatnonzero(f.nodes % self.group == 0)
+        is_cloud_round = (k + 1) % self.every == 0
+        if is_cloud_round:
+            at_cloud = await Route(to[server_rows, 1], np.zeros_like(server_rows), server_rows)
+            means[server_rows] = await answered(at_cloud, totals(at_cloud) / float(self._masses.sum()))
+        x = await self._sent_to_groups(means, server_rows, f)
+        if not is_cloud_round or s.cloud is None:
             return {"x": x}
         # The step has no further input, so it does not matter whether the cloud or its receivers compute it.
         cloud, moments = await self.advance(ServerState(s.cloud, s.moments), k // self.every, x[:1], f)
@@ -186,11 +192,13 @@ class HierarchicalFedAvg(WithEta):
 
     async def _sent_to_groups(self, models: torch.Tensor, servers: NDArray[np.int64], f: Oracle) -> torch.Tensor:
         """Return the model of each node's edge server. As in FedAvg, only the participants' downloads count."""
+        # `members` has the nodes of each group, `[servers, group]`. The last group may be smaller.
         members = f.nodes[servers, None] + np.arange(self.group)
         exists = members < f.n
         rows = np.repeat(servers, exists.sum(axis=1))
         items: Any = models[rows]
         if self._is_client is not None:
+            # Messages to nodes that do not take part have a length of 0 bytes.
             items = Decoded(items, self._is_client[members[exists]] * f.dim * models.element_size())
         return (await Route(items, members[exists], rows)).values
 

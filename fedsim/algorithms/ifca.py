@@ -77,12 +77,14 @@ class IFCA(Personalised):
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error if the problem is no network, or if `starts` has the wrong shape."""
+        # Only networks have masks, so this call raises the error for other problems.
         setting.problem.mask(["*"], "algorithm")
         if self.starts is not None and [len(start) for start in self.starts] != [setting.dim] * self.clusters:
             raise InputError(f"algorithm.starts: wrong shape. Give {self.clusters} lists of {setting.dim} numbers each")
         return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ClusterState:
+        """Start each cluster at a given model or near the common start. Running statistics follow the parameters."""
         x = await self.begin(x0, f)
         noise = torch.from_numpy(rng.shared("clusters").normal(0, self.spread, (self.clusters, x.shape[1]))).to(x)
         if self.starts is None:
@@ -109,25 +111,26 @@ class IFCA(Personalised):
 
     async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Return the mean model of each cluster."""
+        # The models are `[clusters, dim + running statistics]`.
         models = s.models[0]
         last_change = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
 
         def means(parts: Parts) -> Parts:
             sent, statistics, clusters = parts
-            new = models.to("cpu", copy=True)
-            for number, model in enumerate(new):
-                rows = torch.cat([sent, statistics], dim=1)[clusters == number]
+            new_models = models.to("cpu", copy=True)
+            for cluster, model in enumerate(new_models):
+                rows = torch.cat([sent, statistics], dim=1)[clusters == cluster]
                 if len(rows) >= self.min_clients:
-                    model[:] = self.of_cluster(rows, model[: f.dim], last_change[number].cpu(), f.rng)
-            return (new,)
+                    model[:] = self.of_cluster(rows, model[: f.dim], last_change[cluster].cpu(), f.rng)
+            return (new_models,)
 
-        (new,) = await Collect((await self.sent(message[0], f), *message[1:]), means)
+        (new_models,) = await Collect((await self.sent(message[0], f), *message[1:]), means)
         if not self.aggregates_robustly:
-            return (new,), {}
-        change = (new - s.models)[..., : f.dim]
+            return (new_models,), {}
+        change = (new_models - s.models)[..., : f.dim]
         # A cluster that has not changed keeps its last change.
         has_changed = change.any(dim=2, keepdim=True)
-        return (new,), {"change": change.where(has_changed, last_change)}
+        return (new_models,), {"change": change.where(has_changed, last_change)}
 
     def target(self, s: ClusterState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
         return received[0], {}
@@ -136,6 +139,7 @@ class IFCA(Personalised):
         """Apply the server's optimiser to the parameters of each cluster that has changed."""
         if self.server is None:
             return {"models": to}
+        # The optimiser treats the clusters as rows. Running statistics, which follow the parameters, take no step.
         old = ServerState(s.models[0, :, : f.dim], None if s.moments is None else s.moments[0])
         means = to[0, :, : f.dim]
         x, moments = await self.advance(old, k, means, f)

@@ -88,27 +88,27 @@ class LEAD(GradientMethod):
 
     def resolve(self, setting: Setting) -> Self:
         """Compute gamma and alpha. Store the sizes of the model's tensors, and whether the start is common."""
-        fitted = super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes), _common=setting.common_start)
-        omega = self.compress.usual_omega(fitted._sizes)
+        resolved = super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes), _common=setting.common_start)
+        omega = self.compress.usual_omega(resolved._sizes)
         if omega is None:
             automatic = {name: value for name, value in PAPER.items() if field_values(self)[name] == "auto"}
-            return fitted.derived(**automatic)
+            return resolved.derived(**automatic)
         if self.gamma == "auto":
-            fitted = fitted.derived(gamma=stable_gamma(omega, self.step, setting))
+            resolved = resolved.derived(gamma=stable_gamma(omega, self.step, setting))
         if self.alpha != "auto":
-            return fitted
-        return fitted.derived(alpha=min(0.5, 1 / (1 + omega)))
+            return resolved
+        return resolved.derived(alpha=min(0.5, 1 / (1 + omega)))
 
     def scheduled(self, rounds: int, setting: Setting) -> Self:
         """Compute gamma from the smallest step size of a schedule, because larger steps allow a larger gamma."""
-        fitted = super().scheduled(rounds, setting)
-        if self.gamma != "auto" or "eta" not in fitted.varying:
-            return fitted
-        least = min(fitted.in_round(k).step for k in range(rounds))
-        omega = self.compress.usual_omega(fitted._sizes)
+        resolved = super().scheduled(rounds, setting)
+        if self.gamma != "auto" or "eta" not in resolved.varying:
+            return resolved
+        smallest_step = min(resolved.in_round(k).step for k in range(rounds))
+        omega = self.compress.usual_omega(resolved._sizes)
         if omega is None:
-            return fitted
-        return fitted.derived(gamma=stable_gamma(omega, least, setting))
+            return resolved
+        return resolved.derived(gamma=stable_gamma(omega, smallest_step, setting))
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step sizes and the quality of the compressor."""
@@ -149,8 +149,8 @@ class LEAD(GradientMethod):
         g, memory = self.estimator(f, s.x, s.memory, k + 1, self.batch, rng)
         packet = compressed(self.compress, s.x - self.step * (g + s.d) - s.h, rng, "lead", self._sizes)
         mixed = await Mix(packet)
-        apart = s.h - s.hw + packet.dense - mixed
-        d = s.d + gamma / (2 * self.step) * apart
+        disagreement = s.h - s.hw + packet.dense - mixed
+        d = s.d + gamma / (2 * self.step) * disagreement
         h = s.h + alpha * packet.dense
         hw = s.hw + alpha * mixed
         return LeadState(s.x - self.step * (g + d), d, h, hw, memory)
@@ -160,6 +160,7 @@ def stable_gamma(omega: float, eta: float, setting: Setting) -> float:
     """Return the largest `gamma` for which the nodes' models stay together. The class has the formula."""
 
     def largest(b: float) -> float:
+        """Return gamma for `b = 1 - lambda_min(W)`, which is at most 2."""
         e = eta * (setting.mu or 0.0) * (2 - eta * (setting.mu or 0.0))
         if 0 < e < 2:
             theorem = min(2 / ((3 * omega + 1) * b), 2 * e / ((2 - e) * omega * b))
@@ -170,5 +171,5 @@ def stable_gamma(omega: float, eta: float, setting: Setting) -> float:
     # Fine compressors do not need the eigenvalues, which are expensive to compute for large graphs.
     if omega == 0 or largest(2.0) == 1:
         return 1.0
-    least = (setting.mixing_eigenvalues or (-1.0, 0.0))[0]
-    return largest(1 - least)
+    smallest_eigenvalue = (setting.mixing_eigenvalues or (-1.0, 0.0))[0]
+    return largest(1 - smallest_eigenvalue)

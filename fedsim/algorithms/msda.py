@@ -112,10 +112,12 @@ class MSDA(SyncAlgorithm):
         return s.theta
 
     async def _accelerated_gossip(self, x: torch.Tensor) -> torch.Tensor:
+        """Return `P_K(W) x`, where P_K is a Chebyshev polynomial of degree K. This takes K exchanges."""
         c = self._chebyshev
         assert c is not None
         if math.isinf(c.c2):  # all positive eigenvalues are equal: I - c3 W is the average itself
             return c.c3 / c.scale * (await Mix(x, "laplacian"))
+        # The vectors and their normaliser a follow the same three-term recurrence.
         a_before, a = 1.0, c.c2
         before = x
         now = c.c2 * (x - c.c3 / c.scale * (await Mix(x, "laplacian")))
@@ -127,6 +129,7 @@ class MSDA(SyncAlgorithm):
 
 
 def _coefficients(smallest: float, largest: float, edges: int) -> Chebyshev:
+    """Return the Chebyshev coefficients from the extreme positive eigenvalues of the Laplacian."""
     g = smallest / largest
     if g > 1 - 1e-12:
         return Chebyshev(edges, 1, math.inf, edges / largest, 0.0)

@@ -63,26 +63,26 @@ class _Rule(ABC):
         if not (missing or self._skipped):
             return self._step(x, g, moments, k, step, reuse)
         # As in torch, a tensor without a gradient keeps its values and its moments. Save them, and put them back.
-        rows = max(len(x), len(g))
-        candidates = dict.fromkeys(self._skipped, range(rows)) if missing is None else missing
-        kept_values = []
-        kept_moments = []
+        n_rows = max(len(x), len(g))
+        candidates = dict.fromkeys(self._skipped, range(n_rows)) if missing is None else missing
+        saved_values = []
+        saved_moments = []
         for (begin, end), possible_rows in candidates.items():
-            is_zero = (~g.expand(rows, -1)[:, begin:end].any(dim=1)).tolist()
-            chosen = [row for row in possible_rows if is_zero[row]]
-            if not chosen:
+            is_zero = (~g.expand(n_rows, -1)[:, begin:end].any(dim=1)).tolist()
+            skipped_rows = [row for row in possible_rows if is_zero[row]]
+            if not skipped_rows:
                 continue
             columns = slice(begin, end)
-            kept_values.append((chosen, columns, x.expand(rows, -1)[chosen, columns]))
+            saved_values.append((skipped_rows, columns, x.expand(n_rows, -1)[skipped_rows, columns]))
             if moments is not None:
                 for part in self._moments_of(begin, end, x.shape[1]):
-                    kept_moments.append((chosen, part, moments.expand(rows, -1, -1)[chosen, :, part]))
+                    saved_moments.append((skipped_rows, part, moments.expand(n_rows, -1, -1)[skipped_rows, :, part]))
         new_x, new_moments = self._step(x, g, moments, k, step, reuse)
-        for chosen, columns, values in kept_values:
-            new_x[chosen, columns] = values
+        for skipped_rows, columns, values in saved_values:
+            new_x[skipped_rows, columns] = values
         if new_moments is not None:
-            for chosen, part, values in kept_moments:
-                new_moments[chosen, :, part] = values
+            for skipped_rows, part, values in saved_moments:
+                new_moments[skipped_rows, :, part] = values
         return new_x, new_moments
 
     @abstractmethod
@@ -127,6 +127,7 @@ class SGD(_Rule):
         assert step is not None
         if moments is None and not self.weight_decay:
             return descended(x, g, step, reuse), None
+        # The moments are `[rows, 1, dim]`. Working in parts of the columns keeps the intermediate results small.
         new_x = _rows_for(x, g, reuse)
         if reuse or moments is None:
             buffers = moments
@@ -190,10 +191,11 @@ class Adam(_Rule):
         assert step is not None
         assert moments is not None
         step = warmed_up(step, self.warm_up_steps, k, x)
-        missing = _bias_corrections(self, k, x)
-        after = _rows_for(x, moments[:, 0], reuse)
-        new = moments if reuse else moments.new_empty(moments.shape)
-        for part in parts(after):
+        corrections = _bias_corrections(self, k, x)
+        new_x = _rows_for(x, moments[:, 0], reuse)
+        new_moments = moments if reuse else moments.new_empty(moments.shape)
+        # The moments are `[rows, 2, dim]`: the mean gradient and the mean squared gradient.
+        for part in parts(new_x):
             point, slope = x[:, part], g[:, part]
             if self.weight_decay:
                 decayed = _without(point, self._biases, part.start)
@@ -201,13 +203,22 @@ class Adam(_Rule):
                     slope = slope + self.weight_decay * decayed
                 else:
                     point = point - step * self.weight_decay * decayed
-            before = moments[:, 0, part], moments[:, 1, part]
+            old_moments = moments[:, 0, part], moments[:, 1, part]
+            # If tensors skip steps at varying times, two more moments hold the bias corrections of each parameter.
             if moments.shape[1] == 4:
-                new[:, 2, part] = self.beta1 * moments[:, 2, part] + (1.0 - self.beta1)
-                new[:, 3, part] = self.beta2 * moments[:, 3, part] + (1.0 - self.beta2)
-                missing = new[:, 2, part], new[:, 3, part]
-            _adam(self, point, slope, before, step, missing, (after[:, part], new[:, 0, part], new[:, 1, part]))
-        return after, new
+                new_moments[:, 2, part] = self.beta1 * moments[:, 2, part] + (1.0 - self.beta1)
+                new_moments[:, 3, part] = self.beta2 * moments[:, 3, part] + (1.0 - self.beta2)
+                corrections = new_moments[:, 2, part], new_moments[:, 3, part]
+            _adam(
+                self,
+                point,
+                slope,
+                old_moments,
+                step,
+                corrections,
+                (new_x[:, part], new_moments[:, 0, part], new_moments[:, 1, part]),
+            )
+        return new_x, new_moments
 
 
 @dataclass(frozen=True)
@@ -274,13 +285,14 @@ class Muon(_Rule):
         assert step is not None
         assert moments is not None
         step = warmed_up(step, self.warm_up_steps, k, x)
+        # The moments have the mean gradient in their first dim columns, followed by the mean squares for AdamW.
         dim = x.shape[1]
-        after = _rows_for(x, moments[:, 0, :dim], reuse)
-        new = moments if reuse else moments.new_empty(moments.shape)
+        new_x = _rows_for(x, moments[:, 0, :dim], reuse)
+        new_moments = moments if reuse else moments.new_empty(moments.shape)
         for begin, rows, columns in self._matrices:
             part = slice(begin, begin + rows * columns)
             fresh = (1.0 - self.momentum) * g[:, part]
-            mean = torch.add(self.momentum * moments[:, 0, part], fresh, out=new[:, 0, part])
+            mean = torch.add(self.momentum * moments[:, 0, part], fresh, out=new_moments[:, 0, part])
             change = fresh + self.momentum * mean
             # Products of a batch of matrices depend on its size, and others on the place in memory. So each client's
             # matrix is copied and multiplied separately.
@@ -289,21 +301,21 @@ class Muon(_Rule):
             point = x[:, part]
             if self.weight_decay:
                 point = point - step * self.weight_decay * point
-            torch.sub(point, 0.2 * max(rows, columns) ** 0.5 * step * change, out=after[:, part])
-        place = dim
-        missing = _bias_corrections(self, k, x)
+            torch.sub(point, 0.2 * max(rows, columns) ** 0.5 * step * change, out=new_x[:, part])
+        squares_start = dim
+        corrections = _bias_corrections(self, k, x)
         for other in self._others(dim):
             for part in parts(x[:, other]):
                 here = slice(other.start + part.start, other.start + part.stop)
-                squares = slice(place + part.start, place + part.stop)
+                squares = slice(squares_start + part.start, squares_start + part.stop)
                 point = x[:, here]
                 if self.weight_decay:
                     point = point - step * self.weight_decay * _without(point, self._biases, here.start)
-                before = moments[:, 0, here], moments[:, 0, squares]
-                into = after[:, here], new[:, 0, here], new[:, 0, squares]
-                _adam(self, point, g[:, here], before, step, missing, into)
-            place += other.stop - other.start
-        return after, new
+                old_moments = moments[:, 0, here], moments[:, 0, squares]
+                into = new_x[:, here], new_moments[:, 0, here], new_moments[:, 0, squares]
+                _adam(self, point, g[:, here], old_moments, step, corrections, into)
+            squares_start += other.stop - other.start
+        return new_x, new_moments
 
     def _moments_of(self, begin: int, end: int, dim: int) -> list[slice]:
         # A matrix has one moment. All other tensors have a second one, which is stored behind the first moments.
@@ -335,12 +347,15 @@ def _adam(
     missing: tuple[Step, Step],
     into: tuple[torch.Tensor, torch.Tensor, torch.Tensor],
 ) -> None:
-    """Write the point after one step of Adam, the mean gradient and the mean squared gradient to `into`."""
-    after, first, second = into
+    """Write the point after one step of Adam, the mean gradient and the mean squared gradient to `into`.
+
+    `missing` has the bias corrections of the two moments.
+    """
+    new_x, first, second = into
     torch.add(options.beta1 * moments[0], (1.0 - options.beta1) * g, out=first)
     torch.add(options.beta2 * moments[1], (1.0 - options.beta2) * g * g, out=second)
-    size = (second / missing[1]).sqrt_().add_(options.epsilon)
-    torch.sub(x, (step * (first / missing[0])).div_(size), out=after)
+    denominator = (second / missing[1]).sqrt_().add_(options.epsilon)
+    torch.sub(x, (step * (first / missing[0])).div_(denominator), out=new_x)
 
 
 def _orthogonal(u: torch.Tensor) -> torch.Tensor:
@@ -358,16 +373,18 @@ def _orthogonal(u: torch.Tensor) -> torch.Tensor:
 
 
 def _without(x: torch.Tensor, places: Places, first: int) -> torch.Tensor:
-    """Return a part of a model, which starts at number `first`, with 0 at these places, from `begin` to `end`."""
-    inside = [
-        (max(begin - first, 0), end - first) for begin, end in places if begin < first + x.shape[1] and end > first
-    ]
+    """Return the columns x of a model with zeros in the ranges `places`.
+
+    x starts at column `first` of the model. The ranges `(begin, end)` refer to the whole model.
+    """
+    last = first + x.shape[1]
+    inside = [(max(begin - first, 0), end - first) for begin, end in places if begin < last and end > first]
     if not inside:
         return x
-    kept = x.clone()
+    masked = x.clone()
     for begin, end in inside:
-        kept[:, begin:end] = 0.0
-    return kept
+        masked[:, begin:end] = 0.0
+    return masked
 
 
 def warmed_up(step: Step, steps: int, k: Number, like: torch.Tensor) -> Step:
@@ -385,8 +402,8 @@ def _bias_corrections(options: Adam | Muon, k: Number, like: torch.Tensor) -> tu
         return 1.0 - options.beta1 ** (k + 1), 1.0 - options.beta2 ** (k + 1)
     # Vectorised powers would not be identical bit for bit.
     rows = [_bias_corrections(options, count, like) for count in k[:, 0].tolist()]
-    both = torch.tensor(rows, dtype=torch.float64).view(-1, 2).to(like)
-    return both[:, :1], both[:, 1:]
+    corrections = torch.tensor(rows, dtype=torch.float64).view(-1, 2).to(like)
+    return corrections[:, :1], corrections[:, 1:]
 
 
 AnyOptimiser = TypeVar("AnyOptimiser", bound=SGD | Adam | Muon)
@@ -398,35 +415,35 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
     Raises:
         InputError: the problem has no such tensors.
     """
-    places: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     if problem.skipped_tensors:
-        places["_skipped"] = problem.skipped_tensors
+        fields["_skipped"] = problem.skipped_tensors
     if isinstance(optimiser, Adam) and problem.skips_vary:
-        places["_counts"] = True
+        fields["_counts"] = True
     if isinstance(optimiser, Muon):
-        places["_matrices"] = tuple(problem.hidden_matrices)
+        fields["_matrices"] = tuple(problem.hidden_matrices)
         begins = accumulate(problem.tensor_sizes, initial=0)
-        matrix_begins = {begin for begin, _, _ in places["_matrices"]}
-        places["_names"] = tuple(
+        matrix_begins = {begin for begin, _, _ in fields["_matrices"]}
+        fields["_names"] = tuple(
             name
             for name, tensor_begin in zip(problem.tensor_names, begins, strict=False)
             if tensor_begin in matrix_begins
         )
-        if not places["_matrices"]:
+        if not fields["_matrices"]:
             raise InputError(
                 f"algorithm.optimiser: muon trains the matrices inside a network, and problem {problem.kind!r} has "
                 "none except for embeddings and the last layer. Use adamw"
             )
     if isinstance(optimiser, Adam | Muon) and not optimiser.decay_biases:
-        places["_biases"] = tuple(problem.biases)
-        if not places["_biases"]:
+        fields["_biases"] = tuple(problem.biases)
+        if not fields["_biases"]:
             raise InputError(
                 f"algorithm.optimiser.decay_biases: got false, but problem {problem.kind!r} has no biases or norms. "
                 "Remove it"
             )
-    if not places:
+    if not fields:
         return optimiser
-    return with_fields(optimiser, **places)
+    return with_fields(optimiser, **fields)
 
 
 def refitted(optimiser: AnyOptimiser, before: SGD | Adam | Muon) -> AnyOptimiser:
@@ -450,6 +467,7 @@ def _without_step(optimiser: AnyOptimiser) -> AnyOptimiser:
 
 
 def _decaying_all(optimiser: SGD | Adam) -> SGD | Adam:
+    """Return the optimiser, or raise an error if it exempts biases from weight decay."""
     if isinstance(optimiser, Adam) and not optimiser.decay_biases:
         raise ValueError(
             "decay_biases is false, which only federated methods with gradients and allreduce_sgd support. Remove it"

@@ -86,21 +86,25 @@ class PrivateAlgorithm(SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the weight of one unit, and the noise of every kind of release."""
         weight = Constant("unit weight", setting.unit_weight, f"largest weight of one {self.unit} in the objective")
-        p = setting.privacy
-        if p is None:
+        privacy = setting.privacy
+        if privacy is None:
             return (weight,)
         plan = self.plan(setting)
-        z = multipliers(p, plan)
+        noise_multipliers = multipliers(privacy, plan)
         counts = {kind.name: kind.count for kind in plan}
         source = "from the scenario"
-        if p.epsilon is not None:
-            source = f"as epsilon = {p.epsilon:g} needs ({p.calibration} calibration)"
+        if privacy.epsilon is not None:
+            source = f"as epsilon = {privacy.epsilon:g} needs ({privacy.calibration} calibration)"
         constants = [
             Constant(f"z {name}", value, f"noise over sensitivity of {counts[name]} releases, {source}")
-            for name, value in z.items()
+            for name, value in noise_multipliers.items()
         ]
-        if p.epsilon is None and any(counts.values()):
-            constants.append(Constant("epsilon", spent(p, z, plan), f"that these spend at delta = {p.delta:g}"))
+        if privacy.epsilon is None and any(counts.values()):
+            constants.append(
+                Constant(
+                    "epsilon", spent(privacy, noise_multipliers, plan), f"that these spend at delta = {privacy.delta:g}"
+                )
+            )
         return (weight, *constants)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
@@ -115,18 +119,18 @@ class PrivateAlgorithm(SyncAlgorithm):
                 sizes = "numbers of records"
             notes.append(f"add_remove: sums are divided by the {sizes}, which therefore count as public")
         if self.unit == "user":
-            units = setting.n
+            n_units = setting.n
         else:
-            units = int(setting.records.sum())
+            n_units = int(setting.records.sum())
         delta = setting.privacy.delta
-        if units and delta >= 1 / units:
+        if n_units and delta >= 1 / n_units:
             if self.unit == "user":
                 one_unit = "all data of one worker"
             else:
                 one_unit = "one record"
             notes.append(
-                f"privacy.delta = {delta:g} is too large: even publishing {one_unit}, sampled at random from {units:,},"
-                f" would satisfy it. Use much less than 1/{units} = {1 / units:.2g}"
+                f"privacy.delta = {delta:g} is too large: even publishing {one_unit}, sampled at random from {n_units:,},"
+                f" would satisfy it. Use much less than 1/{n_units} = {1 / n_units:.2g}"
             )
         return tuple(notes)
 

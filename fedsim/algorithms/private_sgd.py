@@ -64,7 +64,8 @@ class DPGD(PrivateAlgorithm):
         c = radius(self.clip_grad)
         await Spend(k, (charge,))
         weights = await Subsample(k, charge) if charge.rate < 1 else None
-        v = await Release(k, f.clipped(s.x, Clip(c, self.clipping == "per_layer"), weights=weights), charge, c)
+        clip = Clip(c, self.clipping == "per_layer")
+        v = await Release(k, f.clipped(s.x, clip, weights=weights), charge, c)
         return ServerState(*self.optimiser(s.x, v + f.regular_gradient(s.x), s.moments, k, self.eta))
 
 
@@ -170,12 +171,12 @@ class DPSRM(PrivateAlgorithm):
         a = 1.0 if k == 0 else self.momentum
         await Spend(k, (charge,))
         weights = await Subsample(k, charge)
-        layered = self.clipping == "per_layer"
-        at_most = a * radius(self.clip_grad)
-        g = a * f.clipped(s.x, Clip(radius(self.clip_grad), layered), weights=weights)
+        per_layer = self.clipping == "per_layer"
+        max_norm = a * radius(self.clip_grad)
+        g = a * f.clipped(s.x, Clip(radius(self.clip_grad), per_layer), weights=weights)
         if a < 1:
             c2 = radius(self.clip_diff, float(torch.linalg.vector_norm(s.x - s.x_before)))
-            at_most += (1 - a) * c2
-            g = g + (1 - a) * f.clipped(s.x, Clip(c2, layered), before=s.x_before, weights=weights)
-        v = (1 - a) * s.v + await Release(k, g, charge, at_most)
+            max_norm += (1 - a) * c2
+            g = g + (1 - a) * f.clipped(s.x, Clip(c2, per_layer), before=s.x_before, weights=weights)
+        v = (1 - a) * s.v + await Release(k, g, charge, max_norm)
         return MomentumState(s.x - self.eta * (v + f.regular_gradient(s.x)), s.x, v)

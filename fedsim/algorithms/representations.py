@@ -36,6 +36,7 @@ class OnFeatures(Personalised):
             head = setting.problem.tensor_names[-1].rpartition(".")[0]
         else:
             head = self.head
+        # Only networks have masks, so this call raises the error for other problems.
         setting.problem.mask(["*"], "algorithm.head")
         module = setting.problem.module
         layers = [] if module is None else [name for name, _ in module.named_modules()]
@@ -102,8 +103,8 @@ def _linear_layer(problem: Problem, head: str) -> str:
     prefix = f"{head}." if head else ""
     first = next(place for place, (name, _) in enumerate(layers) if f"{name}.".startswith(prefix))
     # In an evaluation, these layers do not change the features.
-    unchanged = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
-    name = next((name for name, layer in layers[first:] if not isinstance(layer, unchanged)), "?")
+    passive_types = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
+    name = next((name for name, layer in layers[first:] if not isinstance(layer, passive_types)), "?")
     needed = {f"{name}.{tensor}".lstrip(".") for tensor in ("weight", "bias")}
     if not needed.issubset(problem.tensor_names):
         raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
@@ -192,6 +193,7 @@ class FedProto(OnFeatures):
         if labels.is_floating_point() or labels.dim() > 1:
             raise InputError("algorithm: fedproto needs one class for each record. Use another method")
         outputs, z = model(inputs, layer=self.head)
+        # An appended 1 counts the records. The result is `[classes, features + 1]`.
         return one_hot(labels, max(2, outputs[0].numel())).to(z).T @ pad(z.flatten(1), (0, 1), value=1.0)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> PrototypeState:
@@ -217,6 +219,7 @@ class FedProto(OnFeatures):
     async def exchange(self, s: PrototypeState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Return the sum of the messages. An attack forges features, but not which classes a client has."""
         (means,) = message
+        # `means` is `[rows, classes, features + 1]`. The last number says whether the client has the class.
         if self._attacked:
             has_class = means[..., -1:]
             old = 0.0 if s.prototypes is None else s.prototypes[..., :-1]

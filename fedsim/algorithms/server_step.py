@@ -49,6 +49,7 @@ class Adaptive:
     def __call__(self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: int) -> tuple[torch.Tensor, Moments]:
         """Return the server's next point `[1, dim]` and the new moments, for `g = -D`."""
         assert moments is not None
+        # The moments are `[1, 2, dim]`: first m, then v.
         v = moments[:, 1]
         square = g * g
         m = self.beta1 * moments[:, 0] + (1.0 - self.beta1) * g
@@ -68,14 +69,14 @@ def moved_towards(
     if x.shape[1] <= PART:
         return optimiser(x, x - to, moments, k)
     # Every part needs little memory for intermediate results.
-    new = torch.empty_like(x)
-    after = None if moments is None else torch.empty_like(moments)
+    new_x = torch.empty_like(x)
+    new_moments = None if moments is None else torch.empty_like(moments)
     for part in parts(x):
-        of_part = None if moments is None else moments[..., part]
-        new[:, part], of_part = optimiser(x[:, part], x[:, part] - to[:, part], of_part, k)
-        if after is not None and of_part is not None:
-            after[..., part] = of_part
-    return new, after
+        part_moments = None if moments is None else moments[..., part]
+        new_x[:, part], part_moments = optimiser(x[:, part], x[:, part] - to[:, part], part_moments, k)
+        if new_moments is not None and part_moments is not None:
+            new_moments[..., part] = part_moments
+    return new_x, new_moments
 
 
 ServerOptimiser = Annotated[SGD | Adaptive, Field(discriminator="kind"), AfterValidator(with_step)]

@@ -110,8 +110,8 @@ class AllReduceSGD(Aggregating):
             x, moments = self.optimiser(s.x, mean, s.moments, k, self.eta)
             return ModelState(f.prox(x, self.eta), moments, change)
         # All rows are equal, so the optimiser computes only the first one.
-        first = None if s.moments is None else s.moments[:1]
-        x, moments = self.optimiser(s.x[:1], mean, first, k, self.eta)
+        first_moments = None if s.moments is None else s.moments[:1]
+        x, moments = self.optimiser(s.x[:1], mean, first_moments, k, self.eta)
         if len(g) != 1:
             x = x.expand_as(g).clone()
             moments = None if moments is None else moments.expand(len(g), -1, -1)
@@ -173,12 +173,12 @@ class DecentralizedSGD(WithUpdateRule):
         """Run one round: one gradient, one mixing."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         mix_first = self.order == "mix_first"
-        last = f.take_pass()
+        last_pass = f.take_pass()
         if mix_first:
-            x = await Mix(last.applied(s.x))
+            x = await Mix(last_pass.applied(s.x))
         else:
-            x = last.applied(s.x)
-        x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last.missing)
+            x = last_pass.applied(s.x)
+        x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last_pass.missing)
         del g  # before the mixing needs memory
         half = f.prox(x, self.eta)
         if type(self).round is DecentralizedSGD.round:

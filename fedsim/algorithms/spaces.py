@@ -135,9 +135,9 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
     if hasattr(cls, "search_space"):
         return _checked(cls, cls.search_space(scales))
     kind = name if name in PRESETS else _own_kind(cls)
-    further = _further_keys(scales).get(kind, {})
-    steps = [key for key in (step_key(cls), *_step_fields(cls)) if key and key not in further]
-    space = {**dict.fromkeys(steps, Around(1 / scales.L)), **further}
+    further_keys = _further_keys(scales).get(kind, {})
+    step_keys = [key for key in (step_key(cls), *_step_fields(cls)) if key and key not in further_keys]
+    space = {**dict.fromkeys(step_keys, Around(1 / scales.L)), **further_keys}
     for key, field in keys_of(cls).items():
         is_required = field.default is MISSING and field.default_factory is MISSING
         if is_required and is_real(cls, key) and key not in space:
@@ -204,6 +204,7 @@ def _types_of(cls: type, key: str) -> list[Any]:
 
 @lru_cache(maxsize=256)
 def _hints(cls: type) -> dict[str, Any]:
+    """Return the annotations of a class by key. They may remain strings if their names cannot be resolved."""
     try:
         return get_type_hints(cls)
     except NameError:

@@ -84,9 +84,10 @@ class SAGA(_Estimator):
         """Return every record's gradient, followed by their mean, `[rows, longest + 1, dim]`."""
         memory = x.new_zeros(len(x), self._longest + 1, x.shape[1])
         for record in range(self._longest):
-            has = (f.records > record)[:, None]
-            g = f.gradient(x, Minibatch(np.where(has, record, 0), has.astype(np.float64)))
-            memory[:, record] = torch.where(torch.from_numpy(has).to(x.device), g, torch.zeros_like(g))
+            has_record = (f.records > record)[:, None]
+            # Nodes with fewer records use their record 0 with the weight 0.
+            g = f.gradient(x, Minibatch(np.where(has_record, record, 0), has_record.astype(np.float64)))
+            memory[:, record] = torch.where(torch.from_numpy(has_record).to(x.device), g, torch.zeros_like(g))
         memory[:, -1] = memory.sum(dim=1) / _column(f.records, x)
         return memory
 
@@ -95,17 +96,17 @@ class SAGA(_Estimator):
     ) -> tuple[torch.Tensor, Memory]:
         """Sample records, and replace their gradients in the table."""
         assert memory is not None
-        drawn = f.sample(batch or ONE, rng)
-        assert drawn is not None
+        minibatch = f.sample(batch or ONE, rng)
+        assert minibatch is not None
         # Each node has the last gradient of every record, followed by their mean.
         table = memory.clone()
         estimate = memory[:, -1].clone()
         rows = torch.arange(len(x), device=x.device)
-        for place in range(drawn.indices.shape[1]):
-            indices = drawn.indices[:, place : place + 1]
+        for place in range(minibatch.indices.shape[1]):
+            indices = minibatch.indices[:, place : place + 1]
             g = f.gradient(x, Minibatch(indices, np.ones(indices.shape)))
             record = torch.from_numpy(indices[:, 0]).to(x.device)
-            estimate += (g - memory[rows, record]) / drawn.indices.shape[1]
+            estimate += (g - memory[rows, record]) / minibatch.indices.shape[1]
             table[:, -1] += (g - table[rows, record]) / _column(f.records, x)
             table[rows, record] = g
         return estimate, table
@@ -135,11 +136,13 @@ class SVRG(_Estimator):
     ) -> tuple[torch.Tensor, Memory]:
         """Compute two gradients on the same records, and at some nodes also the gradient of all records."""
         assert memory is not None
-        drawn = f.sample(batch or ONE, rng)
-        v = f.gradient(x, drawn) - f.gradient(memory[:, 0].contiguous(), drawn) + memory[:, 1]
-        anew = rng.shared(f"snapshot {k}").random(f.n) < self.probability
-        now = torch.stack([x, f.gradient(x, None, rng, anew)], dim=1)
-        return v, torch.where(torch.from_numpy(anew[f.nodes]).to(x.device)[:, None, None], now, memory)
+        minibatch = f.sample(batch or ONE, rng)
+        # The memory is `[rows, 2, dim]`: the reference point, and the gradient of all records there.
+        v = f.gradient(x, minibatch) - f.gradient(memory[:, 0].contiguous(), minibatch) + memory[:, 1]
+        renews = rng.shared(f"snapshot {k}").random(f.n) < self.probability
+        new_memory = torch.stack([x, f.gradient(x, None, rng, renews)], dim=1)
+        row_renews = torch.from_numpy(renews[f.nodes]).to(x.device)
+        return v, torch.where(row_renews[:, None, None], new_memory, memory)
 
 
 @dataclass(frozen=True)
@@ -176,8 +179,9 @@ class SARAH(_Estimator):
         if k % self.period == 0:
             v = f.gradient(x)
         else:
-            drawn = f.sample(batch or ONE, rng)
-            v = f.gradient(x, drawn) - f.gradient(memory[:, 0].contiguous(), drawn) + memory[:, 1]
+            minibatch = f.sample(batch or ONE, rng)
+            # The memory is `[rows, 2, dim]`: the last point, and the estimate there.
+            v = f.gradient(x, minibatch) - f.gradient(memory[:, 0].contiguous(), minibatch) + memory[:, 1]
         return v, torch.stack([x, v], dim=1)
 
 

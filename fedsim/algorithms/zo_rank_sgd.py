@@ -62,17 +62,19 @@ class ZORankSGD(SyncAlgorithm):
     def resolve(self, setting: Setting) -> Self:
         if self.k > self.m or self.m < 2:
             raise InputError(f"algorithm.m: got {self.m}, and k = {self.k}. Use at least 2 points, and at least k")
-        setting.require(self.called, *(["sampled values"] if self.batch else []))
+        needs = ["sampled values"] if self.batch else []
+        setting.require(self.called, *needs)
         return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
         return State(x0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        """Rank m points around the model, whose directions are xi `[rows, m, dim]`, and step towards the better ones."""
         xi = rng.normal("directions", self.m * s.x.shape[1]).view(len(s.x), self.m, -1).to(s.x)
-        places = f.rank(s.x[:, None] + self.mu * xi, best=self.k, batch=f.sample(self.batch, rng))
+        ranks = f.rank(s.x[:, None] + self.mu * xi, best=self.k, batch=f.sample(self.batch, rng))
         # A direction's weight is the number of better points minus that of worse ones, over all ordered pairs.
-        worse = (places[:, :, None] - places[:, None]).sign()
+        worse = (ranks[:, :, None] - ranks[:, None]).sign()
         ordered_pairs = (worse > 0).sum(dim=(1, 2)).clamp(min=1)
         weights = worse.sum(dim=2).to(xi) / ordered_pairs[:, None]
         g = sum((weights[:, j, None] * xi[:, j] for j in range(self.m)), torch.zeros_like(s.x))

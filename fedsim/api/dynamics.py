@@ -59,12 +59,14 @@ class Dynamics:
     node_clocks: bool = True
 
     def __post_init__(self) -> None:
+        """Convert the coefficients to contiguous float64 arrays. Raise an error for wrong shapes or values."""
         k = self.k
+        # With a schedule, the gradient jump and the gradient map have a leading axis for the gradients of a node.
         counts = np.shape(self.gradient_jump)[:-1]
-        shapes = dict.fromkeys(("point", "residual", "message", "gossip_jump", "output", "edge_jump"), (k,))
+        vector_names = ("point", "residual", "message", "gossip_jump", "output", "edge_jump")
         shapes = {
             "flow": (k, k),
-            **shapes,
+            **dict.fromkeys(vector_names, (k,)),
             "start": (k, 3),
             "gradient_jump": (*counts, k),
             "gradient_map": (*counts, k, k),
@@ -72,10 +74,10 @@ class Dynamics:
         if self.edge_scale is not None:
             shapes["edge_scale"] = (np.size(self.edge_scale),)
         for name, shape in shapes.items():
-            given = field_values(self)[name]
-            if given is None:
+            value = field_values(self)[name]
+            if value is None:
                 continue
-            array = np.ascontiguousarray(given, dtype=np.float64)
+            array = np.ascontiguousarray(value, dtype=np.float64)
             if array.shape != shape:
                 raise InputError(f"Dynamics.{name}: got the shape {array.shape}. {k} variables need {shape}")
             if not np.isfinite(array).all():

@@ -98,11 +98,11 @@ class ModuleRecords:
     ) -> None:
         self._records = records
         self._sizes = sizes
-        one = grad(loss)
+        record_gradient = grad(loss)
         if together:
-            self._gradients = vmap(one, in_dims=(None, 0, 0), randomness="error")
+            self._gradients = vmap(record_gradient, in_dims=(None, 0, 0), randomness="error")
         else:
-            self._gradients = _each(one)
+            self._gradients = _each(record_gradient)
         self.chunk = max(1, CHUNK_BYTES // (sum(sizes) * dtype.itemsize))
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Explicit:

@@ -20,15 +20,16 @@ def function_at(signature: Any) -> Any:
 
     To pass the function itself as an argument would take 2.5 us per call.
     """
-    kind = types.FunctionType(signature)
+    function_type = types.FunctionType(signature)
 
     @intrinsic
     def convert(_context: Any, _address: Any = None) -> Any:
         def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
-            place = builder.inttoptr(args[0], context.get_value_type(types.voidptr))
-            return builder.insert_value(ir.Constant(context.get_value_type(kind), None), place, 0)
+            # Numba represents a function as a struct, whose first member is its address.
+            pointer = builder.inttoptr(args[0], context.get_value_type(types.voidptr))
+            return builder.insert_value(ir.Constant(context.get_value_type(function_type), None), pointer, 0)
 
-        return kind(types.int64), code
+        return function_type(types.int64), code
 
     return convert
 

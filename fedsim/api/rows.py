@@ -67,14 +67,14 @@ def parts(rows: torch.Tensor) -> Iterator[slice]:
 def joined(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the rows of all blocks, `[rows, ...]`. This is a view if they are already next to each other in memory."""
     first = blocks[0]
-    place = blocks[0].data_ptr()
+    next_address = blocks[0].data_ptr()
     if len(blocks) == 1 and first.is_contiguous() and not alike(first):
         return first
     for part in blocks:
-        is_next = part.data_ptr() == place and part.is_contiguous() and part.dtype == first.dtype
+        is_next = part.data_ptr() == next_address and part.is_contiguous() and part.dtype == first.dtype
         if not is_next or part.untyped_storage().data_ptr() != first.untyped_storage().data_ptr():
             return torch.cat(list(blocks))
-        place += part.nbytes
+        next_address += part.nbytes
     # A single row can have stride 0, which would mean that all nodes of all ranks are equal. See `alike`.
     shape = first.shape[1:]
     return first.as_strided((sum(map(len, blocks)), *shape), (shape.numel(), *first.stride()[1:]))
@@ -105,6 +105,7 @@ def sums(values):  # pragma: no cover - compiled
 
 @njit(inline="always")
 def _square(values, point, row, k):  # pragma: no cover - compiled
+    """Return `(values[row, k] - point[k])^2` in double precision. An empty point is the origin."""
     if len(point):
         difference = np.float64(values[row, k]) - point[k]
     else:
@@ -123,6 +124,7 @@ def _square_sums(values, points):  # pragma: no cover - compiled
         c = 0.0
         d = 0.0
         k = 0
+        # There is one point for all rows, or one for each. The sum has four lanes, as in `sums`.
         point = points[row % len(points)]
         while k + 4 <= dim:
             a += _square(values, point, row, k)
@@ -187,7 +189,8 @@ def descended(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool = False
     """
     is_large = x.numel() >= LARGE and x.is_cpu and isinstance(step, int | float)
     is_alike = is_large and x.dtype == g.dtype and x.shape == g.shape
-    if not (is_alike and all(part.is_contiguous() and not part.requires_grad for part in (x, g))):
+    can_use_kernel = is_alike and all(part.is_contiguous() and not part.requires_grad for part in (x, g))
+    if not can_use_kernel:
         change = step * g
         if change.shape == x.shape:
             return torch.sub(x, change, out=change)

@@ -36,10 +36,10 @@ class Schedule(ABC):
     def value(self, k: int, rounds: int) -> float:
         """Return the step size of round `k` in a run of `rounds` rounds. Later rounds keep the last value."""
         k = max(0, min(k, rounds - 1))
-        rising = math.ceil(_round(self.warm_up, rounds))
-        if k < rising:
-            return self.first * (k + 1) / rising
-        return self._after(k, rising, rounds)
+        warm_up_rounds = math.ceil(_round(self.warm_up, rounds))
+        if k < warm_up_rounds:
+            return self.first * (k + 1) / warm_up_rounds
+        return self._after(k, warm_up_rounds, rounds)
 
     @abstractmethod
     def _after(self, k: int, begin: int, end: int) -> float:
@@ -140,6 +140,7 @@ def _round(place: float, rounds: int) -> float:
 
 
 def _form(given: Any) -> str:
+    """Return the form in which a step size is given: `schedule`, `list` or `number`."""
     if isinstance(given, dict | Schedule):
         return "schedule"
     if isinstance(given, list | tuple | Listed):
@@ -172,8 +173,10 @@ def by_round(part: Any, rounds: int) -> dict[str, Callable[[int], Any]]:
             value = getattr(part, name, None)
             if isinstance(value, Schedule | Listed):
                 functions[name] = partial(value.value, rounds=rounds)
-            elif is_dataclass(value) and (inner := by_round(value, rounds)):
-                functions[name] = partial(_in_round, value, inner)
+            elif is_dataclass(value):
+                inner = by_round(value, rounds)
+                if inner:
+                    functions[name] = partial(_in_round, value, inner)
     return functions
 
 

@@ -69,13 +69,14 @@ def one_peer(topology: Topology) -> WeightSequence:
     """
     n = topology.n
     nodes = np.arange(topology.n)
-    turns = math.ceil(math.log2(n))
-    ways = [[(nodes + 2**j) % n for j in range(turns)]]
-    if n == 2**turns:
-        ways.append([nodes ^ 2**j for j in range(turns)])
-    for heard in ways:
-        if all(_are_edges(topology, peers, nodes) for peers in heard):
-            return WeightSequence.in_turn([_half_of(peers) for peers in heard])
+    period = math.ceil(math.log2(n))
+    # A pattern has one array `[n]` for each round of the period, with the peer from which each node receives.
+    patterns = [[(nodes + 2**j) % n for j in range(period)]]
+    if n == 2**period:
+        patterns.append([nodes ^ 2**j for j in range(period)])
+    for pattern in patterns:
+        if all(_are_edges(topology, peers, nodes) for peers in pattern):
+            return WeightSequence.in_turn([_half_of(peers) for peers in pattern])
     if topology.one_way:
         raise InputError(
             f"mixing on {topology.name!r}: one_peer on a directed graph needs edges from i + 1, i + "
@@ -95,8 +96,8 @@ def _half_of(peers: Ints) -> Weights:
 
     n = len(peers)
     nodes = np.arange(len(peers))
-    where = np.concatenate([nodes, nodes]), np.concatenate([nodes, peers])
-    matrix = coo_array((np.full(2 * n, 0.5), where), shape=(n, n)).tocsr()
+    positions = np.concatenate([nodes, nodes]), np.concatenate([nodes, peers])
+    matrix = coo_array((np.full(2 * n, 0.5), positions), shape=(n, n)).tocsr()
     return Weights(matrix, matrix)
 
 
@@ -129,19 +130,19 @@ def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.b
 
     On a complete graph, all maximal matchings have the same probability.
     """
-    place = rng.permutation(topology.m)
+    priority = rng.permutation(topology.m)
     used = np.zeros(topology.m, bool)
-    left = np.arange(topology.m)
+    remaining = np.arange(topology.m)
     # Each pass takes all edges that precede their neighbouring edges. The greedy algorithm would take these, too.
-    while len(left):
-        ends = topology.edges[left]
-        first = np.full(topology.n, topology.m)
-        np.minimum.at(first, ends, place[left][:, None])
-        now = (first[ends] == place[left][:, None]).all(axis=1)
-        used[left[now]] = True
-        free = np.ones(topology.n, bool)
-        free[ends[now]] = False
-        left = left[free[ends].all(axis=1)]
+    while len(remaining):
+        ends = topology.edges[remaining]
+        best_priority = np.full(topology.n, topology.m)
+        np.minimum.at(best_priority, ends, priority[remaining][:, None])
+        is_taken = (best_priority[ends] == priority[remaining][:, None]).all(axis=1)
+        used[remaining[is_taken]] = True
+        is_free = np.ones(topology.n, bool)
+        is_free[ends[is_taken]] = False
+        remaining = remaining[is_free[ends].all(axis=1)]
     return used
 
 
@@ -172,13 +173,13 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
     sampling*, 2019.
     """
     parts = decomposed(topology)
-    solved = agree(lambda: _chances(topology, parts, budget))
-    chances = np.array(solved["chances"])
-    weight = float(solved["weight"])
+    solution = agree(lambda: _chances(topology, parts, budget))
+    chances = np.array(solution["chances"])
+    weight = float(solution["weight"])
 
     def at(k: int) -> Weights:
-        on = draws(k).random(len(parts)) < chances
-        return _paired(topology, np.any(np.array(parts)[on], axis=0), weight)
+        is_active = draws(k).random(len(parts)) < chances
+        return _paired(topology, np.any(np.array(parts)[is_active], axis=0), weight)
 
     return WeightSequence(at, None)
 

@@ -21,13 +21,13 @@ SIDE = 4000  # longest side of a grid whose resistances are computed with dense 
 
 def extreme_eigenvalues(topology: Topology) -> tuple[float, float] | None:
     """Return the smallest positive and the largest eigenvalue of the Laplacian, or None if no closed form is known."""
-    kind, p = _recipe(topology)
+    kind, parameters = _recipe(topology)
     n = float(topology.n)
     if kind == "complete":
         return n, n
     if kind == "star":
         return (1.0, n) if n > 2 else (2.0, 2.0)
-    factors = _factors(kind, p)
+    factors = _factors(kind, parameters)
     if factors is None:
         return None
     # The eigenvalues of a product of graphs are the sums of one eigenvalue of each factor.
@@ -40,19 +40,19 @@ def chi(topology: Topology) -> tuple[float, float] | None:
     extremes = extreme_eigenvalues(topology)
     if extremes is None:
         return None
-    kind, p = _recipe(topology)
+    kind, parameters = _recipe(topology)
     if kind in ("star", "path"):
         return 1 / extremes[0], 0.5
     if kind in ("ring", "complete", "hypercube"):  # edge-transitive: m R = n - 1
         return 1 / extremes[0], (topology.n - 1) / (2 * topology.m)
-    sides = _sides(p)
+    sides = _sides(parameters)
     if kind == "torus":
-        classes = _torus_resistances(sides)
+        edge_resistances = _torus_resistances(sides)
     else:
-        classes = _grid_resistances(sides)
-    if classes is None:
+        edge_resistances = _grid_resistances(sides)
+    if edge_resistances is None:
         return None
-    return 1 / extremes[0], float(0.5 * max(r.max() for r in classes if r.size))
+    return 1 / extremes[0], float(0.5 * max(r.max() for r in edge_resistances if r.size))
 
 
 def resistances(topology: Topology) -> Vector | None:
@@ -69,14 +69,14 @@ def _recipe(topology: Topology) -> tuple[str, dict[str, Any]]:
     """Return the generator and parameters of a connected graph, from its `recipe` or its degrees."""
     n = topology.n
     m = topology.m
-    most = int(topology.degrees.max(initial=0))
+    max_degree = int(topology.degrees.max(initial=0))
     if topology.recipe:
         return topology.recipe
     if m == n * (n - 1) // 2:
         return "complete", {"n": n}
-    if m == n - 1 and most == n - 1:
+    if m == n - 1 and max_degree == n - 1:
         return "star", {"n": n}
-    if most == 2:
+    if max_degree == 2:
         return ("ring" if m == n else "path"), {"n": n}
     return "", {}
 
@@ -111,8 +111,8 @@ def _torus_resistances(sides: Sequence[int]) -> list[Vector]:
     """Return one resistance for each direction: `R_d = (1/n) sum_k |1 - e^{i k_d}|^2 / lambda(k)`."""
     gains = [4 * np.sin(np.pi * np.arange(side) / side) ** 2 for side in sides]
     # A ring of two nodes has one edge instead of two.
-    of_rings = [gain / 2 if side == 2 else gain for gain, side in zip(gains, sides, strict=True)]
-    eigenvalues = reduce(np.add.outer, of_rings, np.zeros(()))
+    ring_eigenvalues = [gain / 2 if side == 2 else gain for gain, side in zip(gains, sides, strict=True)]
+    eigenvalues = reduce(np.add.outer, ring_eigenvalues, np.zeros(()))
     eigenvalues[(0,) * len(sides)] = np.inf  # The sum leaves out k = 0.
     resistances = []
     for axis, gain in enumerate(gains):
