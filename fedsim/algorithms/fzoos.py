@@ -184,7 +184,8 @@ class FZooS(Federated):
         for chosen_key, candidates_key in (("active", "candidates"), ("server_active", "server_candidates")):
             if values[chosen_key] > values[candidates_key]:
                 raise InputError(
-                    f"algorithm.{chosen_key}: got {values[chosen_key]}. Use at most {candidates_key} = {values[candidates_key]}"
+                    f"algorithm.{chosen_key}: got {values[chosen_key]}. Use at most {candidates_key} ="
+                    f" {values[candidates_key]}"
                 )
         if resolved.gamma == "theory" and resolved.heterogeneity is None:
             raise InputError(

@@ -129,8 +129,8 @@ class PrivateAlgorithm(SyncAlgorithm):
             else:
                 one_unit = "one record"
             notes.append(
-                f"privacy.delta = {delta:g} is too large: even publishing {one_unit}, sampled at random from {n_units:,},"
-                f" would satisfy it. Use much less than 1/{n_units} = {1 / n_units:.2g}"
+                f"privacy.delta = {delta:g} is too large: even publishing {one_unit}, sampled at random from"
+                f" {n_units:,}, would satisfy it. Use much less than 1/{n_units} = {1 / n_units:.2g}"
             )
         return tuple(notes)
 

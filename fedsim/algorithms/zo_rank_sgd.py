@@ -70,7 +70,7 @@ class ZORankSGD(SyncAlgorithm):
         return State(x0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        """Rank m points around the model, whose directions are xi `[rows, m, dim]`, and step towards the better ones."""
+        """Rank m points around the model, in the directions xi `[rows, m, dim]`, and step towards the better ones."""
         xi = rng.normal("directions", self.m * s.x.shape[1]).view(len(s.x), self.m, -1).to(s.x)
         ranks = f.rank(s.x[:, None] + self.mu * xi, best=self.k, batch=f.sample(self.batch, rng))
         # A direction's weight is the number of better points minus that of worse ones, over all ordered pairs.

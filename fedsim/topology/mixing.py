@@ -63,18 +63,18 @@ def build_mixing(
         InputError: a key or kind is unknown, or a matrix does not fit the graph.
     """
     if isinstance(spec, Mixing):
-        chosen = spec
+        section = spec
     else:
-        chosen = make(Mixing, spec, at=("mixing",))
+        section = make(Mixing, spec, at=("mixing",))
     folder = base or Path.cwd()
-    kind = chosen.kind or "metropolis"
-    lazy = chosen.lazy
-    if chosen.file is not None:
-        return _given(_read(chosen.file, topology, folder), repr(chosen.file), topology, lazy)
-    if chosen.matrix is not None:
-        return _given([_sparse(chosen.matrix, topology)], "this matrix", topology, lazy)
+    kind = section.kind or "metropolis"
+    lazy = section.lazy
+    if section.file is not None:
+        return _given(_read(section.file, topology, folder), repr(section.file), topology, lazy)
+    if section.matrix is not None:
+        return _given([_sparse(section.matrix, topology)], "this matrix", topology, lazy)
     if kind in changing.KINDS or ":" in kind:
-        sequence = changing.build(kind, topology, draws, agree, chosen.budget, folder)
+        sequence = changing.build(kind, topology, draws, agree, section.budget, folder)
     elif topology.one_way:
         sequence = WeightSequence.in_turn([_of_degrees(topology, kind)])
     else:
@@ -109,11 +109,11 @@ def _of_degrees(topology: Topology, kind: str) -> Weights:
         entries = np.concatenate([shares, diagonal])
         return coo_array((entries, (rows, columns)), shape=(topology.n, topology.n)).tocsr()
 
-    average = Weights.of(matrix(1 / (1 + in_degree[receivers]), receivers))
-    split = matrix(1 / (1 + out_degree[senders]), senders)
-    if average.W is not None:  # The matrix is doubly stochastic.
-        return average
-    return Weights(average.row, split)
+    row_weights = Weights.of(matrix(1 / (1 + in_degree[receivers]), receivers))
+    column_matrix = matrix(1 / (1 + out_degree[senders]), senders)
+    if row_weights.W is not None:  # The matrix is doubly stochastic.
+        return row_weights
+    return Weights(row_weights.row, column_matrix)
 
 
 def mixing_matrix(topology: Topology, kind: str = "metropolis", lazy: bool = False) -> csr_array:
@@ -157,6 +157,7 @@ def _kept(kind: str, rule: Callable[[Topology], Vector], topology: Topology) -> 
 
 
 def _from_weights(topology: Topology, weights: Vector, lazy: bool) -> csr_array:
+    """Return `I - Lap`, where Lap is the Laplacian of the edge weights `[m]`. If `lazy`, they are halved."""
     from scipy.sparse import eye_array
 
     step = laplacian(topology, weights * (0.5 if lazy else 1.0))
@@ -167,10 +168,10 @@ def _read(file: str, topology: Topology, base: Path) -> list[csr_array]:
     """Return the matrices in a file, over node numbers. The file may contain one or several matrices."""
     from scipy.sparse import csr_array
 
-    place = base / file
-    if not place.is_file():
+    path = base / file
+    if not path.is_file():
         raise InputError(f"mixing: no file {file!r} in {base}")
-    name, data = decompressed(place.name, place.read_bytes(), f"mixing: {file!r}")
+    name, data = decompressed(path.name, path.read_bytes(), f"mixing: {file!r}")
     ending = PurePath(name).suffix.lower()
     if ending not in (".npy", ".npz", ".mtx", ".mat", ".csv", ".tsv", ".txt"):
         raise InputError(
@@ -200,7 +201,8 @@ def _of_text(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.
     if names in (from_zero, from_one):
         return values
     number = {name: node for node, name in enumerate(topology.names)}
-    if unknown := [name for name in names if name not in number]:
+    unknown = [name for name in names if name not in number]
+    if unknown:
         raise InputError(f"it names {unknown[0]!r}, which is no node of {topology.name!r}")
     order = np.argsort([number[name] for name in names])
     return values[np.ix_(order, order)]
@@ -209,7 +211,7 @@ def _of_text(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.
 def _sparse(rows: Sequence[Sequence[float]], topology: Topology) -> csr_array:
     from scipy.sparse import csr_array
 
-    if {len(rows), *map(len, rows)} != {topology.n}:
+    if len(rows) != topology.n or any(len(row) != topology.n for row in rows):
         raise InputError(f"mixing.matrix: {topology.n} rows of {topology.n} numbers are needed, one of each per node")
     return csr_array(np.array(rows, dtype=np.float64))
 

@@ -83,6 +83,7 @@ class RateSet:
         if self.kind == "total":
             return float(self.caps[0] * per_cost.max())
         if self.kind == "node_rate":
+            # Each node spends its whole cap on its best arc. Every edge has two arcs, one for each end.
             best = np.zeros(len(self.caps))
             ends = self.cover.tocoo().row
             arc_values = np.concatenate([per_cost, per_cost])
@@ -94,11 +95,11 @@ class RateSet:
         """Return the minimum of `caps . y` subject to `y_i + y_j >= v_ij / c_ij` and `y >= 0`."""
         from scipy.optimize import linprog
 
-        ones = (self.cover > 0).astype(float)
-        solution = linprog(self.caps, A_ub=-ones.T.tocsr(), b_ub=-per_cost, method="highs")
+        incidence = (self.cover > 0).astype(float)
+        solution = linprog(self.caps, A_ub=-incidence.T.tocsr(), b_ub=-per_cost, method="highs")
         y = np.maximum(solution.x, 0)
         # Raising all entries by half the largest violation makes y feasible despite the solver's tolerance.
-        violation = max(0.0, float((per_cost - ones.T @ y).max()))
+        violation = max(0.0, float((per_cost - incidence.T @ y).max()))
         return float(self.caps @ (y + violation / 2))
 
 
@@ -127,6 +128,7 @@ def rate_set(topology: Topology, kind: SetKind = "total", caps: float | Vector |
 
 
 def _caps(topology: Topology, count: int, given: float | Vector | None) -> Vector:
+    """Return `count` positive caps from one number or a list. By default, they are 1."""
     try:
         caps = np.asarray(1.0 if given is None else given, dtype=float)
     except (TypeError, ValueError):
@@ -142,14 +144,14 @@ def _matrices(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse,
     """Return `cover` and `merge` of a constraint set."""
     from scipy.sparse import coo_array, csr_array, eye_array, hstack
 
-    same = eye_array(topology.m, format="csr")
+    identity = eye_array(topology.m, format="csr")
     if kind == "total":
-        return csr_array(costs[None, :]), same
+        return csr_array(costs[None, :]), identity
     merge: Sparse
     if kind == "node_rate":
-        merge = hstack([same, same], format="csr")
+        merge = hstack([identity, identity], format="csr")
     else:
-        merge = same
+        merge = identity
     # Both ends of an edge pay for its only arc, or each one for its own arc.
-    where = np.concatenate(topology.edges.T), np.arange(2 * topology.m) % merge.shape[1]
-    return coo_array((np.tile(costs, 2), where), shape=(topology.n, merge.shape[1])).tocsr(), merge
+    positions = np.concatenate(topology.edges.T), np.arange(2 * topology.m) % merge.shape[1]
+    return coo_array((np.tile(costs, 2), positions), shape=(topology.n, merge.shape[1])).tocsr(), merge

@@ -123,25 +123,27 @@ def build_rates(spec: Mapping[str, Any] | sections.Rates, topology: Topology, ba
         InputError: a key or name is unknown, keys contradict each other, or the rates are unsuitable.
     """
     if isinstance(spec, sections.Rates):
-        chosen = spec
+        section = spec
     else:
-        chosen = make(sections.Rates, spec, at=("rates",))
-    if chosen.chi1 is None or chosen.chi2 is None:
-        known = None
+        section = make(sections.Rates, spec, at=("rates",))
+    if section.chi1 is None or section.chi2 is None:
+        given_chi = None
     else:
-        known = Chi(chosen.chi1, chosen.chi2, exact=False)
-    if chosen.file is not None:
-        rates = read_rates(chosen.file, topology, base)
+        given_chi = Chi(section.chi1, section.chi2, exact=False)
+    if section.file is not None:
+        rates = read_rates(section.file, topology, base)
         if topology.costs is None:
             costs = np.ones(topology.m)
         else:
             costs = topology.costs
-        return Rates("file", "none", rates, _constants(topology, rates, known), costs, solver=chosen.file)
-    if isinstance(chosen.caps, list):
-        caps = np.array(chosen.caps, dtype=np.float64)
+        return Rates("file", "none", rates, _constants(topology, rates, given_chi), costs, solver=section.file)
+    if isinstance(section.caps, list):
+        caps = np.array(section.caps, dtype=np.float64)
     else:
-        caps = chosen.caps
-    return gossip_rates(topology, chosen.kind or "uniform", chosen.set, caps, chosen.solver, chosen.prune, known)
+        caps = section.caps
+    return gossip_rates(
+        topology, section.kind or "uniform", section.set, caps, section.solver, section.prune, given_chi
+    )
 
 
 def gossip_rates(

@@ -23,9 +23,9 @@ VERSION = 3  # increase this number if the results of a solver change
 
 def load(what: str, content: tuple[Any, ...]) -> dict[str, np.ndarray] | None:
     """Return the saved arrays for this input, or None if there are none. A damaged file is reported and ignored."""
-    place = _place(what, content)
+    path = _place(what, content)
     try:
-        with place.open("rb") as file, np.load(file, allow_pickle=False) as saved:
+        with path.open("rb") as file, np.load(file, allow_pickle=False) as saved:
             arrays = dict(saved)
         if str(arrays.pop("sha256")) == _hash(arrays):
             return arrays
@@ -33,24 +33,24 @@ def load(what: str, content: tuple[Any, ...]) -> dict[str, np.ndarray] | None:
         return None
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error):
         pass
-    print(f"fedsim: {place} is damaged, or cannot be read: solving again", file=sys.stderr)
+    print(f"fedsim: {path} is damaged, or cannot be read: solving again", file=sys.stderr)
     return None
 
 
 def save(what: str, content: tuple[Any, ...], arrays: dict[str, np.ndarray]) -> None:
     """Save the arrays for this input. If the cache is not writable, nothing happens."""
-    place = _place(what, content)
+    path = _place(what, content)
     try:
-        place.parent.mkdir(parents=True, exist_ok=True)
-        number, name = tempfile.mkstemp(dir=place.parent, suffix=".tmp")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        descriptor, temporary_name = tempfile.mkstemp(dir=path.parent, suffix=".tmp")
     except OSError:
         return
     try:
-        with open(number, "wb") as file:
+        with open(descriptor, "wb") as file:
             np.savez(file, sha256=np.array(_hash(arrays)), **arrays)  # type: ignore[arg-type]
-        os.replace(name, place)
+        os.replace(temporary_name, path)
     except OSError:  # for example, if the disk is full
-        os.unlink(name)
+        os.unlink(temporary_name)
 
 
 def _hash(arrays: dict[str, np.ndarray]) -> str:

@@ -24,37 +24,36 @@ def read_rates(file: str, topology: Topology, base: Path | None = None) -> Vecto
     Raises:
         InputError: an edge is missing, duplicate or unknown, or a rate is negative or not a number.
     """
-    place = search_path.find(file, base or Path.cwd())
-    if place is None:
+    path = search_path.find(file, base or Path.cwd())
+    if path is None:
         raise InputError(f"rates: no file {file!r}")
-    if place.suffix in (".yaml", ".yml"):
-        return _listed_rates(place, topology)
+    if path.suffix in (".yaml", ".yml"):
+        return _listed_rates(path, topology)
     # A name may also be written in the form that a spreadsheet does not take for a formula.
     node_numbers = {no_formula(name): i for i, name in enumerate(topology.names)}
     node_numbers |= {name: i for i, name in enumerate(topology.names)}
     edge_numbers = {(int(u), int(v)): edge_number for edge_number, (u, v) in enumerate(topology.edges)}
     rates = np.full(topology.m, np.nan)
-    listed = edge_list(place.name, decoded(place.read_bytes(), place.name))
+    listed = edge_list(path.name, decoded(path.read_bytes(), path.name))
     columns = {name.lower(): values for name, values in listed.attributes.items()}
     texts = columns.get("rate", columns.get("weight"))
     if texts is None or listed.lines is None:
         raise InputError(
-            f"{place.name}: there are no rates. Write lines of the form node,node,rate, with an optional header"
-            " u,v,rate"
+            f"{path.name}: there are no rates. Write lines of the form node,node,rate, with an optional header u,v,rate"
         )
     for line, ends, text in zip(listed.lines, listed.edges.tolist(), texts, strict=True):
         first, second = (str(listed.ids[end]) for end in ends)
         u, v = sorted((node_numbers.get(first, -1), node_numbers.get(second, -1)))
         edge_number = edge_numbers.get((u, v))
         if edge_number is None:
-            raise InputError(f"{place.name}:{line}: {topology.name!r} has no edge ({first}, {second})")
+            raise InputError(f"{path.name}:{line}: {topology.name!r} has no edge ({first}, {second})")
         if not np.isnan(rates[edge_number]):
-            raise InputError(f"{place.name}:{line}: edge ({first}, {second}) is given twice")
-        rates[edge_number] = _number(place, line, text)
+            raise InputError(f"{path.name}:{line}: edge ({first}, {second}) is given twice")
+        rates[edge_number] = _number(path, line, text)
     missing = np.flatnonzero(np.isnan(rates))
     if len(missing):
         u, v = (topology.label(int(i)) for i in topology.edges[missing[0]])
-        raise InputError(f"{place.name}: the rate of edge ({u}, {v}) is missing, and {len(missing) - 1} others")
+        raise InputError(f"{path.name}: the rate of edge ({u}, {v}) is missing, and {len(missing) - 1} others")
     check_rates(topology, rates)
     return rates
 
@@ -76,6 +75,7 @@ def write_rates(place: Path, topology: Topology, rates: Vector) -> None:
 
 
 def _listed_rates(place: Path, topology: Topology) -> Vector:
+    """Return the list `rates` of a YAML file, in the order of the topology's edges."""
     content = files.load_yaml(place)
     listed = content.get("rates")
     if isinstance(listed, list):

@@ -44,38 +44,39 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
     Every step is reported in the log.
     """
     bound = 0.0
-    stalled = 0
+    n_short_steps = 0
     name = "interior_point"
     began = time.perf_counter()
     LOG.info("%d nodes, %d edges: looking for a start", topology.n, topology.m)
     try:
         point = _start(topology, rates)
     except KeyboardInterrupt:  # return equal rates, with a bound that shows their accuracy
-        edges = rates.merge @ np.ones(rates.arcs)
-        return Answer(rates.normalise(edges), certified(topology, rates, np.ones(rates.arcs), 16.0), STOPPED)
-    best = rates.merge @ point.l
+        edge_rates = rates.merge @ np.ones(rates.arcs)
+        return Answer(rates.normalise(edge_rates), certified(topology, rates, np.ones(rates.arcs), 16.0), STOPPED)
+    best_rates = rates.merge @ point.l
     try:
-        lowest_cost = required(topology, rates, best)
+        lowest_cost = required(topology, rates, best_rates)
         for step in range(1, STEPS + 1):
             try:
                 step_length = point.step()
             except np.linalg.LinAlgError:
                 break
-            stalled = stalled + 1 if step_length < 1e-3 else 0
-            edges = rates.merge @ point.l
-            if (value := required(topology, rates, edges)) < lowest_cost:
-                lowest_cost, best = value, edges
+            n_short_steps = n_short_steps + 1 if step_length < 1e-3 else 0
+            edge_rates = rates.merge @ point.l
+            cost = required(topology, rates, edge_rates)
+            if cost < lowest_cost:
+                lowest_cost, best_rates = cost, edge_rates
             LOG.info("step %d, %.0f s: within about %.2g %%", step, time.perf_counter() - began, 100 * point.gap)
             # The certified bound is expensive, so it is only computed near the end.
-            if point.gap < 3 * tolerance or stalled:
+            if point.gap < 3 * tolerance or n_short_steps:
                 bound = max(bound, point.bound())
                 if lowest_cost - bound < tolerance * lowest_cost:
                     break
-            if stalled > 2:
+            if n_short_steps > 2:
                 break
     except KeyboardInterrupt:
         name = STOPPED
-    return Answer(rates.normalise(best), max(bound, point.bound()), name)
+    return Answer(rates.normalise(best_rates), max(bound, point.bound()), name)
 
 
 def required(topology: Topology, rates: RateSet, edges: Vector) -> float:
@@ -84,30 +85,31 @@ def required(topology: Topology, rates: RateSet, edges: Vector) -> float:
     Here, `chi2` is the maximum over all edges of the graph, including those with rate 0.
     """
     laplacian = weighted_laplacian(edges, topology)
-    second = np.linalg.eigvalsh(laplacian)[1]
-    if second <= 0:
+    lambda_2 = np.linalg.eigvalsh(laplacian)[1]
+    if lambda_2 <= 0:
         return np.inf
-    resistance = forms(pseudo_inverse(laplacian), topology).max()
-    return float(np.sqrt(resistance / second)) * rates.gauge(edges)
+    max_resistance = forms(pseudo_inverse(laplacian), topology).max()
+    return float(np.sqrt(max_resistance / lambda_2)) * rates.gauge(edges)
 
 
 def _start(topology: Topology, rates: RateSet) -> _Point:
     """Return a strictly feasible start: the result of a few surrogate steps, mixed with equal rates."""
-    arcs = minimise(topology, rates, WARM, steps=30, certify=False)[0]
-    arcs = 0.9 * arcs + 0.1 * arcs.mean()
-    edges = rates.merge @ arcs
-    laplacian = weighted_laplacian(edges, topology)
-    second = np.linalg.eigvalsh(laplacian)[1]
-    resistance = forms(pseudo_inverse(laplacian), topology).max()
-    scale = 1.1 * np.sqrt(resistance / second)
-    load = ((rates.cover @ arcs) / rates.caps).max()
-    return _Point(topology, rates, scale * arcs, float(np.sqrt(second * resistance)), 1.1 * scale * load)
+    arc_rates = minimise(topology, rates, WARM, steps=30, certify=False)[0]
+    arc_rates = 0.9 * arc_rates + 0.1 * arc_rates.mean()
+    edge_rates = rates.merge @ arc_rates
+    laplacian = weighted_laplacian(edge_rates, topology)
+    lambda_2 = np.linalg.eigvalsh(laplacian)[1]
+    max_resistance = forms(pseudo_inverse(laplacian), topology).max()
+    scale = 1.1 * np.sqrt(max_resistance / lambda_2)
+    load = ((rates.cover @ arc_rates) / rates.caps).max()
+    return _Point(topology, rates, scale * arc_rates, float(np.sqrt(lambda_2 * max_resistance)), 1.1 * scale * load)
 
 
 class _Point:
     """A strictly feasible primal point with positive dual variables. `step` performs a Newton step."""
 
     def __init__(self, topology: Topology, rates: RateSet, l: Vector, t: float, g: float) -> None:
+        """Start at the arc rates l, the bound t of lambda_2 and the resistances, and the gauge g."""
         self.topology = topology
         self.set = rates
         self.u, self.v = topology.edges.T
@@ -115,11 +117,13 @@ class _Point:
         self.t = t
         self.g = g
         self._evaluate()
+        # Each dual variable starts on the central path: its product with its slack is mu.
         mu = 1 / (rates.caps / self.q).sum()
         self.Y = mu * self.X
         self.p = mu / self.s
         self.z = mu / l
         self.y = mu / self.q
+        # This is the length of the last step.
         self.last = 1.0
 
     def _evaluate(self) -> None:
@@ -158,19 +162,22 @@ class _Point:
         return self.last
 
     def _primal_step(self, d: _Direction) -> float:
+        """Move the primal variables along a direction, as far as they stay feasible. Return the length."""
         length = min(1.0, 0.95 * _room(self.l, d.l), 0.95 * _room(self.q, d.q), 0.95 * _room(self.s, d.s))
         length = min(length, 0.95 * _room_psd(self.S1, d.S1))
-        old = (self.l, self.t, self.g)
-        slack = self.s
+        old_l, old_t, old_g = self.l, self.t, self.g
+        old_slack = self.s
+        # The slack s of the resistances is not linear in the rates, so the step may have to be shortened.
         while True:
-            self.l = old[0] + length * d.l
-            self.t = old[1] + length * d.t
-            self.g = old[2] + length * d.g
+            self.l = old_l + length * d.l
+            self.t = old_t + length * d.t
+            self.g = old_g + length * d.g
             try:
                 self._evaluate()
             except np.linalg.LinAlgError:
-                self.s = -slack
-            if (self.s > 0.02 * slack).all() or length < 1e-12:
+                # A negative slack marks the point as infeasible.
+                self.s = -old_slack
+            if (self.s > 0.02 * old_slack).all() or length < 1e-12:
                 return length
             length *= 0.8
 
@@ -189,6 +196,7 @@ class _Direction:
     """Newton's direction for complementarity products equal to `mu`."""
 
     def __init__(self, at: _Point, mu: float) -> None:
+        """Compute the change of each variable and slack of the point, which is stored under the same name."""
         self.at = at
         self.mu = mu
         XY = at.X @ at.Y
@@ -206,8 +214,9 @@ class _Direction:
         from scipy.linalg import get_blas_funcs
 
         at = self.at
-        (square,) = get_blas_funcs(("syrk",), (K_P,))
-        H = square(1.0, (self.S * np.sqrt(at.p / at.s)).T, trans=1, lower=0)
+        (syrk,) = get_blas_funcs(("syrk",), (K_P,))
+        # The routine syrk computes only the upper triangle, which is all that the Cholesky factorisation reads.
+        H = syrk(1.0, (self.S * np.sqrt(at.p / at.s)).T, trans=1, lower=0)
         K_P *= 2 * _gram(at.P @ weighted_laplacian(at.p, at.topology) @ at.P, at)
         H += K_P
         K_X = _gram(at.X, at)
@@ -240,15 +249,15 @@ class _Direction:
         # The remaining unknowns are the K dual variables, t and g.
         K = len(at.y)
         caps = at.set.caps
-        small = np.zeros((K + 2, K + 2))
-        small[:K, :K] = np.diag(at.q / at.y) + N + C @ c
-        small[:K, K] = -(C @ h)
-        small[K, :K] = -(C @ h)
-        small[K, K] = self.h @ h - self.tau
-        small[:K, K + 1] = small[K + 1, :K] = caps
+        reduced_matrix = np.zeros((K + 2, K + 2))
+        reduced_matrix[:K, :K] = np.diag(at.q / at.y) + N + C @ c
+        reduced_matrix[:K, K] = -(C @ h)
+        reduced_matrix[K, :K] = -(C @ h)
+        reduced_matrix[K, K] = self.h @ h - self.tau
+        reduced_matrix[:K, K + 1] = reduced_matrix[K + 1, :K] = caps
         trace = mu * (np.trace(at.X) - (1 / at.s).sum())
-        right = np.concatenate([mu / at.y + u0 + C @ r, [trace - self.h @ r, 1.0]])
-        solution = np.linalg.solve(small, right)
+        right_side = np.concatenate([mu / at.y + u0 + C @ r, [trace - self.h @ r, 1.0]])
+        solution = np.linalg.solve(reduced_matrix, right_side)
         dual = solution[:K]
         self.t = float(solution[K])
         self.g = float(solution[K + 1])
@@ -292,10 +301,11 @@ def _room_psd(matrix: Matrix, change: Matrix) -> float:
     from scipy.linalg import cholesky, eigh, solve_triangular
 
     n = len(matrix)
+    # Adding a constant to all entries makes the matrix positive definite, and does not affect vectors with sum 0.
     shift = np.trace(matrix) / n / n
     lower = cholesky(matrix + shift, lower=True, check_finite=False)
+    # The smallest eigenvalue of `lower^-1 change lower^-T` limits the step.
     half = solve_triangular(lower, change, lower=True, check_finite=False)
-    least = eigh(
-        solve_triangular(lower, half.T, lower=True, check_finite=False), eigvals_only=True, subset_by_index=(0, 0)
-    )[0]
-    return -1 / least if least < 0 else np.inf
+    relative_change = solve_triangular(lower, half.T, lower=True, check_finite=False)
+    smallest = eigh(relative_change, eigvals_only=True, subset_by_index=(0, 0))[0]
+    return -1 / smallest if smallest < 0 else np.inf

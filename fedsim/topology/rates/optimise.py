@@ -75,31 +75,34 @@ def _best(topology: Topology, affordable: RateSet, solver: str) -> Answer:
         answer = _auto(topology, affordable)
     else:
         answer = _by(solver, topology, affordable)
-    rules = {name: affordable.normalise(rule(topology)) for name, rule in SCHEMES.items()}
-    name = min(rules, key=lambda rule: required(topology, affordable, rules[rule]))
-    if required(topology, affordable, rules[name]) > required(topology, affordable, answer.rates) * (1 + 1e-9):
+    rates_by_rule = {best_rule: affordable.normalise(rule(topology)) for best_rule, rule in SCHEMES.items()}
+    best_rule = min(rates_by_rule, key=lambda rule: required(topology, affordable, rates_by_rule[rule]))
+    if required(topology, affordable, rates_by_rule[best_rule]) > required(topology, affordable, answer.rates) * (
+        1 + 1e-9
+    ):
         return answer
-    return Answer(rules[name], answer.bound, f"{answer.solver}, equal to {name}")
+    return Answer(rates_by_rule[best_rule], answer.bound, f"{answer.solver}, equal to {best_rule}")
 
 
 def _auto(topology: Topology, affordable: RateSet) -> Answer:
+    """Return the answer of the solvers that suit the size of the graph. `optimise` describes the choice."""
     n = topology.n
     m = topology.m
     if n <= CVXPY_NODES:
         try:
-            first = _by("cvxpy", topology, affordable)
+            first_answer = _by("cvxpy", topology, affordable)
         except InputError:  # Clarabel failed
             return _by("interior_point", topology, affordable)
-        if _gap(topology, affordable, first) < SURE:
-            return first
-        return _second(topology, affordable, first)
-    dense = m > max(SMALL, DENSE * n)
-    if not dense and m <= PAIRS:
+        if _gap(topology, affordable, first_answer) < SURE:
+            return first_answer
+        return _second(topology, affordable, first_answer)
+    is_dense = m > max(SMALL, DENSE * n)
+    if not is_dense and m <= PAIRS:
         return _by("interior_point", topology, affordable)
-    first = _by("surrogate", topology, affordable)
-    if m > PAIRS or _gap(topology, affordable, first) < 5e-3:
-        return first
-    return _second(topology, affordable, first)
+    first_answer = _by("surrogate", topology, affordable)
+    if m > PAIRS or _gap(topology, affordable, first_answer) < 5e-3:
+        return first_answer
+    return _second(topology, affordable, first_answer)
 
 
 def _gap(topology: Topology, affordable: RateSet, answer: Answer) -> float:
@@ -114,6 +117,7 @@ def _second(topology: Topology, affordable: RateSet, first: Answer) -> Answer:
 
 
 def _by(solver: str, topology: Topology, affordable: RateSet) -> Answer:
+    """Return the answer of one named solver."""
     if solver == "cvxpy":
         return semidefinite.solve(topology, affordable)
     if solver == "interior_point":
@@ -141,27 +145,27 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
     equal rates are removed together, and a maximum spanning tree is always kept. The returned rates `[m]` are 0 for
     removed edges, and the certified lower bound is that for the remaining edges.
     """
-    kept = np.arange(topology.m)
+    kept_edges = np.arange(topology.m)
     rates = answer.rates
     share = 0.15
     value = required(topology, affordable, rates)
-    while share * len(kept) >= 1:
-        fewer = _drop(topology, kept, rates[kept], share)
-        if len(fewer) == len(kept):
+    while share * len(kept_edges) >= 1:
+        fewer_edges = _drop(topology, kept_edges, rates[kept_edges], share)
+        if len(fewer_edges) == len(kept_edges):
             share /= 2
             continue
-        smaller = _restrict(topology, fewer)
-        smaller_set = rate_set(smaller, affordable.kind, affordable.caps)
-        better = _best(smaller, smaller_set, solver)
-        new_value = required(smaller, smaller_set, better.rates)
+        subgraph = _restrict(topology, fewer_edges)
+        subgraph_set = rate_set(subgraph, affordable.kind, affordable.caps)
+        new_answer = _best(subgraph, subgraph_set, solver)
+        new_value = required(subgraph, subgraph_set, new_answer.rates)
         if new_value >= value * (1 - 1e-6):
             share /= 2
             continue
-        kept = fewer
+        kept_edges = fewer_edges
         value = new_value
         rates = np.zeros(topology.m)
-        rates[kept] = better.rates
-        answer = Answer(rates, better.bound, better.solver)
+        rates[kept_edges] = new_answer.rates
+        answer = Answer(rates, new_answer.bound, new_answer.solver)
     return answer
 
 
@@ -173,13 +177,13 @@ def _restrict(topology: Topology, kept: NDArray[np.int64]) -> Topology:
 
 def _drop(topology: Topology, kept: NDArray[np.int64], rates: Vector, share: float) -> NDArray[np.int64]:
     """Return the edges that remain without the smallest rates. Rates that are equal up to 1e-3 are removed together."""
-    protected = _spanning_tree(topology, kept, rates)
-    loose = np.sort(rates[~protected])
+    is_protected = _spanning_tree(topology, kept, rates)
+    removable_rates = np.sort(rates[~is_protected])
     count = int(share * len(kept))
-    if count < 1 or not len(loose):
+    if count < 1 or not len(removable_rates):
         return kept
-    limit = loose[min(count, len(loose)) - 1] * (1 + 1e-3)
-    return kept[protected | (rates > limit)]
+    limit = removable_rates[min(count, len(removable_rates)) - 1] * (1 + 1e-3)
+    return kept[is_protected | (rates > limit)]
 
 
 def _spanning_tree(topology: Topology, kept: NDArray[np.int64], rates: Vector) -> NDArray[np.bool_]:
@@ -188,7 +192,8 @@ def _spanning_tree(topology: Topology, kept: NDArray[np.int64], rates: Vector) -
     from scipy.sparse.csgraph import minimum_spanning_tree
 
     u, v = topology.edges[kept].T.astype(np.int32)  # older versions of scipy accept only int32 here
-    place = np.empty(len(kept))
-    place[np.argsort(-rates, kind="stable")] = np.arange(1, len(kept) + 1)
-    tree = minimum_spanning_tree(coo_array((place, (u, v)), shape=(topology.n, topology.n)).tocsr())
-    return np.isin(place, tree.data)
+    # The ranks start at 1 for the largest rate. They are distinct, so they identify the edges of the tree.
+    ranks = np.empty(len(kept))
+    ranks[np.argsort(-rates, kind="stable")] = np.arange(1, len(kept) + 1)
+    tree = minimum_spanning_tree(coo_array((ranks, (u, v)), shape=(topology.n, topology.n)).tocsr())
+    return np.isin(ranks, tree.data)

@@ -68,10 +68,10 @@ def _value_and_slope(arcs: Vector, topology: Topology, rates: RateSet, power: fl
     log_resistance, resistance_weights = _soft_max(np.log(resistances), power)
     load = (rates.cover @ arcs) / rates.caps
     log_load, load_weights = _soft_max(np.log(load), power)
-    by_edge = -0.5 * forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
+    edge_gradient = -0.5 * forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
     laplacian = weighted_laplacian(resistance_weights / resistances, topology)
-    by_edge -= 0.5 * forms(inverse @ laplacian @ inverse, topology)
-    gradient = rates.merge.T @ by_edge + rates.cover.T @ (load_weights / load / rates.caps)
+    edge_gradient -= 0.5 * forms(inverse @ laplacian @ inverse, topology)
+    gradient = rates.merge.T @ edge_gradient + rates.cover.T @ (load_weights / load / rates.caps)
     return 0.5 * log_chi1 + 0.5 * log_resistance + log_load, gradient
 
 
@@ -96,6 +96,6 @@ def _soft_max(logs: Vector, power: float) -> tuple[float, Vector]:
 def certified(topology: Topology, rates: RateSet, arcs: Vector, power: float) -> float:
     """Return the certified lower bound of the optimum that follows from the p-norms' weights at these arc rates."""
     values, vectors, inverse = decompose(topology, rates.merge @ arcs)
-    _, q = _soft_max(-np.log(values), power)
-    _, r = _soft_max(np.log(forms(inverse, topology)), power)
-    return lower_bound(topology, rates, (vectors * q) @ vectors.T, r, inverse)
+    _, eigenvalue_weights = _soft_max(-np.log(values), power)
+    _, resistance_weights = _soft_max(np.log(forms(inverse, topology)), power)
+    return lower_bound(topology, rates, (vectors * eigenvalue_weights) @ vectors.T, resistance_weights, inverse)

@@ -124,6 +124,7 @@ class RatesTable:
         return notes
 
     def _solved(self, name: str, rates: Rates) -> str:
+        """Return a note on the value, the certificate and the solver of optimised rates."""
         how = f"{rates.solver} in {rates.seconds:.1f} s" + (" (from the cache)" if rates.cached else "")
         if self.solver == "auto" and self.topology.n > CVXPY_NODES:
             how += f", chosen as cvxpy is for up to {CVXPY_NODES} nodes"

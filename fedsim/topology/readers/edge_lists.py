@@ -54,7 +54,8 @@ class _Header:
 def of_bytes(file: str, data: bytes, header: bool | None = None, matrix: bool | None = None) -> ListedGraph:
     """Read a text table, as `edge_list` does. Large lists of whole numbers are read with a faster method."""
     may_be_numbers = not matrix and not BIPARTITE.match(data[:20].decode("latin-1"))
-    if may_be_numbers and (table := read(data)):
+    table = read(data) if may_be_numbers else None
+    if table:
         graph = _of_numbers(file, table, header, konect=data.startswith(b"%"))
         if graph:
             return graph
@@ -102,7 +103,8 @@ def of_table(
     head = _header(file, table, header)
     notes = () if header else _header_note(file, [fields for _, fields in table[: head.rows]])
     table = table[head.rows :]
-    if not head.columns and (neighbours := _neighbours(file, table)):
+    neighbours = None if head.columns else _neighbours(file, table)
+    if neighbours:
         return replace(neighbours, notes=notes)
     _refuse_other_tables(file, table, head, konect)
     columns = [name.lower() for name in head.columns]
@@ -158,13 +160,13 @@ def without_empty_ends(table: Iterable[Row]) -> list[Row]:
 
 def _with_corner(table: list[Row]) -> list[Row]:
     """Return the table with an empty name for the column of row labels. Files from R do not contain this cell."""
-    first, *rest = (cells for _, cells in table)
-    labels = [cells[0] for cells in rest]
-    is_numbered_from_one = labels == [str(place + 1) for place in range(len(rest))]
-    lacks_one_name = {*map(len, rest)} == {len(first) + 1}
-    if is_numbered_from_one and lacks_one_name and len(first) > 1 and not _numbers(first):
+    first_row, *other_rows = (cells for _, cells in table)
+    labels = [cells[0] for cells in other_rows]
+    is_numbered_from_one = labels == [str(place + 1) for place in range(len(other_rows))]
+    lacks_one_name = {*map(len, other_rows)} == {len(first_row) + 1}
+    if is_numbered_from_one and lacks_one_name and len(first_row) > 1 and not _numbers(first_row):
         line_number = table[0][0]
-        return [(line_number, ["", *first]), *table[1:]]
+        return [(line_number, ["", *first_row]), *table[1:]]
     return table
 
 
@@ -218,7 +220,8 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
         return n > 3 or matrices.is_typical(values)
     # If the first two columns have no fractions, those in other columns are attributes of edges.
     has_attributes = not (values[:, :2] % 1).any() and (values % 1 > 0).any()
-    if header is False or ((n < 4 or has_attributes) and not matrices.is_typical(values)):
+    looks_like_list = n < 4 or has_attributes
+    if header is False or (looks_like_list and not matrices.is_typical(values)):
         return False
     if n > matrices.SMALL:
         return True
@@ -238,8 +241,8 @@ def _may_be_list(table: Sequence[Sequence[str]], ends: tuple[int, int] = (0, 1))
     has_repeats = len({frozenset(pair) for pair in pairs}) < len(pairs)
     if has_loops or has_repeats or _fractions(names):
         return False
-    place = {name: number for number, name in enumerate(names)}
-    edges = np.array([(place[u], place[v]) for u, v in pairs])
+    node_numbers = {name: number for number, name in enumerate(names)}
+    edges = np.array([(node_numbers[u], node_numbers[v]) for u, v in pairs])
     return bool(largest_part(len(names), edges, directed=False).all())
 
 
@@ -259,30 +262,33 @@ def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
     if has_colons:
         rows = [[fields[0].removesuffix(":"), *fields[1:]] for fields in rows]
     rows = [[*filter(None, fields)] for fields in rows]
-    nodes = _neighbours_by_node(rows)
-    if nodes is None:
+    neighbours = _neighbours_by_node(rows)
+    if neighbours is None:
         return None
-    is_mutual = all(node in nodes[other] and node != other for node, others in nodes.items() for other in others)
+    is_mutual = all(
+        node in neighbours[other] and node != other for node, others in neighbours.items() for other in others
+    )
     if not has_colons and _has_lengths_of_edges({*map(len, rows)}, is_mutual):
         return None
     ends = [(fields[0], other) for fields in rows for other in fields[1:]]
     if is_mutual:
         # Each edge is listed at both of its ends. Keep the first of the two.
-        ends = [*{frozenset(pair): pair for pair in reversed(ends)}.values()][::-1]
+        first_listings = {frozenset(pair): pair for pair in reversed(ends)}
+        ends = list(reversed(first_listings.values()))
     # A loop keeps a node without neighbours in the graph.
-    ends += [(node, node) for node, others in nodes.items() if not others]
+    ends += [(node, node) for node, others in neighbours.items() if not others]
     return of_names(file, ends, directed=False if is_mutual else None, form="lists of neighbours")
 
 
 def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] | None:
     """Return the other cells of each row by its first one. None: a node has no row or several, or repeats in a row."""
-    nodes = {fields[0]: {*fields[1:]} for fields in lists if fields}
-    all_have_a_row = nodes.keys() >= {*chain.from_iterable(nodes.values())}
-    if len(nodes) < len(lists) or len(nodes) < 3 or not all_have_a_row:
+    neighbours = {fields[0]: {*fields[1:]} for fields in lists if fields}
+    all_have_a_row = neighbours.keys() >= {*chain.from_iterable(neighbours.values())}
+    if len(neighbours) < len(lists) or len(neighbours) < 3 or not all_have_a_row:
         return None
     if any(len({*fields}) < len(fields) for fields in lists):
         return None
-    return nodes
+    return neighbours
 
 
 def _has_lengths_of_edges(lengths: set[int], mutual: bool) -> bool:
@@ -306,11 +312,12 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect:
             )
     if head.columns or any(fields[-1].startswith("{") for _, fields in table):
         return
-    if len({len(fields) for _, fields in table}) > 1:
+    width = len(table[0][1])
+    if any(len(fields) != width for _, fields in table):
         _refuse_several_widths(file, table)
-    elif not konect and len(table[0][1]) > 3 and not _may_be_ends([fields[:2] for _, fields in table]):
+    elif not konect and width > 3 and not _may_be_ends([fields[:2] for _, fields in table]):
         raise InputError(
-            f"topology {file!r}: a table of {len(table[0][1])} columns without names is no known graph format. Add a"
+            f"topology {file!r}: a table of {width} columns without names is no known graph format. Add a"
             " first line that names the columns, with source and target for the two ends of an edge"
         )
 
@@ -324,14 +331,14 @@ def _refuse_several_widths(file: str, table: Sequence[Row]) -> None:
     weights = [fields[2] for fields in rows if len(fields) > 2]
     if widths.keys() == {2, 3} and not has_only_nodes and _numbers(weights):
         return
-    usual = widths.most_common(1)[0][0]
-    number, fields = next((number, fields) for number, fields in table if len(fields) != usual)
+    usual_width = widths.most_common(1)[0][0]
+    number, fields = next((number, fields) for number, fields in table if len(fields) != usual_width)
     advice = "Write two nodes on each line, and put double quotes around names with blanks"
     as_neighbours = [(node, other) for node, *others in rows for other in set(others) if other]
     if _may_be_list(as_neighbours):
         advice = "If each line lists a node and its neighbours, rename the file to end in .adjlist"
     raise InputError(
-        f"{file}:{number}: this line has {len(fields)} cells, and most lines have {usual}, so this is no list of"
+        f"{file}:{number}: this line has {len(fields)} cells, and most lines have {usual_width}, so this is no list of"
         f" edges. {advice}"
     )
 
@@ -348,7 +355,8 @@ def _known_ends(columns: Sequence[str], twins: bool = True) -> tuple[int, int] |
     With `twins`, adjacent columns such as `city1` and `city2` count, too.
     """
     stems = [NODE_WORDS.sub("", name) for name in columns]
-    if ends := _usual_ends(columns) or _usual_ends(stems):
+    ends = _usual_ends(columns) or _usual_ends(stems)
+    if ends:
         return ends
     if "id" in columns and "parent" in stems:
         return columns.index("id"), stems.index("parent")
@@ -391,18 +399,18 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
     known = _known_ends(columns)
     if known is not None:
         return known
-    lists = [fields for _, fields in table]
-    width = min(map(len, lists))
+    rows = [fields for _, fields in table]
+    width = min(map(len, rows))
     if _of_nodes(columns):
         raise InputError(
             f"topology {file!r}: this is a table of nodes ({', '.join(columns)}). Give the file that lists edges"
         )
     # The first column may contain the numbers of the edges.
-    labels = [fields[0] for fields in lists]
-    numbered = len({*labels}) == len(labels) and all(map(str.isdecimal, labels))
-    first = 1 if len(columns) > 2 and columns[0] in INDEX and numbered else 0
-    pairs = [fields[first : first + 2] for fields in lists]
-    is_undeclared = width > first + 1 and header is None
+    labels = [fields[0] for fields in rows]
+    is_numbered = len({*labels}) == len(labels) and all(map(str.isdecimal, labels))
+    first_column = 1 if len(columns) > 2 and columns[0] in INDEX and is_numbered else 0
+    pairs = [fields[first_column : first_column + 2] for fields in rows]
+    is_undeclared = width > first_column + 1 and header is None
     has_contrary_signs = bool(columns) or _fractions(chain(*pairs))
     if is_undeclared and has_contrary_signs and not _may_be_ends(pairs):
         shown = f"{pairs[0][0]!r} and {pairs[0][1]!r}"
@@ -410,12 +418,12 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
             f"topology {file!r}: {shown} are no two nodes of one edge, so this is no list of edges. Name the columns"
             " of an edge's ends source and target, or add matrix: true if this is an adjacency matrix"
         )
-    if not columns and width == 3 and _relation_between(lists):
+    if not columns and width == 3 and _relation_between(rows):
         raise InputError(
-            f"topology {file!r}: the second column seems to name relations ({lists[0][1]!r}), not nodes. Add a first"
+            f"topology {file!r}: the second column seems to name relations ({rows[0][1]!r}), not nodes. Add a first"
             " line that names the columns: source relation target"
         )
-    return first, first + 1
+    return first_column, first_column + 1
 
 
 def _relation_between(lists: Sequence[Sequence[str]]) -> bool:
@@ -470,22 +478,22 @@ def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
         return _Header()
     # The first line may be the number of nodes, and the next one the number of edges.
     lines = [cells for _, cells in table]
-    counts_alone = list(takewhile(lambda cells: len(cells) == 1 and cells[0].isdecimal(), lines[:2]))
-    if counts_alone:
-        return _Header(len(counts_alone), nodes=int(counts_alone[0][0]))
+    count_lines = list(takewhile(lambda cells: len(cells) == 1 and cells[0].isdecimal(), lines[:2]))
+    if count_lines:
+        return _Header(len(count_lines), nodes=int(count_lines[0][0]))
     # The lines of a title have only one cell that is not empty.
-    title_rows = len(list(takewhile(lambda cells: sum(map(bool, cells)) == 1, lines)))
-    if title_rows:
-        below = _header(file, table[title_rows:], wanted)
+    n_title_rows = len(list(takewhile(lambda cells: sum(map(bool, cells)) == 1, lines)))
+    if n_title_rows:
+        below = _header(file, table[n_title_rows:], wanted)
         if not below.columns:
             return _Header()
-        return replace(below, rows=title_rows + below.rows)
-    first, *rest = lines
-    if len(first) > 1 and all(field.isdecimal() for field in first):
-        is_counts = wanted or (len(first) == 2 and _counts(file, first, rest))
-        return _Header(1, nodes=int(first[0])) if is_counts else _Header()
-    if wanted or _names_columns(first, rest):
-        return _Header(1, columns=first)
+        return replace(below, rows=n_title_rows + below.rows)
+    first_row, *other_rows = lines
+    if len(first_row) > 1 and all(field.isdecimal() for field in first_row):
+        is_counts = wanted or (len(first_row) == 2 and _counts(file, first_row, other_rows))
+        return _Header(1, nodes=int(first_row[0])) if is_counts else _Header()
+    if wanted or _names_columns(first_row, other_rows):
+        return _Header(1, columns=first_row)
     return _Header()
 
 
@@ -503,6 +511,7 @@ def _names_columns(first: list[str], rest: list[list[str]]) -> bool:
     for name, values in zip(first[2:], other_columns, strict=False):
         if not NO_NODE.fullmatch(name) and not _is_number(name) and _numbers(values):
             return True
+    # Otherwise, the row is a header if it starts with two words, whereas all nodes below are numbers.
     return bool(ends) and not any(map(_is_number, first[:2])) and _numbers(ends)
 
 
@@ -548,12 +557,12 @@ def _counts_others(
         InputError: the first row could also be an edge.
     """
     # Some files list every edge in both directions.
-    fits = first[0] >= names and edges in (first[1], 2 * first[1])
+    counts_fit = first[0] >= names and edges in (first[1], 2 * first[1])
     if repeats:
-        return fits
-    if fits and (gap or (first[0] == names and not known)):
+        return counts_fit
+    if counts_fit and (gap or (first[0] == names and not known)):
         return True
-    if fits or (first[0] == names and gap):
+    if counts_fit or (first[0] == names and gap):
         raise InputError(
             f"{file}: its first line, {first[0]} {first[1]}, may be an edge, or count nodes and edges ({names} and"
             f" {edges} follow): say header: false or header: true"
@@ -571,32 +580,32 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
         return None
     columns = table.columns
     names = head.columns
-    known = _known_ends([name.lower() for name in names])
+    known_ends = _known_ends([name.lower() for name in names])
     if len(columns) > 2:
-        has_unknown_names = names and known is None
+        has_unknown_names = names and known_ends is None
         may_number_the_edges = len(np.unique(columns[0])) == len(columns[0])
         if has_unknown_names or may_number_the_edges:
             return None
-    nodes = head.nodes
+    n_nodes = head.nodes
     header_lines = [*table.above]
     first_line = table.line
     if _begins_with_counts(file, table, header):
         header_lines = [[str(column[0]) for column in columns]]
-        nodes = int(columns[0][0])
+        n_nodes = int(columns[0][0])
         columns = [column[1:] for column in columns]
         first_line += 1
-    source, target = known or (0, 1)
+    source, target = known_ends or (0, 1)
     ends = columns[source], columns[target]
     ids = distinct(ends)
-    refuse_count(file, nodes, len(ids))
-    ids = ids if nodes is None else with_others(ids, nodes)
-    numbered = ids[0] == 0 and ids[-1] == len(ids) - 1
-    others = [place for place in range(len(columns)) if place not in (source, target)]
+    refuse_count(file, n_nodes, len(ids))
+    ids = ids if n_nodes is None else with_others(ids, n_nodes)
+    is_numbered = ids[0] == 0 and ids[-1] == len(ids) - 1
+    attribute_columns = [place for place in range(len(columns)) if place not in (source, target)]
     return ListedGraph(
         file,
-        range(len(ids)) if numbered else list(map(str, ids.tolist())),
+        range(len(ids)) if is_numbered else list(map(str, ids.tolist())),
         places(ids, ends),
-        attributes={names[place] if names else "weight": columns[place] for place in others},
+        attributes={names[place] if names else "weight": columns[place] for place in attribute_columns},
         usual_cost="cost" if names or konect else "weight",
         lines=range(first_line, first_line + len(ends[0])),
         notes=() if header else _header_note(file, header_lines),
@@ -614,7 +623,9 @@ def _header_of_numbers(table: NumberTable, header: bool | None) -> _Header | Non
     if all(len(cells) == 1 and cells[0].isdecimal() for cells in above):
         return _Header(len(above), nodes=int(above[0][0]))
     names = above[0]
-    if len(above) > 1 or len(names) != len(table.columns) or names[0].lower() in INDEX or any(map(_is_number, names)):
+    if len(above) > 1 or len(names) != len(table.columns):
+        return None
+    if names[0].lower() in INDEX or any(map(_is_number, names)):
         return None
     return _Header(1, columns=names)
 
@@ -636,7 +647,7 @@ def _is_number(cell: str) -> bool:
 def _first_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.int64]]) -> bool:
     """Return whether the first row has the numbers of nodes and edges, given the two columns of the other rows."""
     names = distinct(rest)
-    new_names = len({*first}) - int(np.isin(names, first).sum())
+    n_new_names = len({*first}) - int(np.isin(names, first).sum())
     is_same = (rest[0] == first[0]) & (rest[1] == first[1])
     is_reversed = (rest[0] == first[1]) & (rest[1] == first[0])
     span = max(*first, int(names[-1])) - min(*first, int(names[0]))
@@ -646,12 +657,13 @@ def _first_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.i
         names=len(names),
         edges=len(rest[0]),
         repeats=bool((is_same | is_reversed).any()),
-        gap=span >= len(names) + new_names,
-        known=new_names == 0,
+        gap=span >= len(names) + n_new_names,
+        known=n_new_names == 0,
     )
 
 
 def _header_note(file: str, rows: Sequence[Sequence[str]]) -> tuple[str, ...]:
+    """Return a note that these rows were read as a header, or nothing if there are none."""
     text = " ".join(" ".join(cells) for cells in rows)
     if not rows:
         return ()
@@ -659,6 +671,7 @@ def _header_note(file: str, rows: Sequence[Sequence[str]]) -> tuple[str, ...]:
 
 
 def _form(columns: Sequence[str], source: int, target: int) -> str:
+    """Return the description of a list of edges, for messages."""
     if columns:
         between = f" between the columns {columns[source]!r} and {columns[target]!r}"
     else:

@@ -57,17 +57,17 @@ def read(options: GraphFile, base: Path) -> Topology:
         InputError: the file does not exist, or the graph is unsuitable. The message explains the reason, and names the
             key that solves the problem.
     """
-    place = find(options.file, base)
-    if place is None:
+    path = find(options.file, base)
+    if path is None:
         raise InputError(
             f"topology: no file {options.file!r} (looked in {', '.join(map(str, folders(base)))})"
             f"{_near(options.file, base)}"
         )
-    if place.suffix.lower() in (".yaml", ".yml"):
+    if path.suffix.lower() in (".yaml", ".yml"):
         if options != GraphFile(options.file, options.name, options.order):
-            raise InputError(f"topology {place.name!r}: graph files in YAML only support the keys file, name and order")
-        return _yaml(place, options.name or place.stem, options.order)
-    file, data = _content(place)
+            raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys file, name and order")
+        return _yaml(path, options.name or path.stem, options.order)
+    file, data = _content(path)
     return as_topology(_read(file, data, options), options.name or PurePath(file).stem, options)
 
 
@@ -87,28 +87,29 @@ def _content(place: Path) -> tuple[str, bytes]:
 
 
 def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
+    """Read a file with the reader for its first bytes or its ending. Every failure becomes an InputError."""
     ending = PurePath(file).suffix.lower()
     start = data[:10_000]
     if data.startswith(UTF16):
         start = start.decode("utf-16", "ignore").encode()
     else:
         start = utf8(start).lstrip()
-    signed = next((reader for sign, reader in SIGNS if sign.match(start)), None)
-    reader = signed or READERS.get(ending, _table)
+    detected_reader = next((reader for sign, reader in SIGNS if sign.match(start)), None)
+    reader = detected_reader or READERS.get(ending, _table)
     if reader in TABLES and b"\0" in start:
         raise InputError(f"topology {file!r}: the file contains bytes that are no text. {_convert(ending)}")
     try:
         return reader(file, data, options)
     except InputError as error:
-        if signed or ending in READERS:
+        if detected_reader or ending in READERS:
             raise InputError(str(error)) from None
         known = ", ".join(sorted(READERS))
         raise InputError(f"{error} (unknown ending {ending!r}, read as a table; known are {known})") from None
     except ImportError as error:
         missing = re.search(r"'(\w+)'|`?(openpyxl|pyarrow)", str(error))
         name = error.name or (missing[0].strip("'`") if missing else "another package")
-        way = f"pip install {name}. {_convert(ending)}"
-        raise InputError(f"topology {file!r}: its reader needs {name}: {way}") from None
+        advice = f"pip install {name}. {_convert(ending)}"
+        raise InputError(f"topology {file!r}: its reader needs {name}: {advice}") from None
     except Exception as error:  # readers raise many types of exceptions for damaged files
         raise InputError(f"topology {file!r}: cannot be read as {ending}: {error or repr(error)}") from None
 
@@ -121,7 +122,8 @@ def _convert(ending: str) -> str:
 def load_yaml(place: Path) -> dict[str, Any]:
     """Read a YAML file that contains one mapping."""
     content, lines = read_yaml(place)
-    for path, line in lines.again:
+    if lines.again:
+        path, line = lines.again[0]
         raise InputError(f"{place}:{line}: {'.'.join(path)}: is given twice; keep one")
     return content
 
@@ -129,6 +131,7 @@ def load_yaml(place: Path) -> dict[str, Any]:
 def quoted(name: Hashable) -> str:
     """Return a node's name as written in a text table, with quotes if necessary."""
     text = str(name)
+    # Blanks, separators and comment signs need quotes, and so does a start like that of a dictionary.
     if re.fullmatch(r'[^\s,;#%"{][^\s,;#"]*', text):
         return text
     return '"' + text.replace('"', '""') + '"'
@@ -185,6 +188,7 @@ def listed_edges(place: Path, content: dict[str, Any]) -> tuple[list[Hashable], 
 
 
 def _layout(place: Path, content: dict[str, Any], n: int) -> np.ndarray | None:
+    """Return the `positions` of a YAML file as `[n, 2]`, or None if it has none."""
     if "positions" not in content:
         return None
     try:
@@ -204,8 +208,9 @@ def _text_or_table(reader: Callable[[str, str], ListedGraph | None]) -> Reader:
     """Return a reader for a text format. If the text does not have this format, it is read as a plain table."""
 
     def read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
-        plain = options.header is not None or options.matrix is not None
-        graph = None if plain else reader(file, decoded(data, file))
+        # These two keys are only for tables, so they say that the file is one.
+        is_table = options.header is not None or options.matrix is not None
+        graph = None if is_table else reader(file, decoded(data, file))
         return _table(file, data, options) if graph is None else graph
 
     return read
@@ -228,6 +233,8 @@ def _bytes(reader: Callable[[str, bytes], ListedGraph], as_utf8: bool = True) ->
 
 
 def _cells(reader: Callable[[str, bytes], list[Row]]) -> Reader:
+    """Return a reader for a format that consists of rows of cells, which are interpreted like a text table."""
+
     def read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
         return edge_lists.of_table(file, reader(file, data), options.header, options.matrix)
 

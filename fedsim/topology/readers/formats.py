@@ -46,17 +46,17 @@ def listed_graph(
     **more: Any,
 ) -> ListedGraph:
     """Return a graph from its nodes and edges with attributes. The attribute `label` or `name` is a node's name."""
-    place = {node: number for number, node in enumerate(nodes)}
+    node_numbers = {node: number for number, node in enumerate(nodes)}
     for u, v, _ in edges:
         for end in (u, v):
-            if end not in place:
+            if end not in node_numbers:
                 raise InputError(f"topology {file!r}: an edge names {end!r}, which is no node")
     all_names = dict.fromkeys(name for *_, data in edges for name in data)
     names = [name for name in all_names if name not in ("source", "target", "data")]
     return ListedGraph(
         file,
         list(nodes),
-        np.array([(place[u], place[v]) for u, v, _ in edges], dtype=np.int64).reshape(-1, 2),
+        np.array([(node_numbers[u], node_numbers[v]) for u, v, _ in edges], dtype=np.int64).reshape(-1, 2),
         titles=_titles(list(nodes.values())),
         directed=not all(two_way),
         two_way=np.array(two_way, dtype=bool),
@@ -79,9 +79,9 @@ def _titles(nodes: list[dict[str, Any]]) -> list[Any] | None:
 def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
     """Return the coordinates of the nodes in a figure or on a map, if all nodes have them."""
     for x, y in (("Longitude", "Latitude"), ("x", "y")):
-        placed = [data.get("pos") or (data.get(x), data.get(y)) for data in nodes]
+        pairs = [data.get("pos") or (data.get(x), data.get(y)) for data in nodes]
         try:
-            positions = np.array(placed, dtype=np.float64)
+            positions = np.array(pairs, dtype=np.float64)
         except (TypeError, ValueError):
             continue
         if positions.shape == (len(nodes), 2) and np.isfinite(positions).all():
@@ -122,8 +122,8 @@ def adjlist(file: str, data: bytes) -> ListedGraph:
     import networkx as nx
 
     lines = [line for line in decoded(data, file).split("\n") if line.strip() and not line.startswith("#")]
-    between = separator(lines[:1000])
-    cells = [[cell.strip().removesuffix(":") for cell in line.split(between)] for line in lines]
+    delimiter = separator(lines[:1000])
+    cells = [[cell.strip().removesuffix(":") for cell in line.split(delimiter)] for line in lines]
     rows = ["\t".join(filter(None, row)) for row in cells]
     return of_networkx(file, nx.parse_adjlist(rows, delimiter="\t"), "lists of neighbours")
 
@@ -170,7 +170,8 @@ def json_graph(file: str, data: bytes) -> ListedGraph:
         return of_networkx(file, nx.adjacency_graph(content), "JSON")
     if "children" in content:
         return of_networkx(file, nx.tree_graph(content), "JSON")
-    if content and not {"nodes", "edges", "links", "elements"} & content.keys():
+    has_node_link_keys = bool({"nodes", "edges", "links", "elements"} & content.keys())
+    if content and not has_node_link_keys:
         return _of_neighbours(file, content)
     return _of_links(file, content, directed=bool(content.get("directed", False)))
 
@@ -178,25 +179,25 @@ def json_graph(file: str, data: bytes) -> ListedGraph:
 def _of_links(file: str, content: Any, directed: bool) -> ListedGraph:
     """Return the graph of a list of links, and of an optional list of nodes."""
     nodes, links = _nodes_and_links(file, content)
-    by_id = _by_id(nodes)
+    nodes_by_id = _by_id(nodes)
     edges = []
     for link in links:
         attributes = link if isinstance(link, dict) else {}
         edges.append((_end(file, link, "source", "from"), _end(file, link, "target", "to"), attributes))
-    if len(by_id) < len(nodes):
-        raise InputError(f"topology {file!r}: {len(nodes) - len(by_id)} nodes have the id of another")
+    if len(nodes_by_id) < len(nodes):
+        raise InputError(f"topology {file!r}: {len(nodes) - len(nodes_by_id)} nodes have the id of another")
     ends = [end for edge in edges for end in edge[:2]]
     if not nodes:
-        by_id = {end: {} for end in ends}
-    elif by_id.keys().isdisjoint(ends):
+        nodes_by_id = {end: {} for end in ends}
+    elif nodes_by_id.keys().isdisjoint(ends):
         # In old versions of D3, links use list indices although nodes have an id. Other programs use `name`.
-        by_name = {hashable(node.get("name", node.get("label"))): node for node in nodes}
-        if edges and len(by_name) == len(nodes) and by_name.keys() >= {*ends}:
-            by_id = by_name
+        nodes_by_name = {hashable(node.get("name", node.get("label"))): node for node in nodes}
+        if edges and len(nodes_by_name) == len(nodes) and nodes_by_name.keys() >= {*ends}:
+            nodes_by_id = nodes_by_name
         else:
-            ids: dict[Hashable, Hashable] = dict(enumerate(by_id))
-            edges = [(ids.get(u, u), ids.get(v, v), link) for u, v, link in edges]
-    return listed_graph(file, by_id, edges, [not directed] * len(edges), form="JSON with nodes and links")
+            id_of_index: dict[Hashable, Hashable] = dict(enumerate(nodes_by_id))
+            edges = [(id_of_index.get(u, u), id_of_index.get(v, v), link) for u, v, link in edges]
+    return listed_graph(file, nodes_by_id, edges, [not directed] * len(edges), form="JSON with nodes and links")
 
 
 def _by_id(nodes: list[dict[str, Any]]) -> dict[Hashable, dict[str, Any]]:
@@ -345,6 +346,7 @@ def array(file: str, data: bytes) -> Any:
         if data.startswith(b"MATLAB") or file.lower().endswith(".mat"):
             return _of_matlab(file, scipy_io.loadmat(io.BytesIO(data)))
         if data.startswith(b"PK"):
+            # This is a zip archive: a sparse matrix of SciPy, or arrays of NumPy.
             content = np.load(io.BytesIO(data), allow_pickle=False)
             if "format" in content.files or "data" in content.files:
                 return load_npz(io.BytesIO(data))

@@ -47,6 +47,7 @@ def _graphml(file: str, root: Element) -> ListedGraph:
         raise InputError(f"topology {file!r}: it holds {len(graphs)} graphs. Give a file of one")
     if root.find(".//hyperedge") is not None:
         raise InputError(f"topology {file!r}: hyperedges join more than two nodes. Replace them by edges")
+    # A `key` declares an attribute: its id, its name, and its default for nodes or edges.
     names = {key.get("id"): key.get("attr.name") or key.get("id") or "" for key in root.iter("key")}
     defaults: dict[str, dict[str, Any]] = {"node": {}, "edge": {}}
     for key in root.iter("key"):
