@@ -63,18 +63,18 @@ def largest_places(v: torch.Tensor, kept: Sequence[tuple[int, int]]) -> torch.Te
     """
     parts = []
     begin = 0
-    for (size, k), alike in groupby(kept):
-        count = len(list(alike))
-        blocks = v[:, begin : begin + size * count].reshape(len(v), count, size)
+    for (size, k), equal_blocks in groupby(kept):
+        n_blocks = len(list(equal_blocks))
+        blocks = v[:, begin : begin + size * n_blocks].reshape(len(v), n_blocks, size)
         magnitude = blocks.abs().nan_to_num_(nan=torch.inf, posinf=torch.inf)
         least = magnitude.topk(k, dim=2, sorted=False).values.amin(dim=2, keepdim=True)
         # Larger entries come first, and then the equal ones from the left.
         order = torch.arange(size, 0, -1, dtype=torch.int32 if size < 1 << 30 else torch.int64, device=v.device)
         priority = torch.where(magnitude > least, size + 1, order * (magnitude == least))
         places = priority.topk(k, dim=2, sorted=False).indices.sort(dim=2).values
-        starts = begin + size * torch.arange(count, device=v.device)
+        starts = begin + size * torch.arange(n_blocks, device=v.device)
         parts.append((places + starts[:, None]).flatten(1))
-        begin += size * count
+        begin += size * n_blocks
     return torch.cat(parts, dim=1)
 
 
@@ -115,10 +115,12 @@ def powers_packet(v: torch.Tensor, drawn: torch.Tensor) -> Body:
     """Return v rounded to powers of two. `2^e (1 + m)` is rounded up if its random number is below m."""
     magnitude = v.double().abs()
     mantissa, exponent = torch.frexp(magnitude)
+    # A code is the rounded exponent + 127. Tiny numbers become 0 (code 0) or the smallest power (code 1).
     codes = (exponent - 1 + (drawn < 2.0 * mantissa - 1.0)).clamp_(max=127) + 127
     least = 2.0**LEAST_EXPONENT
     codes = torch.where(magnitude < least, drawn * least < magnitude, codes).masked_fill_(~v.isfinite(), NO_NUMBER)
-    powers = torch.from_numpy(of_powers(np.arange(256, dtype=np.uint8), np.zeros(256, bool))).to(v)[codes]
+    power_of_code = torch.from_numpy(of_powers(np.arange(256, dtype=np.uint8), np.zeros(256, bool))).to(v)
+    powers = power_of_code[codes]
     negative = v < 0
     dense = torch.where(negative & (codes > 0), -powers, powers)
     return _packet(PowersPacket, dense, codes=codes.to(torch.uint8), negative=negative)

@@ -57,14 +57,18 @@ def advise(
     assert privacy.epsilon is not None
     mu = math.sqrt(part) * mu_of(privacy.epsilon, privacy.delta)
     # Noise of a difference, divided by its noise multiplier and the norm of the gradient.
-    step = eta * privacy.factor * clip_diff * unit_weight
+    relative_noise = eta * privacy.factor * clip_diff * unit_weight
 
     def stable(share: float) -> float:
         """Return the period at which the noise of differences begins to amplify itself."""
-        return (1 - share) * mu**2 / (dim * rounds * step**2)
+        return (1 - share) * mu**2 / (dim * rounds * relative_noise**2)
 
     def balanced(share: float, period: int) -> float:
-        """Return `sqrt(A) / (sqrt(A) + sqrt(B))`, with the step length that results from the noise of refreshes."""
+        """Return the share `sqrt(A) / (sqrt(A) + sqrt(B))` for refreshes, limited to the range from 0.5 to 0.95.
+
+        A and B are the errors of refreshes and of differences. B uses the step length that results from the noise of
+        refreshes.
+        """
         refreshes = math.ceil(rounds / period)
         differences = rounds - refreshes
         if not differences:

@@ -42,16 +42,20 @@ def _counts(s: NDArray[np.float64], u: NDArray[np.bool_], threshold: float) -> t
 
 
 def _epsilon(true: int, positives: int, false: int, negatives: int, delta: float, error: float) -> float:
+    """Return the bound on epsilon from the true and false positives of an attack.
+
+    It uses a lower confidence limit of the true positive rate, and an upper one of the false positive rate.
+    """
     from scipy.special import betaincinv
 
     if not true or not negatives:
         return 0.0
-    low = float(betaincinv(true, positives - true + 1, error))
+    true_rate_low = float(betaincinv(true, positives - true + 1, error))
     if false == negatives:
-        high = 1.0
+        false_rate_high = 1.0
     else:
-        high = float(betaincinv(false + 1, negatives - false, 1 - error))
-    return math.log((low - delta) / high) if low > delta else 0.0
+        false_rate_high = float(betaincinv(false + 1, negatives - false, 1 - error))
+    return math.log((true_rate_low - delta) / false_rate_high) if true_rate_low > delta else 0.0
 
 
 def simulated_delta(
@@ -76,14 +80,14 @@ def simulated_delta(
     # The contribution of the record in each data set, in units of the sensitivity.
     first, second = (0.5, -0.5) if replaced else (1.0, 0.0)
     with_record = np.zeros(draws)
-    without = np.zeros(draws)
+    without_record = np.zeros(draws)
     for z, rate in releases:
         noise = rng.standard_normal(draws) * z
         is_sampled = rng.random(draws) < rate
-        for losses, true_mean, other_mean in ((with_record, first, second), (without, second, first)):
-            seen = noise + true_mean * is_sampled
-            losses += _log_density(seen, true_mean, z, rate) - _log_density(seen, other_mean, z, rate)
-    excesses = [np.maximum(0.0, -np.expm1(epsilon - losses)) for losses in (with_record, without)]
+        for losses, true_mean, other_mean in ((with_record, first, second), (without_record, second, first)):
+            released = noise + true_mean * is_sampled
+            losses += _log_density(released, true_mean, z, rate) - _log_density(released, other_mean, z, rate)
+    excesses = [np.maximum(0.0, -np.expm1(epsilon - losses)) for losses in (with_record, without_record)]
     return max((float(part.mean()), float(part.std() / math.sqrt(draws))) for part in excesses)
 
 

@@ -66,6 +66,7 @@ def clipped_sum(
         signals = _signals(gradients, node, part, x, clip, before)
         squared = signals.squared_norms()
         usable = _usable(squared, x.dtype)
+        # Records whose norm is not usable cannot be clipped, so they are left out.
         if not usable.all() and not math.isinf(float(clip.radius)):
             if not usable.any():
                 continue
@@ -92,6 +93,10 @@ def _signals(
     clip: Clip,
     before: torch.Tensor | None,
 ) -> Signals:
+    """Return the per-record gradients at x, or their differences from those at `before`.
+
+    With `clip.inner`, both gradients are clipped before the subtraction.
+    """
     new = gradients.at(node, records, x)
     if before is None:
         return new
@@ -103,6 +108,7 @@ def _signals(
 
 
 def _bounded(squared: torch.Tensor, clip: Clip, dtype: torch.dtype) -> torch.Tensor:
+    """Return the clipping factors `[m, groups]` for these squared norms. They are 1 for an infinite radius."""
     radius = float(clip.radius)
     if math.isinf(radius):
         return torch.ones(squared.shape, dtype=torch.float64)

@@ -21,9 +21,10 @@ def delta_of(epsilon: float, mu: float) -> float:
 
     if mu == 0:
         return 0.0
-    first = float(log_ndtr(-epsilon / mu + mu / 2))
-    second = epsilon + float(log_ndtr(-epsilon / mu - mu / 2))
-    return -math.exp(first) * math.expm1(second - first)
+    # delta = Phi(-epsilon/mu + mu/2) - exp(epsilon) Phi(-epsilon/mu - mu/2). Logarithms avoid an overflow.
+    log_first = float(log_ndtr(-epsilon / mu + mu / 2))
+    log_second = epsilon + float(log_ndtr(-epsilon / mu - mu / 2))
+    return -math.exp(log_first) * math.expm1(log_second - log_first)
 
 
 @lru_cache(maxsize=4096)

@@ -24,13 +24,13 @@ def refuse_mixtures(sections: Iterable[tuple[str, dict[str, Any] | None]]) -> No
     Raises:
         InputError: the guarantees differ. The message names the runs and the difference.
     """
-    promised = [(name, section) for name, section in sections if section is not None]
-    for name, section in promised[1:]:
+    private_runs = [(name, section) for name, section in sections if section is not None]
+    for name, section in private_runs[1:]:
         for key in SAME:
-            first, first_section = promised[0]
+            first_name, first_section = private_runs[0]
             if section[key] != first_section[key]:
                 raise InputError(
-                    f"privacy.{key}: got {first_section[key]!r} in {first}, and {section[key]!r} in {name}. "
+                    f"privacy.{key}: got {first_section[key]!r} in {first_name}, and {section[key]!r} in {name}. "
                     "The runs of a study need the same guarantee, so that their epsilons can be "
                     "compared and added"
                 )
@@ -46,20 +46,21 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
     ledgers = [read(text) for text in texts if whole(text)]  # an empty ledger means that the run had no release
     if not ledgers:
         return None
-    head = ledgers[0][0]
-    events = Counter[tuple[float, float]]()
+    first_header = ledgers[0][0]
+    # Releases are counted by their noise multiplier and their sampling rate.
+    counts = Counter[tuple[float, float]]()
     for header, entries in ledgers:
         ledger = Ledger(header["delta"], header["relation"], header["exposure"])
         ledger.write(entries)
         # The most exposed workers can differ between runs, so the sum is an upper bound.
         for z, rate, count in ledger.bound():
-            events[z, rate] += count
-    together = tuple((z, rate, count) for (z, rate), count in sorted(events.items()))
-    spent = total_epsilon(together, head["delta"], head["relation"])
+            counts[z, rate] += count
+    all_events = tuple((z, rate, count) for (z, rate), count in sorted(counts.items()))
+    spent = total_epsilon(all_events, first_header["delta"], first_header["relation"])
     return {
-        "unit": head["unit"],
-        "relation": head["relation"],
-        "delta": head["delta"],
+        "unit": first_header["unit"],
+        "relation": first_header["relation"],
+        "delta": first_header["delta"],
         "runs": len(ledgers),
         "unprotected_runs": len(folders) - len(ledgers),
         "epsilon_of_private_runs": spent,

@@ -53,17 +53,18 @@ class Weights:
         if not clean.data.all():
             clean = clean.copy()
             clean.eliminate_zeros()
-        off = [np.abs(np.asarray(clean.sum(axis=axis)).ravel() - 1) for axis in (1, 0)]
-        row, column = (float(part.max()) <= TOLERANCE for part in off)
-        if not (row or column):
-            worst = int(off[0].argmax())
+        row_errors, column_errors = (np.abs(np.asarray(clean.sum(axis=axis)).ravel() - 1) for axis in (1, 0))
+        is_row_stochastic = float(row_errors.max()) <= TOLERANCE
+        is_column_stochastic = float(column_errors.max()) <= TOLERANCE
+        if not (is_row_stochastic or is_column_stochastic):
+            worst = int(row_errors.argmax())
             total = float(np.asarray(clean.sum(axis=1)).ravel()[worst])
             if abs(clean - clean.T).max() <= TOLERANCE:
-                way = ""
+                asymmetry = ""
             else:
-                way = "not symmetric, and "
-            raise InputError(f"the matrix is {way}not doubly stochastic: row {worst} sums to {total:.9g}")
-        return cls(clean if row else None, clean if column else None)
+                asymmetry = "not symmetric, and "
+            raise InputError(f"the matrix is {asymmetry}not doubly stochastic: row {worst} sums to {total:.9g}")
+        return cls(clean if is_row_stochastic else None, clean if is_column_stochastic else None)
 
     @property
     def W(self) -> csr_array | None:
@@ -83,12 +84,13 @@ class Weights:
         Args:
             used: function that gets the receivers and senders of all edges, and returns which edges are used.
         """
-        row = None if self.row is None else without(self.row, used, 0)
+        row = None if self.row is None else without(self.row, used, side=0)
         if self.W is not None and row is not None:
-            kept = Weights.of(row)
-            if kept.column is not None:
-                return kept
-        return Weights(row, None if self.column is None else without(self.column, used, 1))
+            # If the matrix is still doubly stochastic, it serves as both.
+            reduced = Weights.of(row)
+            if reduced.column is not None:
+                return reduced
+        return Weights(row, None if self.column is None else without(self.column, used, side=1))
 
     def lazy(self) -> Weights:
         """Return the lazy weights `(I + W) / 2`."""
@@ -109,9 +111,9 @@ def without(matrix: Any, used: Callable[[Ints, Ints], Mask], side: int) -> csr_a
 
     entries = matrix.tocoo()
     ends = entries.row.astype(np.int64), entries.col.astype(np.int64)
-    moved = (ends[0] != ends[1]) & ~used(*ends)
-    place = np.where(moved, ends[side], ends[0]), np.where(moved, ends[side], ends[1])
-    return coo_array((entries.data, place), shape=matrix.shape).tocsr()
+    is_moved = (ends[0] != ends[1]) & ~used(*ends)
+    positions = np.where(is_moved, ends[side], ends[0]), np.where(is_moved, ends[side], ends[1])
+    return coo_array((entries.data, positions), shape=matrix.shape).tocsr()
 
 
 def checked(matrix: Any, topology: Topology) -> Weights:
@@ -136,12 +138,14 @@ def checked(matrix: Any, topology: Topology) -> Weights:
 
 
 def _refuse_stray_entries(where: str, matrix: Any, topology: Topology) -> None:
+    """Raise an error if the matrix has a weight outside of its diagonal that belongs to no edge."""
     entries = matrix.tocoo()
     n = topology.n
-    filled = (entries.row != entries.col) & (entries.data != 0)
-    found = entries.col[filled].astype(np.int64) * n + entries.row[filled]  # from and to
+    is_link = (entries.row != entries.col) & (entries.data != 0)
+    # A pair is encoded as `sender * n + receiver`. The columns are the senders.
+    pairs = entries.col[is_link].astype(np.int64) * n + entries.row[is_link]
     senders, receivers = topology.directions.T
-    stray = np.setdiff1d(found, senders * n + receivers)
+    stray = np.setdiff1d(pairs, senders * n + receivers)
     if len(stray):
         sender, receiver = divmod(int(stray[0]), n)
         if topology.one_way:
@@ -191,29 +195,30 @@ class WeightSequence:
         exact = self.period is not None and n <= EXACT
         period = self.period or 1
         if exact:
-            begin, counted = 0, period
-        else:
-            begin = 50
-            counted = period * max(1, 50 // period)
-        if exact:
+            n_warm_up = 0
+            n_counted = period
             x = np.eye(n)
         else:
+            # Power iteration on four random vectors. It only counts whole periods after a warm-up.
+            n_warm_up = 50
+            n_counted = period * max(1, 50 // period)
             x = np.random.default_rng(0).standard_normal((n, 4))
-        log = 0.0
+        # x is normalised in every round, and the logarithms of the factors are added up.
+        log_factor = 0.0
         x = x - x.mean(axis=0)
-        for k in range(begin + counted):
+        for k in range(n_warm_up + n_counted):
             x = _matrix(self.at(k)) @ x
             x = x - x.mean(axis=0)
             size = float(np.linalg.norm(x))
             if size < 1e-12:
                 return 0.0
             x = x / size
-            log = log + (np.log(size) if k >= begin else 0.0)
+            log_factor = log_factor + (np.log(size) if k >= n_warm_up else 0.0)
         if exact:
             radius = float(np.abs(np.linalg.eigvals(x)).max())
         else:
             radius = 1.0
-        return float(np.exp(log / counted)) * radius ** (1 / counted)
+        return float(np.exp(log_factor / n_counted)) * radius ** (1 / n_counted)
 
     @cached_property
     def exact_after(self) -> int | None:

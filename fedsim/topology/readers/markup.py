@@ -99,16 +99,17 @@ def _gexf(file: str, root: Element) -> ListedGraph:
     graph = root.find("graph")
     if graph is None:
         raise InputError(f"topology {file!r}: no <graph> in this GEXF file")
+    # Nodes and edges number their attributes separately, so a key of `names` is the class followed by the id.
     names = dict[str | None, str]()
     defaults = dict[str, dict[str, Any]]()
     for attributes in graph.iter("attributes"):
-        kind = attributes.get("class", "node")
+        attribute_class = attributes.get("class", "node")
         for attribute in attributes.findall("attribute"):
-            key = kind + (attribute.get("id") or "")
+            key = attribute_class + (attribute.get("id") or "")
             names[key] = attribute.get("title") or attribute.get("id") or ""
             default = attribute.find("default")
             if default is not None and _text(default) not in MISSING:
-                defaults.setdefault(kind, {})[names[key]] = _text(default)
+                defaults.setdefault(attribute_class, {})[names[key]] = _text(default)
     nodes = dict[str, Node]()
     groups = set[str | None]()
     for node in graph.iter("node"):
@@ -150,12 +151,12 @@ def _without_groups(
     file: str, nodes: dict[str, Node], edges: list[Edge], two_way: list[bool], groups: Iterable[str | None], form: str
 ) -> ListedGraph:
     """Return the graph without nodes that are only groups of other nodes, and have no edges themselves."""
-    used = {end for edge in edges for end in edge[:2]}
-    empty = [group for group in groups if group in nodes and group not in used]
-    for group in empty:
+    edge_ends = {end for edge in edges for end in edge[:2]}
+    mere_groups = [group for group in groups if group in nodes and group not in edge_ends]
+    for group in mere_groups:
         del nodes[str(group)]
-    if empty:
-        notes = (f"{file}: {len(empty)} groups of nodes are no nodes themselves; the nodes in them are",)
+    if mere_groups:
+        notes = (f"{file}: {len(mere_groups)} groups of nodes are no nodes themselves; the nodes in them are",)
     else:
         notes = ()
     return listed_graph(file, nodes, edges, two_way, form=form, notes=notes)
@@ -196,6 +197,7 @@ def _sndlib(file: str, root: Element) -> ListedGraph:
 
 
 def _link(file: str, link: Element, end: str) -> str:
+    """Return the node at one end of a link of SNDlib. `end` is `source` or `target`."""
     element = link.find(end)
     if element is None:
         raise InputError(f"topology {file!r}: a <link> has no <{end}>")
@@ -203,6 +205,7 @@ def _link(file: str, link: Element, end: str) -> str:
 
 
 def _named(file: str, element: Element, name: str) -> str:
+    """Return an XML attribute that the element must have."""
     value = element.get(name)
     if value is None:
         raise InputError(f"topology {file!r}: a <{element.tag}> has no {name}")

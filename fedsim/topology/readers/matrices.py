@@ -55,10 +55,13 @@ def find(file: str, cells: Cells, header: bool | None = None, always: bool = Fal
         InputError: the names of the rows and columns differ.
     """
     # The lines of a title have fewer than two cells that are not empty.
-    titles = len([*takewhile(lambda row: sum(map(bool, row)) < 2, cells)])
-    for below in dict.fromkeys((0, titles)):
-        table = _trimmed(cells[below:])
-        if len(table) > 1 and (matrix := _of_shape(file, table, header, always)) is not None:
+    n_title_rows = len([*takewhile(lambda row: sum(map(bool, row)) < 2, cells)])
+    # Try the whole table first, and then the part below the title.
+    first_rows = (0, n_title_rows) if n_title_rows else (0,)
+    for first_row in first_rows:
+        table = _trimmed(cells[first_row:])
+        matrix = _of_shape(file, table, header, always) if len(table) > 1 else None
+        if matrix is not None:
             return matrix
     return None
 
@@ -69,11 +72,11 @@ def _trimmed(cells: Cells) -> Cells:
     while rows and not any(rows[-1]):
         rows.pop()
     width = max(map(len, rows), default=0)
-    used = max((place + 1 for row in rows for place, cell in enumerate(row) if cell), default=0)
+    filled_width = max((place + 1 for row in rows for place, cell in enumerate(row) if cell), default=0)
     # If only half of the matrix is filled, its last column can also be empty. Keep it if it makes the table square.
     if width <= len(rows):
         return rows
-    return [row[: max(used, len(rows))] for row in rows]
+    return [row[: max(filled_width, len(rows))] for row in rows]
 
 
 def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> TextMatrix | None:
@@ -86,9 +89,13 @@ def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> Tex
     if any(len(row) != width for row in cells):
         return None
     n = len(cells)
-    if header is not False and width > 2 and (named := _named(file, cells, header)) is not None:
-        return named
-    if n == width and header is not True and (values := _values(cells)) is not None:
+    if header is not False and width > 2:
+        named = _named(file, cells, header)
+        if named is not None:
+            return named
+    may_have_no_names = n == width and header is not True
+    values = _values(cells) if may_have_no_names else None
+    if values is not None:
         # Two lines with two whole numbers each are read as edges.
         if always or n > 2 or (values % 1 > 0).any():
             return TextMatrix(values)
@@ -162,13 +169,15 @@ def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
         columns = rows = [name or "(no name)" for name in columns]
     if not (_are_names(columns) and _are_names(rows)):
         return None
+    # A corner with a number that could be a weight means that the first row belongs to the matrix.
     if _number(corner) is not None and corner.lower() not in NO_LINK:
         return None
+    # If the names of the columns differ from those of the rows only in case, the rows decide.
     spellings = {name.lower(): name for name in rows}
     if {*columns} != {*rows} and {name.lower() for name in columns} == spellings.keys():
         columns = [spellings[name.lower()] for name in columns]
-    common = len({*columns} & {*rows})
-    if common < 2 or 2 * common < len(rows):
+    n_common = len({*columns} & {*rows})
+    if n_common < 2 or 2 * n_common < len(rows):
         return None
     return rows, columns
 
@@ -179,6 +188,7 @@ def _texts(body: Cells) -> list[str]:
 
 
 def _refuse_other_names(file: str, rows: list[str], columns: list[str]) -> None:
+    """Raise an error if a column has no row of the same name, or the other way round."""
     for side, names, other_side, others in (("column", columns, "row", {*rows}), ("row", rows, "column", {*columns})):
         for name in names:
             if name not in others:
@@ -246,10 +256,12 @@ def is_typical(values: NDArray[np.float64]) -> bool:
     """Return whether numbers look like an adjacency or mixing matrix, by their diagonal, symmetry, sums or values."""
     entries = np.where(np.isfinite(values), values, 0.0)
     sums = (entries.sum(axis=0), entries.sum(axis=1))
+    has_constant_diagonal = np.ptp(entries.diagonal()) == 0
+    is_triangular = not (np.triu(entries, 1).any() and np.tril(entries, -1).any())
     return (
-        np.ptp(entries.diagonal()) == 0
+        has_constant_diagonal
         or np.allclose(entries, entries.T)
-        or not (np.triu(entries, 1).any() and np.tril(entries, -1).any())
+        or is_triangular
         or any(np.allclose(total, 1.0) for total in sums)
         or bool(np.isin(entries, (0.0, 1.0)).all())
     )
@@ -264,8 +276,8 @@ def is_adjacency(values: NDArray[np.float64]) -> bool:
 def of_text(file: str, matrix: TextMatrix) -> ListedGraph:
     """Return the graph of a matrix in a text table."""
     listed = of_matrix(file, matrix.values)
-    ordinary = matrix.names == tuple(str(place) for place in range(len(matrix.values)))
-    if ordinary or matrix.names is None:
+    are_node_numbers = matrix.names == tuple(str(place) for place in range(len(matrix.values)))
+    if are_node_numbers or matrix.names is None:
         return listed
     return replace(listed, titles=matrix.names)
 
@@ -284,19 +296,19 @@ def of_matrix(file: str, matrix: Any) -> ListedGraph:
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or matrix.dtype.kind not in "biuf":
         raise InputError(f"topology {file!r}: a square matrix of numbers is needed, got {matrix.dtype} {matrix.shape}")
     entries: Any = coo_array(matrix)
-    linked = np.isfinite(entries.data) & (entries.data != 0)
-    row = entries.row[linked]
-    column = entries.col[linked]
-    weights = entries.data[linked]
+    is_link = np.isfinite(entries.data) & (entries.data != 0)
+    row = entries.row[is_link]
+    column = entries.col[is_link]
+    weights = entries.data[is_link]
     has_both_triangles = bool((row < column).any() and (row > column).any())
     is_mirrored = has_both_triangles and _is_symmetric(entries.shape, row, column, weights)
     undirected = is_mirrored or not has_both_triangles
     # A symmetric matrix lists each edge twice.
     is_kept = row <= column if is_mirrored else np.ones(len(row), bool)
-    weighted = {} if (weights == 1).all() else {"weight": weights[is_kept].tolist()}
+    attributes = {} if (weights == 1).all() else {"weight": weights[is_kept].tolist()}
     edges = np.column_stack([row[is_kept], column[is_kept]]).astype(np.int64)
     return ListedGraph(
-        file, range(matrix.shape[0]), edges, directed=not undirected, attributes=weighted, form="an adjacency matrix"
+        file, range(matrix.shape[0]), edges, directed=not undirected, attributes=attributes, form="an adjacency matrix"
     )
 
 

@@ -42,7 +42,8 @@ class Quantity(NamedTuple):
     def checked(self, cell: Any, where: str) -> float:
         """Return the number in a cell. Raise an InputError if no link can have this value."""
         number = as_number(cell)
-        if math.isfinite(number) and (number > 0 or (number == 0 and self is LATENCY)):
+        is_allowed = number > 0 or (number == 0 and self is LATENCY)
+        if math.isfinite(number) and is_allowed:
             return number
         raise InputError(f"{where} is {cell!r}. Write a positive number without a unit, or leave the cell empty")
 
@@ -72,6 +73,7 @@ def read(keys: NetworkFiles, base: Path, at: str) -> Network:
         outside = names[is_connected.argmin()]
         inside = names[is_connected.argmax()]
         raise InputError(f"{at}: there is no route from {outside} to {inside}. Add a link, or correct the names")
+    # The sources give bits per second, and a network has bytes per second.
     speed = np.array(sources.values(SPEED, pairs)) / 8
     latency = np.array(sources.values(LATENCY, pairs))
     notes = [f"{at}: {note}" for note in (*sources.notes, *similar_names(names))]
@@ -86,6 +88,7 @@ class _Sources:
     """
 
     def __init__(self, keys: NetworkFiles, base: Path, at: str) -> None:
+        """Read the file and the matrices. The key of a quantity contains either a file name or a number."""
         self._keys = keys
         self._at = at
         self.notes: list[str] = []
@@ -128,23 +131,24 @@ class _Sources:
         needs_default = False
         for pair in pairs:
             directions = pair, (pair[1], pair[0])
-            known = [table[link] for table in tables for link in directions if link in table]
-            if known:
-                values.append(known[0])
+            # The first candidate counts: earlier tables have priority, and then the link's own direction.
+            candidates = [table[link] for table in tables for link in directions if link in table]
+            if candidates:
+                values.append(candidates[0])
             else:
                 values.append(self._default(quantity, pair))
                 needs_default = True
-        unused = self._hidden_matrices(quantity, pairs)
+        unused_keys = self._hidden_matrices(quantity, pairs)
         if not needs_default:
-            unused += self._default_keys(quantity)[:1]
-        self.notes += [f"{key} has no effect, because every link has its own {quantity.name}" for key in unused]
+            unused_keys += self._default_keys(quantity)[:1]
+        self.notes += [f"{key} has no effect, because every link has its own {quantity.name}" for key in unused_keys]
         return values
 
     def _hidden_matrices(self, quantity: Quantity, pairs: list[Pair]) -> list[str]:
         """Return the keys of the matrices of a quantity, if the file's own columns cover all these links."""
-        of_file = {link for table in self._columns(quantity) for link in table}
-        of_file |= {(receiver, sender) for sender, receiver in of_file}
-        if not of_file.issuperset(pairs):
+        covered_links = {link for table in self._columns(quantity) for link in table}
+        covered_links |= {(receiver, sender) for sender, receiver in covered_links}
+        if not covered_links.issuperset(pairs):
             return []
         return [key for key in self._matrices if key in quantity.units]
 
@@ -220,6 +224,7 @@ class _Sources:
                     " Longitude and Latitude in degrees, or its links a latency_ms"
                 )
             ends.append(np.radians(coordinates))
+        # Both ends are (longitude, latitude) in radians.
         first, second = ends
         longitude_change, latitude_change = second - first
         across = np.cos(first[1]) * np.cos(second[1]) * np.sin(longitude_change / 2) ** 2
@@ -262,8 +267,8 @@ def _matrix(place: Path) -> matrices.TextMatrix:
     matrix = matrices.find(file, cells, header=True, always=True)
     if matrix is not None and matrix.names is not None:
         # In an adjacency matrix, words such as "x" mean 1. Here, they mark pairs without a measurement.
-        words = matrices.WORDS.keys() - {name.lower() for name in matrix.names}
-        cells = [["" if cell.lower() in words else cell for cell in row] for row in cells]
+        marks = matrices.WORDS.keys() - {name.lower() for name in matrix.names}
+        cells = [["" if cell.lower() in marks else cell for cell in row] for row in cells]
         matrix = matrices.find(file, cells, header=True, always=True)
     if matrix is None or matrix.names is None:
         raise InputError(

@@ -22,22 +22,22 @@ def dimacs(file: str, text: str) -> ListedGraph:
     ends = list[tuple[str, str]]()
     weights = list[str | None]()
     lines = list[int]()
-    nodes = 0
-    for number, line in enumerate(text.split("\n"), start=1):
+    n_nodes = 0
+    for line_number, line in enumerate(text.split("\n"), start=1):
         kind, *fields = line.split() or [""]
         if kind == "p" and len(fields) > 2 and fields[1].isdecimal():
-            nodes = int(fields[1])
+            n_nodes = int(fields[1])
         if kind.isdecimal() and len(fields) == 1:
             # In files of the PACE challenges, edges have no letter.
             fields = [kind, *fields]
             kind = "e"
         if kind in ("e", "a"):
             if len(fields) < 2:
-                raise InputError(f"{file}:{number}: two nodes are needed: {line!r}")
+                raise InputError(f"{file}:{line_number}: two nodes are needed: {line!r}")
             ends.append((fields[0], fields[1]))
             weights.append(fields[2] if len(fields) > 2 else None)
-            lines.append(number)
-    return of_names(file, ends, nodes, attributes=_weighted(weights), lines=lines, form="DIMACS")
+            lines.append(line_number)
+    return of_names(file, ends, n_nodes, attributes=_weighted(weights), lines=lines, form="DIMACS")
 
 
 def metis(file: str, text: str) -> ListedGraph | None:
@@ -54,25 +54,25 @@ def metis(file: str, text: str) -> ListedGraph | None:
     head = _metis_header(lines)
     if head is None:
         return None
-    nodes, edges = head[:2]
+    n_nodes, n_edges = head[:2]
     flags = head[2] if len(head) > 2 else 0
     vertex_weights = head[3] if len(head) > 3 else 1
-    neighbours = _metis_neighbours(lines[1:], nodes, flags, vertex_weights)
+    neighbours = _metis_neighbours(lines[1:], n_nodes, flags, vertex_weights)
     if neighbours is None:
         return None
     pairs, weights = neighbours
     is_mutual = {*pairs} == {(v, u) for u, v in pairs}
-    if len(pairs) != 2 * edges or not is_mutual:
-        could_be_edges = len(head) < 3 and (len(lines) - 1 < nodes or not is_mutual)
+    if len(pairs) != 2 * n_edges or not is_mutual:
+        could_be_edges = len(head) < 3 and (len(lines) - 1 < n_nodes or not is_mutual)
         if could_be_edges:
             return None
-        listed = len({frozenset(pair) for pair in pairs})
+        n_listed = len({frozenset(pair) for pair in pairs})
         why = "METIS counts each edge once" if is_mutual else "Each edge must be on the lines of both ends"
-        raise InputError(f"{file}: its lines list {listed} edges, and the header says {edges}. {why}")
+        raise InputError(f"{file}: its lines list {n_listed} edges, and the header says {n_edges}. {why}")
     first_mentions = [place for place, (u, v) in enumerate(pairs) if u <= v]
-    weighted = _weighted([weights[place] for place in first_mentions])
-    named = [(str(pairs[place][0]), str(pairs[place][1])) for place in first_mentions]
-    return of_names(file, named, nodes, attributes=weighted, directed=False, form="METIS")
+    attributes = _weighted([weights[place] for place in first_mentions])
+    ends = [(str(pairs[place][0]), str(pairs[place][1])) for place in first_mentions]
+    return of_names(file, ends, n_nodes, attributes=attributes, directed=False, form="METIS")
 
 
 def _metis_lines(text: str) -> list[list[str]]:
@@ -141,6 +141,7 @@ class _Pajek:
         self._matrix_row = 0
 
     def begin_section(self, fields: list[str]) -> None:
+        """Start the section whose header, such as `*Vertices 12`, has these fields."""
         self.section = fields[0].lower()
         if self.section in ("*partition", "*vector", "*permutation", "*cluster", "*hierarchy"):
             self._is_network = False
@@ -149,6 +150,7 @@ class _Pajek:
         elif self.section == "*vertices" and self._is_network:
             self.networks += 1
             sizes = [int(field) for field in fields[1:] if field.isdecimal()]
+            # The header may give the number of nodes, and then the size of the first mode. Both are 0 by default.
             self.nodes, self._first_mode = [*sizes, 0, 0][:2]
         elif self.section == "*matrix":
             self._matrix_row = 0
@@ -248,14 +250,14 @@ def sif(file: str, text: str) -> ListedGraph | None:
 
     The result is None if a line has two cells, because then the text has another format.
     """
-    between = "\t" if "\t" in text else None
-    lines = [[cell.strip() for cell in line.split(between)] for line in text.split("\n") if line.strip()]
+    delimiter = "\t" if "\t" in text else None
+    lines = [[cell.strip() for cell in line.split(delimiter)] for line in text.split("\n") if line.strip()]
     if any(len(cells) == 2 for cells in lines):
         return None
     ends = [(cells[0], other) for cells in lines for other in cells[2:] if other]
     kinds = [cells[1] for cells in lines for other in cells[2:] if other]
-    alone = {cells[0]: cells[0] for cells in lines if len(cells) == 1}
-    return of_names(file, ends, titles=alone, attributes={"interaction": kinds}, form="SIF")
+    isolated_nodes = {cells[0]: cells[0] for cells in lines if len(cells) == 1}
+    return of_names(file, ends, titles=isolated_nodes, attributes={"interaction": kinds}, form="SIF")
 
 
 def gdf(file: str, text: str) -> ListedGraph:
@@ -263,42 +265,44 @@ def gdf(file: str, text: str) -> ListedGraph:
     nodes = dict[str, str]()
     edges = list[dict[str, str]]()
     columns = list[str]()
-    part = ""
+    section = ""
     for row in csv.reader(text.split("\n"), quotechar='"', skipinitialspace=True):
         cells = [cell.strip().strip("'") for cell in row]
         if not any(cells):
             continue
-        if mark := re.match(r"(nodedef|edgedef)>\s*", cells[0]):
-            part = mark[1]
+        mark = re.match(r"(nodedef|edgedef)>\s*", cells[0])
+        if mark:
+            # This line starts a table. Each cell has the name of a column, and may add its type.
+            section = mark[1]
             cells[0] = cells[0][mark.end() :]
             columns = [cell.split()[0].lower() if cell else "" for cell in cells]
             continue
         record = dict(zip(columns, cells, strict=False))
-        if part == "nodedef":
+        if section == "nodedef":
             nodes[cells[0]] = record.get("label") or cells[0]
         else:
             edges.append(record)
     if not edges or not {"node1", "node2"} <= edges[0].keys():
         raise InputError(f"{file}: a line 'edgedef>node1,node2' and edges below it are needed")
-    others = [name for name in edges[0] if name not in ("node1", "node2")]
+    attribute_names = [name for name in edges[0] if name not in ("node1", "node2")]
     return of_names(
         file,
         [(edge["node1"], edge["node2"]) for edge in edges],
         titles=nodes,
-        attributes={name: [edge.get(name) or None for edge in edges] for name in others},
+        attributes={name: [edge.get(name) or None for edge in edges] for name in attribute_names},
         form="GDF",
     )
 
 
 def vna(file: str, text: str) -> ListedGraph:
     """Read VNA of NetDraw: below `*tie data`, a line of column names, and lines with two nodes and tie strengths."""
-    part = ""
+    section = ""
     tables = dict[str, list[list[str]]]()
     for number, line in enumerate(text.split("\n"), start=1):
         if line.strip().startswith("*"):
-            part = " ".join(line.lower().split())
+            section = " ".join(line.lower().split())
         elif line.strip():
-            tables.setdefault(part, []).append(split_row(f"{file}:{number}", line.strip(), None))
+            tables.setdefault(section, []).append(split_row(f"{file}:{number}", line.strip(), None))
     names, *ties = tables.get("*tie data") or [[]]
     if not ties or any(len(tie) < 2 for tie in ties):
         raise InputError(f"{file}: a line '*tie data' and two nodes on each line below it are needed")
@@ -336,6 +340,7 @@ def dl(file: str, text: str) -> ListedGraph:
 
 
 def _dl_matrix(file: str, lines: list[list[str]], n: int, names: list[str]) -> ListedGraph:
+    """Return the graph of an n x n matrix, whose rows may be broken across lines."""
     cells = [cell for line in lines for cell in line]
     if not n or len(cells) != n * n:
         raise InputError(f"{file}: {len(cells)} numbers follow 'data:', and {n} x {n} are needed")
@@ -389,19 +394,19 @@ def tntp(file: str, text: str) -> ListedGraph:
         raise InputError(f"{file}: no line '~ init_node term_node'. Give the file of the network, NAME_net.tntp")
     # If column names contain blanks, there are more names than columns. Then only the first two are used.
     if all(len(link) == len(names) for link in links):
-        fitting = names
+        column_names = names
     else:
-        fitting = names[:2]
-    attributes = {name: [link[place] for link in links] for place, name in enumerate(fitting) if place > 1}
+        column_names = names[:2]
+    attributes = {name: [link[place] for link in links] for place, name in enumerate(column_names) if place > 1}
     return of_names(file, [(link[0], link[1]) for link in links], attributes=attributes, form="TNTP")
 
 
 def sndlib(file: str, text: str) -> ListedGraph:
     """Read the nodes and links of the native format of SNDlib, with the coordinates of the nodes."""
     number = r"\s*([-+.\deE]+)\s*"
-    parts = {name: body for name, body in re.findall(r"^(NODES|LINKS) \(\n(.*?)^\)", text, re.MULTILINE | re.DOTALL)}
-    nodes = re.findall(rf"^\s*(\S+)\s*\({number}{number}\)", parts.get("NODES", ""), re.MULTILINE)
-    links = re.findall(r"^\s*(\S+)\s*\(\s*(\S+)\s+(\S+)\s*\)", parts.get("LINKS", ""), re.MULTILINE)
+    sections = {name: body for name, body in re.findall(r"^(NODES|LINKS) \(\n(.*?)^\)", text, re.MULTILINE | re.DOTALL)}
+    nodes = re.findall(rf"^\s*(\S+)\s*\({number}{number}\)", sections.get("NODES", ""), re.MULTILINE)
+    links = re.findall(r"^\s*(\S+)\s*\(\s*(\S+)\s+(\S+)\s*\)", sections.get("LINKS", ""), re.MULTILINE)
     if not links:
         raise InputError(f"{file}: no links are listed under 'LINKS ('")
     graph = of_names(file, [(u, v) for _, u, v in links], titles={name: name for name, *_ in nodes}, form="SNDlib")

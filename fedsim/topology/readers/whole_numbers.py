@@ -94,6 +94,7 @@ def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]]
         if separator not in " \t":
             return None
         return _between_blanks(body, width)
+    # In Arrow, buffer 1 of a chunk has its values, and the offset counts numbers of 8 bytes.
     # Read the numbers from Arrow's buffers, because `to_numpy` would import pandas.
     columns = [
         np.concatenate(
@@ -101,11 +102,11 @@ def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]]
         )
         for column in table.columns
     ]
-    rows = len(columns[0])
+    n_rows = len(columns[0])
     # Leading zeros, signs, blanks and empty lines need the general reader. They make the text longer than the numbers.
-    line_ends = rows * (2 if body.find(b"\r\n", 0, 1000) >= 0 else 1)
-    length = sum(map(_digits, columns)) + rows * (width - 1) + line_ends
-    if min(int(column.min()) for column in columns) >= 0 and length == len(body):
+    line_ends = n_rows * (2 if body.find(b"\r\n", 0, 1000) >= 0 else 1)
+    expected_length = sum(map(_digits, columns)) + n_rows * (width - 1) + line_ends
+    if min(int(column.min()) for column in columns) >= 0 and expected_length == len(body):
         return columns
     return None
 
@@ -114,16 +115,17 @@ def _between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
     """Return the columns as in `_columns`, for columns separated by any number of blanks."""
     import pandas as pd
 
-    between = body.translate(None, b"0123456789")
-    if between.translate(None, b" \t\r\n"):
+    non_digits = body.translate(None, b"0123456789")
+    if non_digits.translate(None, b" \t\r\n"):
         return None
     try:
         frame = pd.read_csv(io.BytesIO(body), sep=r"\s+", header=None, dtype=np.int64)
     except (ValueError, OverflowError):
         return None
     columns = [np.ascontiguousarray(frame[name].to_numpy()) for name in frame]
-    whole = len(columns) == width and between.count(b"\n") == len(frame)
-    if whole and sum(map(_digits, columns)) == len(body) - len(between):
+    # Empty lines and leading zeros need the general reader. They change the count of lines or of digits.
+    is_complete = len(columns) == width and non_digits.count(b"\n") == len(frame)
+    if is_complete and sum(map(_digits, columns)) == len(body) - len(non_digits):
         return columns
     return None
 
@@ -137,6 +139,7 @@ def _digits(column: NDArray[np.int64]) -> int:
 def distinct(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
     """Return the distinct numbers in some columns, in ascending order."""
     highest = int(max(end.max() for end in ends))
+    # A table over all numbers is faster than sorting, unless the numbers are sparse.
     if highest > 8 * len(ends[0]) + 1000:
         return np.unique(np.concatenate(ends))
     used = np.zeros(highest + 1, dtype=bool)
@@ -156,8 +159,9 @@ def places(ids: NDArray[np.int64], ends: Sequence[NDArray[np.int64]]) -> NDArray
     highest = int(ids[-1])
     if ids[0] == 0 and highest == len(ids) - 1:
         return np.stack(ends).T
+    # A table over all numbers is faster than searching, unless the numbers are sparse.
     if highest > 8 * len(ends[0]) + 1000:
         return np.stack([np.searchsorted(ids, end) for end in ends]).T
-    place = np.zeros(highest + 1, dtype=np.int64)
-    place[ids] = np.arange(len(ids))
-    return np.stack([place[end] for end in ends]).T
+    index_of_id = np.zeros(highest + 1, dtype=np.int64)
+    index_of_id[ids] = np.arange(len(ids))
+    return np.stack([index_of_id[end] for end in ends]).T
