@@ -81,7 +81,8 @@ def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
     app = flower.get("app", {})
     federations = flower.get("federations", {})
     components = app.get("components", {})
-    if missing := [name for name in COMPONENTS if ":" not in str(components.get(name))]:
+    missing = [name for name in COMPONENTS if ":" not in str(components.get(name))]
+    if missing:
         raise InputError(
             f"problem.app: {file} does not define {' and '.join(missing)} in [tool.flwr.app.components]. Give the "
             "folder of a Flower app. Scripts that call start_simulation must be converted to an app first"
@@ -113,16 +114,16 @@ def _changed(config: dict[str, Any], changes: Mapping[str, Any]) -> dict[str, An
             else:
                 known = "It has no configuration"
             raise InputError(f"problem.config.{key}: the app has no such key{did_you_mean(key, config)}. {known}")
-        kind = type(config[key])
-        if kind is float and type(value) is int:
+        default_type = type(config[key])
+        if default_type is float and type(value) is int:
             converted = float(value)
         else:
             converted = value
-        usual = WORDS.get(kind, kind.__name__)
-        if type(converted) not in (*WORDS, kind):
-            raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {usual}")
-        if type(converted) is not kind and {kind, type(converted)} != {int, float}:
-            warnings.warn(f"problem.config.{key}: got {quoted(value)}, but the default is {usual}", stacklevel=2)
+        expected = WORDS.get(default_type, default_type.__name__)
+        if type(converted) not in (*WORDS, default_type):
+            raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {expected}")
+        if type(converted) is not default_type and {default_type, type(converted)} != {int, float}:
+            warnings.warn(f"problem.config.{key}: got {quoted(value)}, but the default is {expected}", stacklevel=2)
         config[key] = converted
     return config
 

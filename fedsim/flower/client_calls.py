@@ -115,24 +115,27 @@ class FirstCalls:
             silent: clients and kinds of messages that have no reply.
         """
         # A call begins with its client, its kind, and the number of the client's earlier messages.
-        answering = [opener for opener in openers if opener[:2] not in silent]
+        answering = [opener for opener in openers if (opener.client, opener.kind) not in silent]
         # Keep the first opener of each kind.
-        openers = list({opener.kind: opener for opener in reversed(answering)}.values())[::-1]
-        repeated = [opener for opener in openers if opener[:3] != call[:3] and opener[:2] not in self._made]
-        self._made |= {opener[:2] for opener in openers}
-        by_kind = {opener.kind: opener for opener in openers}
+        first_of_kind = {opener.kind: opener for opener in reversed(answering)}
+        openers = list(reversed(first_of_kind.values()))
+        repeated = [
+            opener for opener in openers if opener[:3] != call[:3] and (opener.client, opener.kind) not in self._made
+        ]
+        self._made |= {(opener.client, opener.kind) for opener in openers}
+        # The client's own first message of each kind is rehearsed, if it came earlier and this process has not seen it.
         for kind, earlier in call.firsts.items():
             is_new = (call.client, kind) not in self._made and (call.client, kind) not in silent
-            if earlier < call.earlier and kind in by_kind and is_new:
+            if earlier < call.earlier and kind in first_of_kind and is_new:
                 # The records of the client before its first message are known, and those before others are not saved.
                 if earlier:
                     state = call.state
                 else:
                     state = internals.packed(internals.RecordDict())
                 changes = {"client": call.client, "earlier": earlier, "state": state, "rehearsal": True}
-                repeated.append(by_kind[kind]._replace(**changes))
+                repeated.append(first_of_kind[kind]._replace(**changes))
             self._made.add((call.client, kind))
-        return [call._replace(repeated=True) for call in repeated]
+        return [past_call._replace(repeated=True) for past_call in repeated]
 
 
 class _Rehearsed(BaseException):
@@ -182,16 +185,17 @@ class ClientCalls(Caller):
             return self._reply(call)._replace(seconds=time.perf_counter() - begun), self._trace
 
     def _reply(self, call: Call) -> Reply:
+        """Run the ClientApp on one message. If it fails, the reply contains the error."""
         message = internals.decoded(call.message)
         node = FIRST + call.client
-        partition: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._clients}
+        node_config: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._clients}
         for key, value in self._app.node_config.items():
             if isinstance(value, str):
-                partition[key] = value.replace("{node}", str(call.client))
+                node_config[key] = value.replace("{node}", str(call.client))
             else:
-                partition[key] = value
+                node_config[key] = value
         context = internals.Context(
-            internals.RUN, node, partition, internals.unpacked(call.state), dict(self._app.config)
+            internals.RUN, node, node_config, internals.unpacked(call.state), dict(self._app.config)
         )
         self._steps = 0
         self._trace = ""
@@ -205,7 +209,7 @@ class ClientCalls(Caller):
                 reply = self._component.app(message, context)
                 state = internals.packed(context.state)
         except _Rehearsed:
-            return Reply(b"", b"", 0, 0, 0, "")
+            return Reply(message=b"", state=b"", size=0, steps=0, samples=0, error="")
         # Flower reports it to the strategy, which continues without this client.
         except (Exception, SystemExit) as failure:
             error = f"{type(failure).__name__}: {failure}"
@@ -230,7 +234,8 @@ class ClientCalls(Caller):
     def _count_step(self, *_: Any) -> None:
         # An optimiser may call the step of its base class, or of another optimiser. That is one step.
         self._depth -= 1
-        self._steps += self._depth == 0
+        if self._depth == 0:
+            self._steps += 1
         if self._rehearses:
             raise _Rehearsed
 

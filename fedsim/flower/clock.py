@@ -43,29 +43,32 @@ class AppClock:
     def late_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.bool_]:
         """Return which replies come after the timeout, `[messages]`. The app continues without them."""
         clients = np.array([call.client for call in exchange.calls], np.int64)
+        # The clocks get the clients in ascending order. `is_late` returns to the order of the messages.
         order = np.argsort(clients)
-        who = clients[order]
-        nothing = np.zeros(0, np.int64)
+        sorted_clients = clients[order]
+        empty = np.zeros(0, np.int64)
         costs = np.array([(reply.steps, reply.samples, reply.size) for reply in replies], np.int64)
         steps, samples, sizes = costs[order].T.copy()
-        before = self._clocks.server
+        server_time_before = self._clocks.server
         # An exchange that follows another one of the same request begins at the same time as that one.
         if not exchange.follows:
-            self._begun = before
-        begun = self._clocks.server = self._begun
-        self._clocks.play(Step(ROUND, nothing, nothing, nothing))
-        self._clocks.play(Step(DOWN, who, nothing, np.array(exchange.sizes, np.int64)[order]))
-        works = samples > 0 if self._by_samples else steps > 0
-        self.idle |= exchange.trains and not works.any()
-        if works.any():
-            self._clocks.play(Step(COMPUTE, who[works], np.maximum(steps, 1)[works], samples[works]))
-        self._clocks.play(Step(UP, who, nothing, sizes))
+            self._begun = server_time_before
+        start_time = self._clocks.server = self._begun
+        self._clocks.play(Step(ROUND, empty, empty, empty))
+        self._clocks.play(Step(DOWN, sorted_clients, empty, np.array(exchange.sizes, np.int64)[order]))
+        has_work = samples > 0 if self._by_samples else steps > 0
+        self.idle |= exchange.trains and not has_work.any()
+        if has_work.any():
+            self._clocks.play(
+                Step(COMPUTE, sorted_clients[has_work], np.maximum(steps, 1)[has_work], samples[has_work])
+            )
+        self._clocks.play(Step(UP, sorted_clients, empty, sizes))
         limit = math.inf if exchange.timeout is None else exchange.timeout
-        is_late = np.empty(len(who), bool)
-        is_late[order] = self._clocks.now[who] - begun > limit
+        is_late = np.empty(len(sorted_clients), bool)
+        is_late[order] = self._clocks.now[sorted_clients] - start_time > limit
         if is_late.any():
-            self._clocks.server = begun + limit
+            self._clocks.server = start_time + limit
             self.late += int(is_late.sum())
-        self._clocks.server = max(self._clocks.server, before)
-        self.has_waited |= exchange.is_polled and bool(np.ptp(self._clocks.now[who]))
+        self._clocks.server = max(self._clocks.server, server_time_before)
+        self.has_waited |= exchange.is_polled and bool(np.ptp(self._clocks.now[sorted_clients]))
         return is_late

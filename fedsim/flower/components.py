@@ -59,7 +59,7 @@ class Component:
     @contextmanager
     def active(self) -> Iterator[None]:
         """Let imports find the modules of this component."""
-        others = self._removed()
+        hidden_modules = self._removed()
         sys.modules.update(self._modules)
         sys.path.insert(0, self._path)
         try:
@@ -68,7 +68,7 @@ class Component:
             if self._path in sys.path:
                 sys.path.remove(self._path)
             self._modules = self._removed()
-            sys.modules.update(others)
+            sys.modules.update(hidden_modules)
 
     def _removed(self) -> dict[str, ModuleType]:
         """Remove all modules with names of the app from the imported ones, and return them."""

@@ -102,6 +102,7 @@ class SimulatedGrid(internals.Grid):
         return internals.Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> list[int]:
+        """Return the nodes. An app that keeps asking without sending a message waits for more, which is an error."""
         now = time.monotonic()
         # The older strategies also ask regularly from a thread of their own.
         if threading.current_thread() is self._server and now - self._last > PAUSE:
@@ -136,6 +137,7 @@ class SimulatedGrid(internals.Grid):
         """Wait for the messages of all threads of the server, send them together, and return the replies to these."""
         with self._gathered:
             self._batch += messages
+            # The last thread to arrive sends the whole batch, and wakes the others.
             if len(self._batch) == self._expected:
                 batch = sorted(self._batch, key=lambda message: message.metadata.dst_node_id)
                 try:
@@ -158,13 +160,13 @@ class SimulatedGrid(internals.Grid):
         # A client answers its messages one after another, since each may change its state. Different clients work at
         # the same time. So there is a wave with the first message of each client, one with the second, and so on.
         waves: dict[int, list[Any]] = {}
-        earlier: Counter[int] = Counter()
+        counts_by_node: Counter[int] = Counter()
         for message in messages:
-            waves.setdefault(earlier[message.metadata.dst_node_id], []).append(message)
-            earlier[message.metadata.dst_node_id] += 1
+            waves.setdefault(counts_by_node[message.metadata.dst_node_id], []).append(message)
+            counts_by_node[message.metadata.dst_node_id] += 1
         replies = {}
         for number, wave in waves.items():
-            replies |= self._wave(wave, timeout, number > 0, is_polled)
+            replies |= self._wave(wave, timeout, follows=number > 0, is_polled=is_polled)
         identifiers = [message.metadata.message_id for message in messages]
         return [replies[identifier] for identifier in identifiers if identifier in replies]
 
@@ -230,8 +232,10 @@ class SimulatedGrid(internals.Grid):
         configs = message.content.config_records.values()
         numbers = (config["server-round"] for config in configs if "server-round" in config)
         label = str(message.metadata.group_id or next(numbers, ""))
+        # Every strategy creates one result, so an additional result means that a new strategy has started.
         is_new = label != self._label or self._strategies < len(self._results)
         self._strategies = len(self._results)
-        if is_new if label else message.metadata.message_type.startswith("train"):
+        starts_round = is_new if label else message.metadata.message_type.startswith("train")
+        if starts_round:
             self._round = self._round + 1
             self._label = label

@@ -91,15 +91,16 @@ def examples_in(records: Any) -> int:
 
 def averaged_metrics(replies: Sequence[Any]) -> dict[str, float]:
     """Return the metrics of clients, averaged by their numbers of examples, as Flower's strategies do."""
-    sums: dict[str, list[float]] = {}
+    sums: dict[str, float] = {}
+    weights: dict[str, float] = {}
     for reply in replies:
         weight = examples_in(reply.content) or 1
         for metrics in reply.content.metric_records.values():
             for name, value in metrics.items():
                 if name not in EXAMPLES and isinstance(value, int | float):
-                    total = sums.setdefault(name, [0.0, 0.0])
-                    total[:] = total[0] + weight * value, total[1] + weight
-    return {name: total / weight for name, (total, weight) in sums.items()}
+                    sums[name] = sums.get(name, 0.0) + weight * value
+                    weights[name] = weights.get(name, 0.0) + weight
+    return {name: total / weights[name] for name, total in sums.items()}
 
 
 def act_as(node: int) -> None:
@@ -144,10 +145,10 @@ def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
     def ordered(original: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(original)
         def call(client_instructions: Any, max_workers: Any = None, **options: Any) -> Any:
-            place = {id(client): number for number, (client, _) in enumerate(client_instructions)}
-            gather(len(place))
-            results, failures = original(client_instructions, max_workers=max(1, len(place)), **options)
-            return sorted(results, key=lambda result: place[id(result[0])]), sorted(failures, key=str)
+            positions = {id(client): number for number, (client, _) in enumerate(client_instructions)}
+            gather(len(positions))
+            results, failures = original(client_instructions, max_workers=max(1, len(positions)), **options)
+            return sorted(results, key=lambda result: positions[id(result[0])]), sorted(failures, key=str)
 
         return call
 
@@ -193,6 +194,7 @@ def metrics_of(result: Any, k: int) -> dict[str, Any]:
     """Return the metrics of round k in a `Result` or a `History`, by column name."""
     row: dict[str, Any] = {}
     if isinstance(result, _first("flwr.serverapp.strategy:Result")):
+        # A `Result` has metrics by round and then by name. A `History` has lists of (round, value) by name.
         by_round = result.train_metrics_clientapp, result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
         for name, part in zip(PARTS, by_round, strict=True):
             row |= {f"{name}.{key}": value for key, value in dict(part.get(k) or {}).items()}

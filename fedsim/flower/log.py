@@ -16,7 +16,8 @@ def last_error(file: Path, start: int) -> str:
         text = file.read_bytes()[start:].decode(errors="replace")
     else:
         text = ""
-    return next(reversed(re.findall(r"^[\d :,-]+ ERROR (.*)", text, re.MULTILINE)), "")
+    errors = re.findall(r"^[\d :,-]+ ERROR (.*)", text, re.MULTILINE)
+    return errors[-1] if errors else ""
 
 
 def log_to(file: Path) -> Callable[[], None]:
@@ -33,11 +34,11 @@ def log_to(file: Path) -> Callable[[], None]:
     else:
         handler = logging.NullHandler()
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-    before = list(logger.handlers)
+    previous_handlers = list(logger.handlers)
     logger.handlers[:] = [handler]
 
     def end() -> None:
-        logger.handlers[:] = before
+        logger.handlers[:] = previous_handlers
         handler.close()
 
     return end

@@ -42,18 +42,19 @@ class Ranks(Caller):
         size = self._transport.size
         if size == 1:
             return self._local.replies(calls, openers)
-        shares = [[call for call in calls if call.client % size == rank] for rank in range(size)]
-        parts = {rank: pickled(shares[rank]) for rank in range(1, size)}
+        calls_by_rank = [[call for call in calls if call.client % size == rank] for rank in range(size)]
+        pickled_calls = {rank: pickled(calls_by_rank[rank]) for rank in range(1, size)}
         # The other ranks remember the openers, so these are only sent if they have changed.
         has_changed = [*map(id, openers)] != [*map(id, self._openers)]
         self._openers = list(openers)
-        self.tell(_Share([0, *map(len, parts.values())], self._openers if has_changed else None))
-        self._transport.exchange(parts, {})
-        of_root = self._replies_or_error(shares[0], openers)
+        self.tell(_Share([0, *map(len, pickled_calls.values())], self._openers if has_changed else None))
+        self._transport.exchange(pickled_calls, {})
+        root_answer = self._replies_or_error(calls_by_rank[0], openers)
+        # The other ranks first send the lengths of their pickled answers, and then the answers.
         lengths = self._transport.gather_objects(0)
-        packed = {rank: np.empty(lengths[rank], np.uint8) for rank in range(1, size)}
-        self._transport.exchange({}, packed)
-        answers = [of_root, *(pickle.loads(part.data) for part in packed.values())]
+        pickled_answers = {rank: np.empty(lengths[rank], np.uint8) for rank in range(1, size)}
+        self._transport.exchange({}, pickled_answers)
+        answers = [root_answer, *(pickle.loads(part.data) for part in pickled_answers.values())]
         for answer in answers:
             if isinstance(answer, FedsimError):
                 raise answer

@@ -33,15 +33,18 @@ class ReplyLog:
         self._path = folder / REPLIES
         self._place = 0
         if again and self._path.exists():
-            kept = self._path.read_bytes()
+            data = self._path.read_bytes()
         else:
-            kept = b""
-        self._known, length = _entries(kept)
-        if self._known and self._known.pop(0)[0] != app:
-            raise InputError(
-                f"{folder}: the code of the app has changed since this run started. Restore it, or start a new run"
-            )
-        self._file = self._path.open("r+b" if kept else "wb")
+            data = b""
+        self._known, length = _entries(data)
+        # The first entry has the fingerprint of the app instead of a hash of messages.
+        if self._known:
+            fingerprint, _ = self._known.pop(0)
+            if fingerprint != app:
+                raise InputError(
+                    f"{folder}: the code of the app has changed since this run started. Restore it, or start a new run"
+                )
+        self._file = self._path.open("r+b" if data else "wb")
         # The process may have been killed while it wrote the last entry.
         self._file.truncate(length)
         self._file.seek(length)
@@ -59,8 +62,8 @@ class ReplyLog:
         """
         if self._place == len(self._known):
             return None
-        known, replies = self._known[self._place]
-        if known != asked:
+        recorded_hash, replies = self._known[self._place]
+        if recorded_hash != asked:
             raise InputError(
                 f"{self._path.parent}: the app sends other messages than before the interruption, so this run cannot "
                 "continue. Start a new run. This happens if the app uses the time or random numbers without a seed"
@@ -94,18 +97,18 @@ def _entries(data: bytes) -> tuple[list[tuple[str, list[Reply]]], int]:
     end = 0
     while end + LENGTH <= len(data):
         head_begin = end + LENGTH
-        place = head_begin + int.from_bytes(data[end:head_begin], "little")
-        if place > len(data):
+        offset = head_begin + int.from_bytes(data[end:head_begin], "little")
+        if offset > len(data):
             break
-        request_hash, sizes = json.loads(data[head_begin:place])
+        request_hash, sizes = json.loads(data[head_begin:offset])
         replies = []
-        for message_size, state_size, *rest in sizes:
-            state_begin = place + message_size
+        for message_size, state_size, *other_fields in sizes:
+            state_begin = offset + message_size
             state_end = state_begin + state_size
-            replies.append(Reply(data[place:state_begin], data[state_begin:state_end], *rest))
-            place = state_end
-        if place > len(data):
+            replies.append(Reply(data[offset:state_begin], data[state_begin:state_end], *other_fields))
+            offset = state_end
+        if offset > len(data):
             break
         entries.append((request_hash, replies))
-        end = place
+        end = offset
     return entries, end

@@ -116,6 +116,7 @@ class AppRunner(Runner):
         transport = self._layout.transport
         setup = Setup(self._app, seed_of(self._data_seed, "import"), self._seed, self._layout.n, folder / LOG)
 
+        # This is the log file, and the byte at which the messages of this start begin.
         self._messages = setup.log, setup.log.stat().st_size if setup.log.exists() else 0
 
         def start() -> dict[str, Any]:
@@ -140,9 +141,9 @@ class AppRunner(Runner):
         self._resources.callback(self._calls.close)
         if self._thread is not None:
             self._thread.start()
-        begun = time.perf_counter()
+        start_time = time.perf_counter()
         self._finish_round()
-        self.start_seconds = time.perf_counter() - begun
+        self.start_seconds = time.perf_counter() - start_time
         self.advance(self._resumed)
 
     def advance(self, until: float) -> None:
@@ -177,24 +178,26 @@ class AppRunner(Runner):
         return {}
 
     def notes(self) -> list[str]:
-        failed = [
+        failure_notes = [
             f"client {client} failed {times} time{'s' if times > 1 else ''}: {error} (see {LOG})"
             for (client, error), times in self._failures.most_common(3)
         ]
-        missing = [f"{name} was not finite in some rounds, which have no value" for name in sorted(self._not_finite)]
-        idle = (
+        metric_notes = [
+            f"{name} was not finite in some rounds, which have no value" for name in sorted(self._not_finite)
+        ]
+        idle_note = (
             "the clients took no step of a torch optimiser, so their training takes no simulated time. To count the "
             "examples that they report, set cluster.compute.sample_seconds instead of gradient_seconds"
         )
-        waited = (
+        polling_note = (
             "the app polls for replies with pull_messages, but fedsim delivers those of one push_messages together,"
             " when the last one has arrived. An asynchronous server therefore runs synchronously"
         )
-        notes = failed + missing
+        notes = failure_notes + metric_notes
         if self._clock is not None and self._clock.idle:
-            notes.append(idle)
+            notes.append(idle_note)
         if self._clock is not None and self._clock.has_waited:
-            notes.append(waited)
+            notes.append(polling_note)
         if self._overdue:
             notes.append(self._overdue)
         return notes
@@ -250,6 +253,7 @@ class AppRunner(Runner):
     def _answer_messages(self) -> None:
         """Answer the messages of the current round."""
         while True:
+            # `_next` holds an exchange that was received during an earlier round, but belongs to a later one.
             exchange = self._next or self._exchanges.get()
             self._next = None
             if exchange is None:
@@ -300,13 +304,14 @@ class AppRunner(Runner):
 
     def _possible_openers(self, calls: Sequence[Call]) -> list[Call]:
         """Return the first call of each kind. For new kinds, other calls follow, in case that this client is silent."""
-        messages: dict[str, bytes] = {}
-        new = [call for call in calls if call.kind not in self._openers]
-        # All of them share the first message, so that other processes receive it only once.
-        return [
-            *self._openers.values(),
-            *(call._replace(message=messages.setdefault(call.kind, call.message)) for call in new),
-        ]
+        openers = list(self._openers.values())
+        first_messages: dict[str, bytes] = {}
+        for call in calls:
+            if call.kind not in self._openers:
+                # The calls of a kind share the first message, so that other processes receive it only once.
+                message = first_messages.setdefault(call.kind, call.message)
+                openers.append(call._replace(message=message))
+        return openers
 
     def _collected_metrics(self) -> dict[str, float | None]:
         """Return the app's metrics of the current round. Columns that have existed once remain."""
@@ -344,20 +349,25 @@ class AppRunner(Runner):
 
     def _commonest_failure(self) -> str:
         """Return a sentence about the most frequent error of a client, or an empty text if none has failed."""
-        for (client, error), _ in self._failures.most_common(1):
-            lacks_key = error.startswith("KeyError") and b"node_config[" in self._messages[0].read_bytes()
-            if lacks_key:
-                advice = ". If this is a key of context.node_config, set problem.node_config"
-            else:
-                advice = ""
-            return f". Client {client} failed with {error} (see {LOG}){self._app.advice(error) or advice}"
-        return ""
+        if not self._failures:
+            return ""
+        (client, error), _ = self._failures.most_common(1)[0]
+        log_file, _ = self._messages
+        lacks_key = error.startswith("KeyError") and b"node_config[" in log_file.read_bytes()
+        if lacks_key:
+            advice = ". If this is a key of context.node_config, set problem.node_config"
+        else:
+            advice = ""
+        return f". Client {client} failed with {error} (see {LOG}){self._app.advice(error) or advice}"
 
     def _why_futile(self) -> str:
         """Return why the run has no result if it ends now, or an empty text. Flower continues after all failures."""
         answered = self._grid.answered
-        if answered and not answered.get("train", any(answered.values())):
-            what = "training" if any(answered.values()) else "call"
+        any_succeeded = any(answered.values())
+        # If the app trains, only its training counts. Otherwise, any call does.
+        has_result = answered.get("train", any_succeeded)
+        if answered and not has_result:
+            what = "training" if any_succeeded else "call"
             return f"every {what} of a client has failed{self._commonest_failure() or f' (see {LOG})'}"
         if self.reason == ENDED and not self._round:
             error = last_error(*self._messages)

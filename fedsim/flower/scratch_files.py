@@ -49,14 +49,15 @@ def writing_to_copies() -> Iterator[None]:
         if options.get("opener"):
             target = file
         else:
-            target = place(file, not set(mode).isdisjoint("wax+"))
+            writes = any(letter in mode for letter in "wax+")
+            target = place(file, writes)
         stream = real_open(target, mode, *arguments, **options)
         if target is not file and stream.writable():
             written.append((stream, Path(file).resolve()))
         return stream
 
     def saved(obj: Any, f: Any, *arguments: Any, **options: Any) -> None:
-        real_save(obj, place(f, True), *arguments, **options)
+        real_save(obj, place(f, writes=True), *arguments, **options)
 
     with ExitStack() as contexts:
         folder = contexts.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))

@@ -72,6 +72,7 @@ class Workers(Caller):
 
         def of_worker(number: int) -> dict[int, tuple[Reply, str]]:
             """Return the replies of a worker's clients, by the place of their call."""
+            # The clients of a rank are `_share` apart. They are dealt to its workers in turn.
             places = [k for k, call in enumerate(calls) if call.client // self._share % count == number]
             return {k: self._reply(self._workers[number], calls[k], openers) for k in places}
 
@@ -84,15 +85,17 @@ class Workers(Caller):
         """Return the reply to a call, after the worker has repeated the earlier calls that prepare it."""
         while True:
             repeated = worker.first.missing(call, openers, self._silent)
+            # The calls are repeated up to the first one without a reply.
             silent = next((past for past in repeated if worker.reply(past, self._timeout)[0].silent), None)
             if silent is None:
                 break
             # The process has been replaced, and must prepare again.
-            self._silent.add(silent[:2])
-        reply = worker.reply(call, self._timeout)
-        if reply[0].silent and call.firsts[call.kind] == call.earlier:
-            self._silent.add(call[:2])
-        return reply
+            self._silent.add((silent.client, silent.kind))
+        reply, trace = worker.reply(call, self._timeout)
+        # If this is the client's first message of its kind, no process may wait for it again as a preparation.
+        if reply.silent and call.firsts[call.kind] == call.earlier:
+            self._silent.add((call.client, call.kind))
+        return reply, trace
 
     def close(self) -> None:
         """End all processes."""
@@ -142,7 +145,7 @@ class _Worker:
         else:
             error = f"its process has ended with exit code {code}"
         message = internals.failure(internals.decoded(call.message), error)
-        return Reply(message, call.state, 0, 0, 0, error, silent=True), ""
+        return Reply(message, call.state, size=0, steps=0, samples=0, error=error, silent=True), ""
 
     def _receive_start(self) -> None:
         """Wait until the process has imported the app."""

@@ -109,6 +109,7 @@ class Ledger:
             if last is None:
                 new.append(entry)
             elif self._fresh or (last.cost, last.key) != (entry.cost, entry.key):
+                # With fresh noise, or with another cost or key, a repeated release reveals more. It counts again.
                 new.append(Entry(**{**asdict(entry), "attempt": last.attempt + 1}))
         return new
 
@@ -123,6 +124,7 @@ class Ledger:
                 self._come_to(entry)
 
     def _add(self, entry: Entry, line: str) -> None:
+        """Add a release to the seal and to the totals in memory. `line` is its text in the file."""
         self._seal.update(line.encode())
         self.entries.append(entry)
         self._last[entry.place] = entry
@@ -193,8 +195,8 @@ class Ledger:
     def fits(self, entries: Sequence[Entry], budget: float) -> bool:
         """Return whether these releases fit into the budget."""
         if not self.sampled and all(entry.rate == 1 for entry in entries):
-            after = sum((self._squares(entry) for entry in entries), self._square)
-            return float(after.max()) <= mu_of(budget * (1 + TOLERANCE), self.delta) ** 2
+            squares_after = sum((self._squares(entry) for entry in entries), self._square)
+            return float(squares_after.max()) <= mu_of(budget * (1 + TOLERANCE), self.delta) ** 2
         return self._fits_sampled(Counter(entry.cost for entry in entries), budget)
 
     def _fits_sampled(self, extra: Counter[tuple[float, float, int | None]], budget: float) -> bool:
@@ -202,15 +204,16 @@ class Ledger:
 
         The accountant is slow. This method therefore tests many repetitions at once, and remembers the result.
         """
-        after = self._costs + extra
-        if any(after <= allowed for allowed in self._allowed):
+        costs_after = self._costs + extra
+        if any(costs_after <= allowed for allowed in self._allowed):
             return True
-        if self.promised and _less(_at_most(after), self.promised):
+        if self.promised and _less(_at_most(costs_after), self.promised):
             return True
         while self._stride >= 1:
-            ahead = self._costs + Counter({cost: self._stride * count for cost, count in extra.items()})
-            if self._worst(ahead) <= budget * (1 + TOLERANCE):
-                self._allowed = [*self._allowed[-7:], ahead]
+            costs_ahead = self._costs + Counter({cost: self._stride * count for cost, count in extra.items()})
+            if self._worst(costs_ahead) <= budget * (1 + TOLERANCE):
+                # Only the last eight results are remembered.
+                self._allowed = [*self._allowed[-7:], costs_ahead]
                 return True
             self._stride //= 2
         self._stride = 1
@@ -226,9 +229,9 @@ class Ledger:
         slow.
         """
         individual: dict[int, list[tuple[float, float, int]]] = {}
-        for (z, rate, only), count in costs.items():
-            if only is not None:
-                individual.setdefault(only, []).append((z, rate, count))
+        for (z, rate, of_worker), count in costs.items():
+            if of_worker is not None:
+                individual.setdefault(of_worker, []).append((z, rate, count))
         # Of the workers with the same individual releases, the most exposed one has the largest epsilon.
         most_exposed: dict[tuple[tuple[float, float, int], ...], int] = {}
         for worker in np.argsort(self.exposure).tolist():
@@ -243,33 +246,34 @@ class Ledger:
 
         For each kind of event, it has the count of the worker with the largest one.
         """
-        largest_square = 0.0
-        most: dict[tuple[float, float], int] = {}
+        largest_mu_squared = 0.0
+        largest_counts: dict[tuple[float, float], int] = {}
         for worker in range(len(self.exposure)):
-            square = 0.0
+            mu_squared = 0.0
             for z, rate, count in self._events(self._costs, worker):
                 if rate == 1:
-                    square += count / z**2
+                    mu_squared += count / z**2
                 else:
-                    most[z, rate] = max(count, most.get((z, rate), 0))
-            largest_square = max(largest_square, square)
+                    largest_counts[z, rate] = max(count, largest_counts.get((z, rate), 0))
+            largest_mu_squared = max(largest_mu_squared, mu_squared)
         # Releases without sampling compose to a single Gaussian release.
-        events = [(largest_square**-0.5, 1.0, 1)] if largest_square else []
-        return events + [(z, rate, count) for (z, rate), count in most.items()]
+        events = [(largest_mu_squared**-0.5, 1.0, 1)] if largest_mu_squared else []
+        return events + [(z, rate, count) for (z, rate), count in largest_counts.items()]
 
     def _events(self, costs: Counter[tuple[float, float, int | None]], worker: int) -> Events:
         """Return the events of a worker. Those without sampling are combined into one Gaussian release."""
-        square = 0.0
+        mu_squared = 0.0
         sampled = Counter[tuple[float, float]]()
         for (z, rate, of_worker), count in costs.items():
             if of_worker is not None and of_worker != worker:
                 continue
+            # A common release hides a less exposed worker better. An individual one already has that worker's z.
             multiplier = z / float(self.exposure[worker]) if of_worker is None else z
             if rate == 1:
-                square += count / multiplier**2
+                mu_squared += count / multiplier**2
             else:
                 sampled[multiplier, rate] += count
-        events = [(square**-0.5, 1.0, 1)] if square else []
+        events = [(mu_squared**-0.5, 1.0, 1)] if mu_squared else []
         events += [(z, rate, count) for (z, rate), count in sorted(sampled.items())]
         return tuple(events)
 
@@ -300,13 +304,13 @@ class Ledger:
         if not again:
             sink.truncate(0)
         text = file.read_text(encoding="utf-8", errors="replace")
-        kept = whole(text)
-        if kept != text:
-            with file.open("r+b") as mended:
-                mended.truncate(len(kept.encode()))
-        if kept and not kept.endswith("\n"):
+        complete_text = whole(text)
+        if complete_text != text:
+            with file.open("r+b") as stream:
+                stream.truncate(len(complete_text.encode()))
+        if complete_text and not complete_text.endswith("\n"):
             self._append("\n", durable=False)
-        return kept
+        return complete_text
 
     def begin(self, header: Mapping[str, Any]) -> None:
         """Write the first line of a new ledger."""
@@ -322,10 +326,11 @@ class Ledger:
             RunError: writing fails, for example because the disk is full. The next start removes the incomplete line.
         """
         assert self._sink is not None
-        rest = memoryview(text.encode())
+        unwritten = memoryview(text.encode())
         with _reporting():
-            while rest:
-                rest = rest[self._sink.write(rest) :]
+            # An unbuffered write may take only a part of the bytes, and returns their number.
+            while unwritten:
+                unwritten = unwritten[self._sink.write(unwritten) :]
             if durable:
                 os.fsync(self._sink.fileno())
 
@@ -351,6 +356,7 @@ class Ledger:
         elif reached is None:
             reached = least
         for count, entry in enumerate(entries, start=1):
+            # From here on, the releases have used the budget, but the resumed run has not reached them yet.
             if count == reached + 1:
                 self._costs_so_far = self._costs.copy()
                 self._square_so_far = self._square
@@ -382,6 +388,7 @@ class Ledger:
 
 @contextmanager
 def _reporting() -> Iterator[None]:
+    """Report an OSError as a RunError that names the ledger."""
     try:
         yield
     except OSError as error:
@@ -402,15 +409,15 @@ def _price_tag(release: str, z: float, rate: float, key: str) -> str:
 
 def _at_most(costs: Mapping[tuple[float, float, int | None], int]) -> Events:
     """Return a fast upper bound for the events of any worker. It treats all workers as the most exposed one."""
-    everybody = Counter[tuple[float, float]]()
-    alone = dict[tuple[float, float], int]()
+    common = Counter[tuple[float, float]]()
+    individual = dict[tuple[float, float], int]()
     for (z, rate, worker), count in costs.items():
         if worker is None:
-            everybody[z, rate] += count
+            common[z, rate] += count
         else:
-            alone[z, rate] = max(count, alone.get((z, rate), 0))
-    kinds = {**everybody, **alone}
-    return tuple((z, rate, everybody[z, rate] + alone.get((z, rate), 0)) for z, rate in kinds)
+            individual[z, rate] = max(count, individual.get((z, rate), 0))
+    kinds = {**common, **individual}
+    return tuple((z, rate, common[z, rate] + individual.get((z, rate), 0)) for z, rate in kinds)
 
 
 def _less(a: Events, b: Events) -> bool:
@@ -436,15 +443,16 @@ def read(text: str) -> tuple[dict[str, Any], list[Entry]]:
 
 def whole(text: str) -> str:
     """Return the text without an incomplete last line."""
-    begun, newline, last = text.rpartition("\n")
+    complete_lines, newline, last_line = text.rpartition("\n")
     try:
-        json.loads(last)
+        json.loads(last_line)
     except ValueError:
-        return begun + newline
+        return complete_lines + newline
     return text
 
 
 def _entry(line: str, number: int) -> Entry:
+    """Return the release in a line of the file. `number` is the number of this line, for the error message."""
     try:
         entry = Entry(**json.loads(line))
         if entry.round >= 0 and 0 < entry.z < math.inf and 0 < entry.rate <= 1:
@@ -457,10 +465,10 @@ def _entry(line: str, number: int) -> Entry:
 @lru_cache(maxsize=64)
 def _rounded_up(count: int) -> int:
     """Return the first number from `count` on in a sequence that grows by a tenth."""
-    step = 1
-    while step < count:
-        step += max(1, step // 10)
-    return step
+    bound = 1
+    while bound < count:
+        bound += max(1, bound // 10)
+    return bound
 
 
 def _locked(file: Path) -> BaseFileLock | None:

@@ -53,8 +53,8 @@ def _calibrated(
     With sampling, this is only an initial guess, which is then scaled to fit the budget exactly.
     """
     mu = mu_of(epsilon, delta)
-    whole = sum(kind.share for kind in plan)
-    z = {kind.name: _first_guess(kind, kind.share / whole, mu) for kind in plan}
+    total_share = sum(kind.share for kind in plan)
+    z = {kind.name: _first_guess(kind, kind.share / total_share, mu) for kind in plan}
     if any(kind.rate < 1 for kind in plan):
         factor = _fitting(epsilon, delta, relation, plan, z)
         z = {name: factor * value for name, value in z.items()}
@@ -62,6 +62,7 @@ def _calibrated(
 
 
 def _first_guess(kind: Planned, share: float, mu: float) -> float:
+    """Return the noise multiplier with which these releases use about the given share of `mu^2`."""
     if kind.rate == 1:
         return math.sqrt(kind.count / share) / mu
     # In the central limit, mu^2 of `count` subsampled Gaussian releases is count rate^2 (exp(z^-2) - 1).
@@ -76,10 +77,10 @@ def _fitting(epsilon: float, delta: float, relation: str, plan: tuple[Planned, .
     """
     from scipy.optimize import brentq
 
-    drawn = 1 - math.prod((1 - kind.rate) ** kind.count for kind in plan)
-    if drawn <= delta:
+    sampling_probability = 1 - math.prod((1 - kind.rate) ** kind.count for kind in plan)
+    if sampling_probability <= delta:
         raise InputError(
-            f"privacy.delta: got {delta:g}, but a unit is sampled only with probability {drawn:.2g}, "
+            f"privacy.delta: got {delta:g}, but a unit is sampled only with probability {sampling_probability:.2g}, "
             "so no noise would be needed. Use a value far below 1 divided by the number of units"
         )
 
@@ -95,6 +96,7 @@ def _fitting(epsilon: float, delta: float, relation: str, plan: tuple[Planned, .
     while excess(high) > 0:
         high += 0.5
     root = cast(float, brentq(excess, low, high, xtol=1e-5))
+    # If the root is slightly over the budget, its tolerance is added to the noise.
     return math.exp(root + 1e-5 if excess(root) > 0 else root)
 
 
@@ -121,9 +123,9 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
         raise InputError("privacy.calibration: the paper's closed form covers refreshes and differences only")
     rounds = sum(counts.values())
     alpha = math.floor(1 + math.ceil(2 * math.log(1 / delta) / epsilon))
-    first = next(name for name in counts if name != "difference")
+    full_gradient_kind = next(name for name in counts if name != "difference")
     if not counts.get("difference"):
-        return {first: math.sqrt(alpha * rounds / epsilon)}
+        return {full_gradient_kind: math.sqrt(alpha * rounds / epsilon)}
     period = rounds / counts["refresh"]
     u = 1 / next(kind.share for kind in plan if kind.name == "refresh")
     return {

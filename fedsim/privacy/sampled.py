@@ -31,14 +31,15 @@ def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
         from dp_accounting.privacy_accountant import NeighboringRelation
     except ModuleNotFoundError:
         raise InputError("Poisson sampling needs the package dp-accounting. Run `pip install dp-accounting`") from None
-    meaning, radii = {
+    # z refers to the sensitivity, and the accountant to the clipping radius. A replacement has two radii.
+    neighbouring_relation, radii_per_sensitivity = {
         "add_remove": (NeighboringRelation.ADD_OR_REMOVE_ONE, 1),
         "zero_out": (NeighboringRelation.REPLACE_SPECIAL, 1),
         "replace_one": (NeighboringRelation.REPLACE_ONE, 2),
     }[relation]
-    accountant = PLDAccountant(meaning, value_discretization_interval=GRID)
+    accountant = PLDAccountant(neighbouring_relation, value_discretization_interval=GRID)
     for z, rate, count in events:
-        event: dp_event.DpEvent = dp_event.GaussianDpEvent(radii * z)
+        event: dp_event.DpEvent = dp_event.GaussianDpEvent(radii_per_sensitivity * z)
         if rate < 1:
             event = dp_event.PoissonSampledDpEvent(rate, event)
         if count:

@@ -14,26 +14,27 @@ MEANING = {
 
 def statement(facts: dict[str, Any]) -> list[str]:
     """Return lines for the terminal from the facts of a run or a study. The list is empty if no run is private."""
-    p = facts.get("privacy")
-    if not p:
+    privacy = facts.get("privacy")
+    if not privacy:
         return []
-    if "runs" in p:
+    if "runs" in privacy:
         lines = [
-            f"privacy  {_pair(p, 'epsilon_of_private_runs')} for all {p['runs']} private runs on the same data together"
+            f"privacy  {_pair(privacy, 'epsilon_of_private_runs')} for all {privacy['runs']} private runs on the"
+            " same data together"
         ]
-        if p["unprotected_runs"]:
+        if privacy["unprotected_runs"]:
             lines.append(
-                f"         no guarantee for the whole study, because {p['unprotected_runs']} runs are not private"
+                f"         no guarantee for the whole study, because {privacy['unprotected_runs']} runs are not private"
             )
         return lines
-    if math.isinf(p["epsilon_server"]):
+    if math.isinf(privacy["epsilon_server"]):
         server = "but not from the server"
     else:
         server = "including the server"
     return [
-        f"privacy  {_pair(p, 'epsilon')}, if one {p['unit']} {MEANING[p['relation']]}",
-        f"         protects from everyone who receives the models, {server} (trust: {p['trust']})",
-        f"         noise: {p['noise']}",
+        f"privacy  {_pair(privacy, 'epsilon')}, if one {privacy['unit']} {MEANING[privacy['relation']]}",
+        f"         protects from everyone who receives the models, {server} (trust: {privacy['trust']})",
+        f"         noise: {privacy['noise']}",
         "         not covered: metrics on the data, and the choice of hyper-parameters",
     ]
 

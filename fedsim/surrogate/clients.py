@@ -37,24 +37,31 @@ class Clients:
         memory: int | None,
         make: Callable[[torch.Tensor, torch.Tensor, int], History],
     ) -> None:
+        """Copy the queries `points [rows, capacity, dim]` and `values [rows, capacity]`, with room for `asks` more.
+
+        `counts [n]` has the number of queries of every client, also of those in other processes. A client keeps at most
+        `memory` queries.
+        """
         self._f = f
         if f.cohort is None:
             taking_part = np.ones(f.n, dtype=bool)
         else:
             taking_part = np.isin(np.arange(f.n), f.cohort)
         # Participating clients drop their oldest points, to make room for the new ones.
-        most_kept = np.inf if memory is None else max(0, memory - asks)
-        kept = np.where(taking_part, np.minimum(counts, most_kept).astype(np.int64), counts)
-        self.counts: NDArray[np.int64] = kept + asks * taking_part
+        max_kept = np.inf if memory is None else max(0, memory - asks)
+        n_kept = np.where(taking_part, np.minimum(counts, max_kept).astype(np.int64), counts)
+        self.counts: NDArray[np.int64] = n_kept + asks * taking_part
         capacity = int(self.counts.max())
         self.points = points.new_zeros((len(f.nodes), capacity, points.shape[2]))
         self.values = values.new_zeros((len(f.nodes), capacity))
         for row, node in enumerate(f.nodes):
-            size = kept[node]
-            newest = slice(counts[node] - kept[node], counts[node])
+            size = n_kept[node]
+            newest = slice(counts[node] - n_kept[node], counts[node])
             self.points[row, :size] = points[row, newest]
             self.values[row, :size] = values[row, newest]
-        self.histories = [make(self.points[row], self.values[row], int(kept[node])) for row, node in enumerate(f.nodes)]
+        self.histories = [
+            make(self.points[row], self.values[row], int(n_kept[node])) for row, node in enumerate(f.nodes)
+        ]
 
     def ask(self, points: torch.Tensor) -> None:
         """Evaluate the clients' functions at `points [rows, count, dim]`, and store the values."""

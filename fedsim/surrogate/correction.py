@@ -11,10 +11,10 @@ from fedsim.surrogate.history import History
 
 def best_length(drift: torch.Tensor, correction: torch.Tensor) -> float:
     """Return `<a, c> / ||c||^2`, limited to [0, 1] (Proposition 1, whose appendix omits the square)."""
-    size = float(correction @ correction)
-    if size == 0.0:
+    squared_norm = float(correction @ correction)
+    if squared_norm == 0.0:
         return 0.0
-    return min(1.0, max(0.0, float(drift @ correction) / size))
+    return min(1.0, max(0.0, float(drift @ correction) / squared_norm))
 
 
 def theory_length(history: History, x: torch.Tensor, heterogeneity: float, clients: int, features: int) -> float:
@@ -31,6 +31,6 @@ def theory_length(history: History, x: torch.Tensor, heterogeneity: float, clien
     iota = history.mean_square_distance(x)
     omega = dim + 2.0 * (math.sqrt(dim) + 1.0) * math.log(10.0)
     slope = -0.5 * float(history.kernel.slope(torch.tensor(iota, dtype=torch.float64)))
-    known = 4.0 * iota * slope**2 / (dim + history.noise * dim / max(1, history.count))
-    error = omega * max(0.0, history.kernel.curvature - known) + clients / features
+    explained_variance = 4.0 * iota * slope**2 / (dim + history.noise * dim / max(1, history.count))
+    error = omega * max(0.0, history.kernel.curvature - explained_variance) + clients / features
     return heterogeneity / (heterogeneity + 2.0 * history.spread**2 * error)

@@ -53,8 +53,8 @@ class Features:
             part = slice(begin, begin + self._part)
             v = self.directions[part]
             phases = self.phases[part]
-            for total, at, w in zip(sums, scaled, weights, strict=True):
-                total.addmv_(v.T, torch.addmv(phases, v, at).sin_().mul_(w[part]))
+            for total, point, w in zip(sums, scaled, weights, strict=True):
+                total.addmv_(v.T, torch.addmv(phases, v, point).sin_().mul_(w[part]))
         return sums.mul_(-self.amplitude / scales[:, None])
 
     def weights(
@@ -68,9 +68,10 @@ class Features:
         """
         cosines = self._cosines(points, scale)
         gram = lower_gram(cosines, self.amplitude**2)
-        raised = 0
+        n_raised = 0
         if not bool(gram.diagonal().isfinite().all()):
-            return torch.full_like(self.phases, math.nan), raised
+            return torch.full_like(self.phases, math.nan), n_raised
+        # Only the lower triangle of `gram` is valid. If its factorisation fails, try ten times the noise.
         while True:
             gram.diagonal().add_(noise)
             factor, info = torch.linalg.cholesky_ex(gram)
@@ -78,13 +79,13 @@ class Features:
                 alpha = torch.cholesky_solve(values[:, None], factor)[:, 0]
                 break
             if noise == 0.0:
-                whole = gram.tril() + gram.tril(-1).T
-                alpha = torch.linalg.lstsq(whole, values[:, None], driver="gelsd").solution[:, 0]
+                symmetric_gram = gram.tril() + gram.tril(-1).T
+                alpha = torch.linalg.lstsq(symmetric_gram, values[:, None], driver="gelsd").solution[:, 0]
                 break
             gram.diagonal().sub_(noise)
             noise = 10.0 * noise
-            raised = raised + 1
-        return (alpha @ cosines).mul_(self.amplitude), raised
+            n_raised = n_raised + 1
+        return (alpha @ cosines).mul_(self.amplitude), n_raised
 
 
 @lru_cache(maxsize=1)

@@ -73,14 +73,15 @@ class History:
         Among queries with the same distance, older ones are preferred.
         """
         if self._gaps:
-            known = (self.values[: self.count] < GAP).nonzero()[:, 0]
+            usable = (self.values[: self.count] < GAP).nonzero()[:, 0]
         else:
-            known = torch.arange(self.count)
-        if count is None or len(known) <= count:
-            return known
-        difference = (self.points[known] if self._gaps else self.points[: self.count]) - x
+            usable = torch.arange(self.count)
+        if count is None or len(usable) <= count:
+            return usable
+        difference = (self.points[usable] if self._gaps else self.points[: self.count]) - x
         squared = torch.linalg.vecdot(difference, difference)
-        return known[squared.sort(stable=True).indices[:count].sort().values]
+        closest = squared.sort(stable=True).indices[:count]
+        return usable[closest.sort().values]
 
     def gradient(self, x: torch.Tensor) -> torch.Tensor:
         """Return the gradient of the posterior mean at `x [dim]`, in the values' units. It is 0 if all are equal."""
@@ -134,20 +135,20 @@ class History:
 
     def _conditioned(self, chosen: torch.Tensor, x: torch.Tensor, spread: float) -> Posterior:
         """Return the surrogate of a window. If the window only grew, the last factorisation is extended."""
-        known = 0  # points whose factorisation can be kept
+        n_reused = 0  # points whose factorisation can be kept
         if self._posterior is not None and self._posterior.kernel == self.kernel:
             has_only_grown = torch.equal(chosen[: len(self._chosen)], self._chosen)
             has_same_noise = self._level == 0.0 or spread == self.spread
             if has_only_grown and has_same_noise:
-                known = len(self._chosen)
-        if self._posterior is None or not known:
+                n_reused = len(self._chosen)
+        if self._posterior is None or not n_reused:
             self._posterior = Posterior(self.kernel, self._noise_of(spread))
         raised_before = self._posterior.raised
         if len(chosen) == self.count:
             points = self.points[: self.count]
         else:
             points = self.points[chosen]
-        self._posterior.condition(points, x, known)
+        self._posterior.condition(points, x, n_reused)
         self.raised += self._posterior.raised - raised_before
         self._chosen = chosen
         self.spread = spread

@@ -62,6 +62,7 @@ class Posterior:
         new = self._z[known:]
         if not len(new):
             return True
+        # With the old factor L, the new one is [[L, 0], [below^T, corner]].
         cross = self.kernel.value(squared_distances(old, new))
         below = torch.linalg.solve_triangular(self.factor, cross, upper=False)
         among_new = self.kernel.value(squared_distances(new, new).fill_diagonal_(0.0)).fill_diagonal_(1.0 + self.noise)
@@ -69,11 +70,11 @@ class Posterior:
         if int(info):
             return False
         n = len(self._z)
-        whole = torch.zeros((n, n), dtype=self._z.dtype)
-        whole[:known, :known] = self.factor
-        whole[known:, :known] = below.T
-        whole[known:, known:] = corner
-        self.factor = whole
+        factor = torch.zeros((n, n), dtype=self._z.dtype)
+        factor[:known, :known] = self.factor
+        factor[known:, :known] = below.T
+        factor[known:, known:] = corner
+        self.factor = factor
         return True
 
     def weights(self, values: torch.Tensor) -> torch.Tensor:
@@ -96,11 +97,12 @@ class Posterior:
         w = self.kernel.slope(squared_distances(offsets, self._z))
         products = offsets @ self._z.T
         wb = w @ inverse
+        # The explained variance is `sum_jk w_j inverse_jk w_k (o - z_j) . (o - z_k)` for an offset o, in three terms.
         of_offsets = (offsets * offsets).sum(dim=1) * (wb * w).sum(dim=1)
         mixed = (((w * products) @ inverse) * w).sum(dim=1)
         pairs = ((w @ (inverse * (self._z @ self._z.T))) * w).sum(dim=1)
-        total = self.kernel.curvature * offsets.shape[1]
-        return (total - (of_offsets - 2.0 * mixed + pairs)).clamp(0.0, total)
+        prior_trace = self.kernel.curvature * offsets.shape[1]
+        return (prior_trace - (of_offsets - 2.0 * mixed + pairs)).clamp(0.0, prior_trace)
 
 
 def log_likelihood(kernel: Kernel, squares: torch.Tensor, values: torch.Tensor, noise: float) -> float:
