@@ -100,7 +100,7 @@ def did_you_mean(given: str, allowed: Iterable[str]) -> str:
 
 
 def few(names: Iterable[str], most: int = 10) -> str:
-    """Return the names, separated by commas. After the first `most` names, only the number of the others follows."""
+    """Return the names, separated by commas. A list of more than `most` ends with the number of the others."""
     all_names = list(names)
     if len(all_names) <= most:
         shown = all_names

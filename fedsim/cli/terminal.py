@@ -150,7 +150,9 @@ def print_last(result: Result) -> None:
     from fedsim.columns import column_of
     from fedsim.report.parts import text_of
 
-    last = {name: value for name, value in result.summary()["last"].items() if value}
+    recorded = {name: value for name, value in result.summary()["last"].items() if value is not None}
+    # A count of 0 means that the run has no such cost, whereas a metric of 0 is a result.
+    last = {name: value for name, value in recorded.items() if value or column_of(name).kind == "metric"}
     names = sorted(last, key=lambda name: column_of(name).kind not in ("metric", "budget"))
     rows = [[name, text_of(last[name])] for name in names]
     Console(highlight=False).print(table([result.variant, "final"], rows), "")

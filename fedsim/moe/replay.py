@@ -322,6 +322,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
             proposal.numpy()[row, layer] = part.proposal()
             values = part.sums(self._best)
             if last is not None:
+                # The benefit is the biased score of the new selection, minus that of the last one with the new bias.
+                # Its bias is subtracted here, and its score below.
                 values["benefit"] = values["biased"] - float((bias[row, layer] * last.own[row, layer]).sum())
             sums.numpy()[row, :, layer] = [values.get(name, 0.0) for name in SUMS]
         loads = (await Sum(host_loads.flatten(1))).reshape(1, problem.layers, problem.experts)

@@ -10,6 +10,7 @@ from PIL import Image
 import fedsim
 from fedsim.cli.presenting import compare
 from fedsim.cli.printing import print_result
+from fedsim.cli.terminal import print_last
 from fedsim.errors import InputError
 from fedsim.scenario.load import load_study
 
@@ -101,3 +102,12 @@ def test_an_override_that_one_variant_lacks_names_it():
     """The key is right for the others, so the list of known keys alone would mislead."""
     with pytest.raises(InputError, match="Overrides apply to all variants, and 'all-reduce' lacks this key"):
         load_study("slow-links", overrides=["algorithm.local_steps=100"])
+
+
+def test_the_end_of_a_run_shows_a_metric_of_zero(tmp_path, capsys):
+    """Clients of a server agree exactly. Costs that the run does not have are left out."""
+    scenario = {"topology": {"kind": "server", "n": 2}, "problem": STUDY["problem"], "schedule": {"horizon": 2}}
+    print_last(fedsim.run(**scenario, algorithm={"kind": "fedavg", "lr": 0.1}, folder=tmp_path))
+    printed = capsys.readouterr().out
+    assert "consensus" in printed
+    assert "queries" not in printed

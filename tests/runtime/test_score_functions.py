@@ -141,3 +141,11 @@ def test_summaries_cover_the_clients_of_all_ranks():
         return scorer(layout=layout).summary("own_test_f1", "", values[layout.nodes], np.ones(3, bool))
 
     assert in_ranks(2, mean) == pytest.approx([0.5, 0.5])
+
+
+def test_only_integer_targets_of_minus_100_are_missing():
+    """Among real numbers, -100 is a value like any other."""
+    outputs = torch.tensor([[1.0], [4.0], [-90.0]], dtype=torch.float64)
+    labels = torch.tensor([[2], [7], [-100]])
+    assert score("mae", outputs, labels)[0] == pytest.approx((1 + 3) / 2)
+    assert score("mae", outputs, labels.double())[0] == pytest.approx((1 + 3 + 10) / 3)

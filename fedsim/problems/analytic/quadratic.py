@@ -126,10 +126,10 @@ class Quadratic(CompiledProblem):
                 raise InputError(f"problem {self.kind}: the {name} of node {node} contains NaN or infinity")
         if not self.diagonal:
             asymmetry = np.abs(curvature - curvature.transpose(0, 2, 1)).max(axis=(1, 2))
-            if (asymmetry > 1e-12 * np.abs(curvature).max(axis=(1, 2))).any():
-                raise InputError(
-                    f"problem {self.kind}: the curvature of node {int(asymmetry.argmax())} is not symmetric"
-                )
+            is_asymmetric = asymmetry > 1e-12 * np.abs(curvature).max(axis=(1, 2))
+            if is_asymmetric.any():
+                node = int(is_asymmetric.argmax())
+                raise InputError(f"problem {self.kind}: the curvature of node {node} is not symmetric")
 
     def optimum(self) -> torch.Tensor:
         """Return the solution of `sum_i A_i (x - b_i) = 0`."""
