@@ -110,6 +110,7 @@ class DenseDifference(Signals):
                 bounds.append(first)
                 continue
             second = _square(s_) * _square(w)
+            # The mixed term can cancel the others, so the bound allows for rounding in proportion to their sizes.
             square = first + second + 2 * _inner(u, s_) * _inner(a, w) + SUMMING * (first + second)
             rounding_error = ROUNDING * torch.finfo(u.dtype).eps * (first.sqrt() + second.sqrt())
             bounds.append((square.clamp(min=0).sqrt() + rounding_error).square())

@@ -90,7 +90,7 @@ def _newton(
         for _ in range(MOST_STEPS):
             has_direction = np.isfinite(g).all() and g.any()
             step = solved(curvature, g=g) if has_direction else g
-            # The loss is a quadratic up to rounding errors if no record's margin changes by more than this.
+            # If no margin changes by more than 1e-8, the loss is quadratic up to rounding, and this step is the last.
             change = float(np.abs(margins(step)).max(initial=0.0))
             if not change > 1e-8:
                 return x - step

@@ -101,6 +101,7 @@ class BlackBox(Problem):
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
         """
+        # `_seeds` has the seeds of the current query, if any. Retries overwrite it, and it is cleared at the end.
         seeds = self._seeds
         values = self.values(points, nodes)
         n_failed = 0
@@ -110,6 +111,7 @@ class BlackBox(Problem):
             row, place = (values.isnan() & is_finite_point).nonzero(as_tuple=True)
             if not len(row):
                 break
+            # Only the first failure gives a warning.
             if not n_failed and not self._missing.any():
                 warnings.warn(f"{self.reason}; further failures are counted as `failures`", stacklevel=2)
             n_failed += len(row)

@@ -77,7 +77,10 @@ class Attack(BlackBox):
         return tanh_network.trained(self._widths, pixels, labels, rng, 1e-4, 60)
 
     def _choose(self, pixels: np.ndarray, labels: np.ndarray, image: int) -> tuple[torch.Tensor, int]:
-        """Return the pixels and the label of image number `image` among those that the clients' mean gets right."""
+        """Return the pixels and the label of the attacked image.
+
+        It is number `image` in a fixed random order of the images whose margin, averaged over the clients, is positive.
+        """
         inputs = torch.from_numpy(np.ascontiguousarray(pixels))
         true_labels = torch.from_numpy(labels)
         margins = torch.stack(

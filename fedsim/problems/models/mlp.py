@@ -28,7 +28,7 @@ def mlp(
     for inner, outer in pairwise([features, *hidden, outputs]):
         layers += [torch.nn.Linear(inner, outer, device="meta", dtype=torch.float64), ACTIVATIONS[activation]()]
     generator = torch.Generator().manual_seed(seed)
-    # `to_empty` would import large parts of torch's compiler.
+    # Give the linear layers on the meta device new parameters. `to_empty` would import much of torch's compiler.
     for layer in layers[::2]:
         inputs = layer.get_parameter("weight").shape[1]
         for name, p in list(layer.named_parameters()):
