@@ -113,7 +113,10 @@ def _test_set(data: Data, name: str, change: RecordChange, base: Path, seed: int
 def _changed(
     data: Data, some: Data, change: RecordChange, base: Path, rng: np.random.Generator, test_key: str | None
 ) -> Records:
-    """Return some records of the data, of which a share is changed. Only a test set can get another size."""
+    """Return the features and labels of `some`, a part of `data`, after changing a random share of its records.
+
+    `test_key` is the scenario key of a test set, or None for an attack. Only a test set can get another size.
+    """
     key = test_key or "adversary.records"
     share = change.share or (0.5 if change.kind == "backdoor" else 1.0)
     count = max(1, round(share * len(some)))
@@ -135,6 +138,7 @@ def _changed(
     elif change.target >= len(data.classes):
         raise InputError(f"{key}.target: got {change.target}. Use a class from 0 to {len(data.classes) - 1}")
     else:
+        # The remaining kind is a backdoor: the records get the trigger and the target class.
         value = data.features.max() if change.value is None else change.value
         with_trigger = np.where(_trigger(change, inputs.shape[1:], key), value, inputs)
         new_records = with_trigger, np.full_like(labels, change.target)

@@ -61,6 +61,7 @@ class Bundled(KnownSource):
         assert spec is not None
         assert spec.origin is not None
         folder = Path(spec.origin).parent / "datasets" / "data"
+        # The files of classification sets are separated by commas, and the others by spaces.
         comma = "," if self.classes else None
         parts = [np.loadtxt(folder / name, delimiter=comma, skiprows=self.header) for name in self.files]
         table = np.column_stack(parts)

@@ -139,6 +139,7 @@ class Pooled(Problem):
         used = np.flatnonzero(weights)
         indices = indices[used]
         weights = weights[used] * self._weights[indices]
+        # Sort the records, so that those of each node are adjacent.
         order = np.argsort(indices, kind="stable")
         indices = indices[order]
         weights = weights[order]

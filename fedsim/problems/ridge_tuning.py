@@ -42,6 +42,7 @@ class TuningParameters(Records):
         train, validation = zip(*(np.array_split(np.array(part), 2) for part in parts), strict=True)
         n = len(train)
         sizes = {"x": a.shape[1], "y": a.shape[1]}
+        # With these two means, the inner solution is `y(x) = (gram + diag(exp x))^-1 moment`.
         gram = torch.stack([a[part].T @ a[part] / len(part) for part in train]).mean(0)
         moment = torch.stack([a[part].T @ b[part] / len(part) for part in train]).mean(0)
 

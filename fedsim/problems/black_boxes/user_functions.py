@@ -176,9 +176,9 @@ class OwnBlackBox(BlackBox):
         low = self._corner("lower", p.lower)
         high = self._corner("upper", p.upper)
         if not (low < high).all():
-            coordinate = int(np.flatnonzero(low >= high)[0])
+            where = int(np.flatnonzero(low >= high)[0])
             raise InputError(
-                f"problem.upper: got {high[coordinate]:g} at coordinate {coordinate}, which is not above lower = {low[coordinate]:g}"
+                f"problem.upper: got {high[where]:g} at coordinate {where}, which is not above lower = {low[where]:g}"
             )
         self._units = Box(low, high)
         if p.constraints is None:

@@ -62,6 +62,7 @@ def _name(func: Any, args: Any) -> str:
     name = func.overloadpacket.__name__
     if name == "pow" and len(args) > 1 and args[1] in (1, 2, 3):
         return "mul"
+    # A trailing underscore marks the in-place variant, except in names such as `__and__`.
     if name.startswith("__"):
         return name
     return name.removesuffix("_")

@@ -96,8 +96,9 @@ def _of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> C
         return _value(loss, torch.full_like(output, score), torch.full_like(label, answer))
 
     # Both rules prefer the score nearer to the label. They only differ for negative scores.
-    is_like_probability = value(0.1, 0) < value(0.9, 0) and value(0.9, 1) < value(0.1, 1)
-    if is_like_probability:
+    prefers_nearer_score = value(0.1, 0) < value(0.9, 0) and value(0.9, 1) < value(0.1, 1)
+    if prefers_nearer_score:
+        # With logits, -0.5 fits class 0 better than 0 does. A loss of probabilities rejects it, or does not improve.
         takes_logits = 0 <= value(-0.5, 0) < value(0.0, 0)
         return Classes(threshold=0.0 if takes_logits else 0.5)
     unknown = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"

@@ -41,7 +41,7 @@ class CommonPasses:
         self._losses = np.zeros(len(lists.records))
         self._begins = np.arange(0, len(lists.records), self._size)
         self._is_known = np.zeros(len(self._begins), bool)
-        # These are the numbers of right answers and of all labels in the passes that are known.
+        # The numbers of right answers and of all labels, added up over the passes that are computed so far.
         self._hits = np.zeros(2, np.int64)
 
     def is_of(self, x: torch.Tensor, buffers: torch.Tensor) -> bool:

@@ -36,7 +36,7 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
 
     rng = np.random.default_rng(0)
     labels_per_record = labels[0].numel()
-    # The candidates have about a million labels. Places refer to their flattened labels.
+    # The candidates are random records with about a million labels in total. Places index their flattened labels.
     candidates = rng.permutation(len(labels))[: max(48, (1 << 20) // labels_per_record)]
     _, first_places, counts = np.unique(labels[candidates].numpy(force=True), return_index=True, return_counts=True)
     # Padding usually has the smallest, the largest or the most frequent label.
@@ -46,6 +46,7 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
     def on_device(records: Any) -> torch.Tensor:
         return torch.as_tensor(records).to(labels.device)
 
+    # The samples are two small batches, 48 records for further steps, and records that cover the labels.
     first_node_records = on_device(spread(parts[0], 4))
     last_node_records = on_device(spread(parts[len(parts) - 1], 3))
     further = on_device(np.resize(candidates, 48))
@@ -80,9 +81,11 @@ def close(expected: torch.Tensor, actual: torch.Tensor, tolerance: float, floor:
 def difference(expected: Sequence[Summary], actual: Sequence[Summary], tolerance: float) -> str | None:
     """Describe a difference beyond rounding between two summaries of the same steps, or return None."""
     for plain, other in zip(expected, actual, strict=True):
-        # Tensors with small gradients count, too.
-        is_lost = (plain.norms - other.norms).abs() > tolerance * (plain.norms + 0.1 * plain.norms.norm() + 1e-3)
-        if not close(plain.gradient, other.gradient, tolerance) or is_lost.any():
+        # Each tensor's norm is compared too, because the whole gradient hides errors in tensors with small gradients.
+        is_norm_different = (plain.norms - other.norms).abs() > tolerance * (
+            plain.norms + 0.1 * plain.norms.norm() + 1e-3
+        )
+        if not close(plain.gradient, other.gradient, tolerance) or is_norm_different.any():
             return "other gradients"
         if not close(plain.buffers, other.buffers, tolerance):
             return "other buffers"

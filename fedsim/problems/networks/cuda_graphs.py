@@ -52,6 +52,7 @@ class Recorded:
             try:
                 self._graphs[shapes] = self._record(arguments)
             except RuntimeError:
+                # The function cannot be captured, so it runs directly from now on.
                 self._refused = True
                 return self._function(*arguments)
         return self._graphs[shapes](*arguments)

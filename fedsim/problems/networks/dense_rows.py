@@ -68,6 +68,7 @@ def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma:
     has_few_records = len(which) <= FEW
     m = len(which)
     # Plain constants have types of their own, for which numba would compile `_layer` again.
+    # `begin` is the start of the current layer's parameters in x.
     begin = np.int64(0)
     first_layer = np.int64(1)
     # Forward pass. With few records, the first layer reads them where they are.
@@ -79,6 +80,7 @@ def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma:
     else:
         np.dot(w, a.T, z)
     _add_bias(z, bias)
+    # `inputs` keeps the activations of the hidden layers for the backward pass.
     inputs = []
     for layer in range(1, len(widths) - 1):
         _activate(z, tanh)
@@ -260,15 +262,16 @@ def dense_rows(layout: ModelLayout, per_record: PerRecord, a: object, b: torch.T
     model = layout.model
     if per_record is not cross_entropy or not isinstance(a, torch.Tensor) or a.ndim != 2 or a.device.type != "cpu":
         return None
+    # The kernel reads the parameters in the order of the layers, and calls no hooks.
     if layout.names != [name for name, _ in model.named_parameters()]:
         return None
     if any(module._forward_hooks or module._forward_pre_hooks for module in model.modules()):
         return None
     layers = list(model) if type(model) is torch.nn.Sequential else [model]
     linear = layers[::2]
-    between = {type(layer) for layer in layers[1::2]}
+    activation_types = {type(layer) for layer in layers[1::2]}
     is_alternating = len(layers) == 2 * len(linear) - 1
-    if len(between) > 1 or not between <= set(ACTIVATIONS) or not is_alternating:
+    if len(activation_types) > 1 or not activation_types <= set(ACTIVATIONS) or not is_alternating:
         return None
     sizes = []
     for layer in linear:
@@ -278,5 +281,5 @@ def dense_rows(layout: ModelLayout, per_record: PerRecord, a: object, b: torch.T
     if sum((inputs + 1) * outputs for inputs, outputs in sizes) != layout.dim:  # Some parameters are tied or frozen.
         return None
     widths = [sizes[0][0], *(outputs for _, outputs in sizes)]
-    activation = between.pop() if between else torch.nn.ReLU
+    activation = activation_types.pop() if activation_types else torch.nn.ReLU
     return DenseRows(widths, activation, a, b)

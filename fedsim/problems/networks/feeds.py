@@ -71,6 +71,7 @@ class Converted(Feed):
         are_numbers = data.task == "regression" or form.are_numbers or labels.is_floating_point()
         labels = labels.to(device, dtype if are_numbers else torch.int64)
         self.labels = labels[:, None] if form.has_axis else labels
+        # `Batches` are read on demand, so `inputs` stays None for them.
         if not isinstance(data.features, Batches):
             self.inputs = self._typed(torch.as_tensor(data.features))
 

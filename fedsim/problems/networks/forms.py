@@ -57,7 +57,7 @@ class Form(ABC):
         self._data = data
         self._precision = precision
         self._dtype = next(p.dtype.to_real() for p in model.parameters() if p.requires_grad)
-        # A last class of negative labels only serves partitions.
+        # Classes that are just their own numbers need no names. A last class of negative labels only serves partitions.
         are_numbers = all(name == str(k) or (k and name.startswith("-")) for k, name in enumerate(data.classes))
         self.class_names = data.class_names
         if not self.class_names:
@@ -84,7 +84,7 @@ class Form(ABC):
     def _create_lazy_layers(self, model: torch.nn.Module, call: Callable[[], Any]) -> None:
         """Give lazy layers their sizes by `call`, which runs the model once."""
         if any(map(torch.nn.parameter.is_lazy, model.parameters())):
-            # The trial reports a failure.
+            # A failure is ignored here, because the trial of the step reports it later.
             with torch.no_grad(), evaluating(list(model.modules())), suppress(*FAILURES):
                 call()
 
@@ -148,7 +148,8 @@ class ShortForm(Form):
         self.notes += self._omissions(model)
         if self._loss.is_of_user or not renumbers:
             self.notes += _renumbering_notes(data)
-        # A loss that reads the model, such as an activation that it has stored, needs the pass of the same records.
+        # A large batch may be read in parts whose outputs are joined for the loss. The loss must then not refer
+        # to the model, for example to a stored activation, which would belong to the last part only.
         is_separate = isinstance(function, torch.nn.Module) and model not in function.modules()
         is_separate = is_separate or copied(model, function, share_frozen=True)[1] is function
         loss = self._loss
@@ -221,6 +222,7 @@ class ShortForm(Form):
                 if has_axis:
                     continue
                 raise
+            # Only a loss of the user or the model keeps the label axis, and only if it does not broadcast it.
             is_users_loss = step.loss.is_of_user or step.loss.of_model
             if has_axis and (not is_users_loss or _broadcasts(step, feed)):
                 continue
@@ -241,6 +243,7 @@ class ShortForm(Form):
         if not loss.of_model:
             stride = 1 + all_labels.numel() // 2**20  # About a million labels suffice.
             loss.find_ignored(output, all_labels[::stride])
+        # Labels are amounts if they are floats, or if a single output predicts values other than 0 and 1.
         has_one_output_per_label = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
         is_binary = bool(((all_labels == 0) | (all_labels == 1) | (all_labels == loss.ignored)).all())
         has_numbers = labels.is_floating_point() or (has_one_output_per_label and not is_binary)
@@ -268,7 +271,7 @@ class ShortForm(Form):
         return Task(compared, rule, has_numbers=has_numbers)
 
     def _has_one_hot(self, output: torch.Tensor, labels: torch.Tensor, every: torch.Tensor) -> bool:
-        """Return whether labels of 0 and 1, of which `every` has all, mark one class of each record."""
+        """Return whether the labels are one-hot. `every` has the labels of all records, which are 0 or 1."""
         function = self._loss.function
         # Binary cross-entropy asks a separate question for each class.
         if function in BINARY or type(function) in BINARY:
@@ -305,7 +308,10 @@ def _renumbering_notes(data: Data) -> list[str]:
 
 
 def _broadcasts(step: Step, feed: Feed) -> bool:
-    """Return whether a step compares every output with every label. Two sizes tell records from other axes."""
+    """Return whether a step compares every output with every label.
+
+    It tries two batch sizes, because another axis may happen to have the length of one of them.
+    """
     for count in (4, 5):
         with torch.no_grad(), _Squares(count) as seen:
             step(*feed(torch.arange(count) % len(feed.labels)))

@@ -153,6 +153,7 @@ def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
 def _backward(slopes, w, states, gates, of_inputs, of_products, of_state):  # pragma: no cover - compiled
     """Write the gradients with respect to inputs, products with the recurrent weights, and the first state."""
     steps, batch, hidden = slopes.shape
+    # `of_state` carries the gradient with respect to the state from each step to the one before.
     of_recurrence = np.empty((batch, hidden), slopes.dtype)
     for t in range(steps - 1, -1, -1):
         for row in range(batch):
@@ -167,7 +168,7 @@ def _backward(slopes, w, states, gates, of_inputs, of_products, of_state):  # pr
                 z = gate[hidden + i]
                 n = gate[2 * hidden + i]
                 q = gate[3 * hidden + i]
-                # `of_X` is the gradient with respect to the argument of the gate X.
+                # s is the gradient for the new state. `of_n`, `of_r` and `of_z` are those for the gates' arguments.
                 s = of_before[i] + slope[i]
                 of_n = s * (1 - z) * (1 - n * n)
                 of_r = of_n * q * r * (1 - r)

@@ -101,6 +101,7 @@ def _without_random_numbers() -> Iterator[None]:
 def is_mean_of_records(loop: Loop, places: torch.Tensor) -> bool:
     """Return whether the gradient of these records is the mean of their own gradients. This can only be a veto."""
     layout = loop.layout
+    # The test uses a fixed random point near the initial model.
     noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
     x = noise.mul_(APART).to(layout.initial).add_(layout.initial)
     amounts = loop.step.amounts(loop.feed.labels[places])
@@ -123,6 +124,7 @@ def first_that_agrees(
         norms = gradients.squared_norms()
         return gradients.sum(torch.ones_like(norms)), norms.sum(dim=1).sqrt()
 
+    # The second point is one gradient step from the first.
     expected = [summary(plain.at(0, trial_records, start))]
     gradient, _ = expected[0]
     step_size = STEP * start.norm().clamp(min=1) / gradient.norm().clamp(min=1e-6)
