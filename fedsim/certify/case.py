@@ -147,8 +147,10 @@ class RoundCase(Case):
         first, later = extract(p.algorithm, p.problem, representatives.tolist(), p.setting.common_start)
         if any(operator.kind == "laplacian" for operator in later.operators):
             spectrum["laplacian"] = p.setting.laplacian_eigenvalues
+        # `_bound` rounds outwards to fractions, so that the intervals contain the computed eigenvalues.
         intervals = {kind: (_bound(low, -1), _bound(high, 1)) for kind, (low, high) in spectrum.items()}
         mean, disagreement = split(first, later, intervals)
+        # If the matrix changes, its earlier products say nothing about the current one.
         if changing:
             disagreement = replace(disagreement, remembered=())
         stays_at_optimum = rests_at_optimum(mean, disagreement, intervals, changing)

@@ -79,6 +79,7 @@ def complete_records(
     if how == "drop":
         gaps = {key: missing_cells(values) for key, values in columns.items()}
         has_gap = np.logical_or.reduce(list(gaps.values()))
+        # This note replaces the one above, because its count includes the records without a label.
         if has_gap.any():
             notes = [f"data: {int(has_gap.sum())} of {len(has_gap)} records have missing cells and are left out"]
         is_removed = has_gap

@@ -152,6 +152,7 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
         inputs, labels = zip(*map(record, places), strict=True)
         return stacked(list(map(as_inputs, inputs)), places, first), as_labels(labels)
 
+    # Unless the Dataset is known to be constant, `watch` looks for signs that its records change between readings.
     is_constant = all(map(_is_constant, hugging_face.sources(dataset)))
     watch = None if is_constant else _Watch(dataset)
     first_input = record(0)[0]
@@ -162,11 +163,13 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
     is_large = _is_too_large(first, count)
     if not reason_to_read_again and is_large:
         reason_to_read_again = TOO_LARGE
+    # Read everything once. The records stay in memory if a second reading is not expected to differ.
     if not reason_to_read_again:
         inputs, labels = read(all_places)
         reason_to_read_again = watch and (watch.reason() or _why_different(read, inputs, labels))
         if not reason_to_read_again:
             return Pairs(_in_memory(inputs), labels, notes)
+    # Otherwise the inputs are read batch by batch, and only the labels are collected now.
     notes += _repetition_notes(which, reason_to_read_again, watch)
     labels = _stored_labels(dataset, record, keys.label) if is_large else None
     if labels is None:

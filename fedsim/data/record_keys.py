@@ -105,6 +105,7 @@ class Keys:
 
     def notes(self) -> list[str]:
         """Return a note if another key could have been the input."""
+        # `_stored` has the columns before a transform, so other keys were added by it and are likely inputs.
         added = [key for key in self.left_out if self._stored and key not in self._stored]
         rivals = [key for key in self.left_out if key in (*INPUTS, *added) and key != "text"]
         if not rivals:

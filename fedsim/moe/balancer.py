@@ -179,6 +179,7 @@ class LoadBalancer(torch.nn.Module):
         if together:
             dist.all_reduce(self.loads)
         self.steps += 1
+        # Only the rule qb stores scores. The other rules use the loads.
         if self._scores is not None:
             self._follow_quantiles(dist.get_world_size() if together else 1)
         elif bool(self.loads.any()):  # without loads, the biases stay as they are

@@ -140,6 +140,7 @@ class Host:
             counts: number of rows from each source for each expert, `[n, E / n]`.
         """
         leaf = received.detach().clone().requires_grad_()
+        # Group the rows by expert, run each expert once, and put the results back in the order of arrival.
         expert_of_row = np.tile(np.arange(counts.shape[1]), len(counts)).repeat(counts.ravel())
         order = torch.from_numpy(np.argsort(expert_of_row, kind="stable")).to(leaf.device)
         parts = leaf[order].split(counts.sum(axis=0).tolist())

@@ -114,7 +114,7 @@ def _allowed(
         least = choices.least[:, place, None]
         for group in chosen:
             part = slice(group * width, (group + 1) * width)
-            # To use an expert outside its top K, a token gives up the least of these.
+            # To use an expert outside its top K, a token gives up the K-th best one, whose score is `least`.
             is_allowed[:, part] |= value + np.minimum(0.0, biased[:, part] - least) >= best - slack
     return is_allowed
 
@@ -178,6 +178,7 @@ def _choices(biased: Floats, opened: NDArray[np.int64], groups: int, top_k: int)
 @njit(cache=True)
 def _merge(ordered, opened, top_k, value, least):  # pragma: no cover - compiled
     """Write the sum and the smallest of each token's K best scores in the selected groups, whose scores are sorted."""
+    # `n_taken` counts the scores that each group has contributed. Each step takes the largest next score.
     n_taken = np.zeros(ordered.shape[1], np.int64)
     for i in range(ordered.shape[0]):
         for s in range(opened.shape[0]):

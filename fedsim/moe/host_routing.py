@@ -84,6 +84,7 @@ class Part:
         s = self.s
         selected = self.selected
         values = {"score": selected.score, "biased": selected.biased, "kept": selected.score}
+        # Normalised gates add up to 1 for each token that has an expert.
         if s.p.route_norm and s.top_k > 1:
             values["gate"] = s.p.route_scale * self._routed
         else:
@@ -96,6 +97,7 @@ class Part:
             values["kept"] = float((chosen * fits).sum())
         if self.rule.bias_rule == "aux_loss":
             values["aux"] = rules.aux_loss(self._shifted(), selected.loads, s.top_k)[0] * len(self.scores)
+        # `best` has the best fixed biases. The regret is the dual value at this host's bias minus that at the best one.
         if best is not None:
             target = len(self.scores) * s.top_k / s.experts
             at_best = s.select(self.scores, best[self.layer])

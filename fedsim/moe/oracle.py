@@ -225,6 +225,7 @@ def _shift(gamma, chosen, pooled, loads, path, cost, token):  # pragma: no cover
             chosen[mover, new] = True
             loads[old] -= 1
             loads[new] += 1
+    # `stale` marks the experts whose cheapest moves must be computed again from all their tokens.
     stale = np.zeros(experts, np.bool_)
     for move in range(len(moved)):
         mover, old, new = moved[move]

@@ -29,6 +29,7 @@ class View:
         self.first_bias = self.bias[0]
         self.loads = np.round(parts[1]).reshape(s.layers, s.experts)
         self.sums = dict(zip(SUMS, parts[2].reshape(len(SUMS), s.layers), strict=True))
+        # Every host reports the same optimum, so it is read from the mean and not from the total.
         self.optimum = float(mean[-1])
 
     def metric(self, name: str, multiply: bool = False) -> float:

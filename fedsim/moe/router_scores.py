@@ -211,6 +211,7 @@ class RouterScores(Problem):
             return np.concatenate([self._made(int(step), None).scores for step in steps], axis=1)
         if self.stationary:
             return self.batch(0, generator(self._seed, "router scores")).scores
+        # A moving distribution needs batches from its whole period. Without fresh noise, only `period` differ.
         if self.moving:
             if self.p.fresh:
                 n_batches = max(n_batches, min(self.p.period, 32))

@@ -122,11 +122,13 @@ def curvature(scores: NDArray, bias: Floats, top_k: int) -> Curvature:
     share = min(0.3, max(0.05, 20 * values.shape[1] / len(values)))
     window = float(np.quantile(positive_gaps, share)) if len(positive_gaps) else 1.0
     is_close = (gap > 1e-12) & (gap <= window)
+    # `density[j, k]` estimates how often experts j and k tie for the last place, per token and unit of the gap.
     density = np.zeros((values.shape[1], values.shape[1]))
     np.add.at(density, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
     density = (density + density.T) / (2 * len(values) * window)
     laplacian = np.diag(density.sum(axis=1)) - density
     eigenvalues, vectors = np.linalg.eigh(laplacian)
+    # `variances` are those of a token's choices along the eigenvectors. The first eigenvalue is 0, and is left out.
     chosen = np.zeros(values.shape)
     np.put_along_axis(chosen, order[:, :top_k], 1.0, axis=1)
     variances = (chosen @ vectors).var(axis=0)

@@ -183,6 +183,7 @@ class MoETraining(Step, SyncAlgorithm):
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
         problem: ByteLanguage = self._problem
+        # Forward and backward passes over all micro-batches, which add up the gradients.
         places = rng.integers("sequences", self.sequences * self.accumulation, problem.records[f.nodes])
         hosts = [self._host(s, row) for row in range(len(f.nodes))]
         losses = np.zeros(len(hosts))
@@ -192,6 +193,7 @@ class MoETraining(Step, SyncAlgorithm):
                 host.begin(problem.sequences(int(node), host_places[part]))
             losses += await self._micro_batch(hosts, f)
         f.charge(gradients=len(hosts) * self.accumulation, samples=places.numel())
+        # One clipped AdamW step for the common weights, and one for each host's experts.
         common = await Mean(torch.stack([_flat([host.weights]) for host in hosts]))
         # The loss is a mean over the hosts. The gradient of an expert already sums over their tokens.
         expert_gradients = [_flat([expert for layer in host.experts for expert in layer]) for host in hosts]
@@ -199,6 +201,7 @@ class MoETraining(Step, SyncAlgorithm):
         scale = await self._clipping(common, experts)
         weights = self._adamw(s.weights, s.m, s.v, common * scale, k, problem.shape.common())
         own_experts = self._adamw(s.experts, s.m_experts, s.v_experts, experts * scale, k, problem.shape.one_expert())
+        # Update the biases from the loads.
         host_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
         loads = await self._total_loads(host_loads)
         if self.bias_sync == "local":

@@ -114,7 +114,7 @@ def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], n
     if 2 * is_number.sum() <= len(levels):
         return
     numbers = [level for level, number in zip(levels, is_number, strict=True) if number]
-    # This is the number with the most characters besides digits and points, such as separators of thousands.
+    # The oddest number has the most characters besides digits and points, such as separators of thousands.
     oddest_number = max(numbers, key=lambda level: len(re.sub(r"[\d.]", "", level)), default="")
     word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])
     has_few_words = 0 < 10 * len(word_records) <= len(codes)

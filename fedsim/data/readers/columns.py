@@ -87,6 +87,7 @@ def in_one_pass(
             if place not in matrix_columns:
                 columns[place].append(column)
                 continue
+            # Whole numbers are also kept outside the matrix, so that they can keep their type.
             if pyarrow.types.is_integer(column.type):
                 if column.null_count and (pc.max(column).as_py() or 0) > 2**53:  # type: ignore[attr-defined]
                     raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")

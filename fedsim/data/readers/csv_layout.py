@@ -129,6 +129,7 @@ def _most_regular_mark(lines: Sequence[str]) -> str:
     for mark in MARKS:
         lines_by_count = Counter(line.count(mark) for line in lines)
         lines_with_mark = len(lines) - lines_by_count.pop(0, 0)
+        # `usual_count` is the most frequent number of marks in a line, and `regular_lines` counts the lines with it.
         frequencies = [(number, count) for count, number in lines_by_count.items()]
         regular_lines, usual_count = max(frequencies, default=(0, 0))
         # The first line decides between equally good candidates, because column names rarely contain separators.
@@ -171,6 +172,7 @@ def _names(
     below = [row for row in rows[top + 1 :] if len(row) == len(first_row) and any(row)]
     above = next((row for row in reversed(rows[:top]) if any(row)), [])
     is_record = _is_record(first_row, below)
+    # A header with fewer cells than the records stands above `top`, which is the first full row.
     has_short_header = len(above) < len(first_row) and sum(map(bool, above)) > 1
     # `header` and `is_record` are None if they leave the question open.
     if header is not False and has_short_header and is_record is not False:
@@ -255,6 +257,7 @@ def _are_values(numbers: Sequence[str]) -> bool | None:
     """Return whether the numbers of a first row are values (True) or names of columns (False); None: either."""
     if not all(re.fullmatch(r"\d+(\.0)?", cell) for cell in numbers):
         return True
+    # Names of columns are whole numbers in ascending order. A repeated number leaves the question open.
     steps = {int(float(b)) - int(float(a)) for a, b in pairwise(numbers)}
     if not steps or min(steps) == 0:
         return None

@@ -170,6 +170,7 @@ def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDA
                 block_size = 1 << 26
             elif "conversion error" not in str(error):
                 raise
+    # A small file, or a large one whose streaming has failed, is read as a whole.
     file.seek(0)
     whole_table = _with_long_numbers(table(_source(file), {}), file, table)
     return _cleaned(whole_table.columns, None, form)

@@ -168,6 +168,7 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
             if lines:
                 return arrow_columns(pyarrow.json.read_json(file))
             content = json.load(file)
+            # With `orient="split"` or `"table"`, pandas saves the records under the key `data`.
             names, has_row_numbers = None, False
             if isinstance(content, dict) and isinstance(content.get("data"), list):
                 has_row_numbers = "schema" in content
