@@ -106,6 +106,7 @@ def _substituted(
     values = operator_rows[1::2]
     following[absent] = 0
 
+    # The results of `free` operators stay unknowns. The others are expressed through their arguments.
     free = [place for place, o in enumerate(recursion.operators) if o.kind not in known]
     full = zeros(states + count, states + len(free))  # maps (state, unknown results) to (state, all results)
     full[:states, :states] = identity(states)
@@ -126,6 +127,7 @@ def _smallest(first: Direction, later: Direction) -> Direction:
     size = later.size
     noise = max(first.noise, later.noise)
     # Reachable states: grow the space until no further operator gets an input that is not 0.
+    # An input is awake if it can differ from 0. `used` marks x0 and the awake inputs of the first rounds.
     used = np.concatenate([[True], _awake(first, identity(1))])
     space = invariant_space(later.next[:, :size], first.next[:, used], noise)
     awake = np.array([])
@@ -220,6 +222,7 @@ def rests_at_optimum(mean: Direction, rest: Direction, spectrum: dict[str, Inter
     optima = [(1, 0, 0), (0, -1, 1)] if composite else [(1, 0, 0)]
     if not all(_rests(mean, *optimum, {}) for optimum in optima):
         return False
+    # The disagreement must also rest if the nodes' gradients differ. `_some` yields the eigenvalues to check.
     samples = _some(rest, {} if changing else spectrum)
     return all(_rests(rest, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples)
 

@@ -95,6 +95,7 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
     starts = [own] if common_start else [x0, own]
     mean_table = _smallest(whole, [gradient, x0, own + mean], [point, residual, output], noise)
     rest_table = _smallest(whole, [gradient, gossip, *starts], [point, residual, output, message], noise)
+    # At the optimum, the mean has any point and the gradient 0. The disagreement has the point 0 and any gradient.
     mean_stays = _rests(mean_table, 1, 0, [], noise)
     disagreement_stays = _rests(rest_table, 0, 1, [rest_table.message], noise)
     if not (mean_stays and disagreement_stays):
@@ -225,6 +226,7 @@ class EventInequalities:
         yield self._of_functions(speed, sides)
         # v / Lam and Lam m are related to v and m, because Lam is between its extreme eigenvalues.
         for place, side in ((1, rest), (3, rest_size)):
+            # `straight` is Lam times `over`, row by row. Only the decrease of `V` also involves the messages.
             if place == 1:
                 over = np.vstack([side.over, side.m])
             else:

@@ -23,6 +23,7 @@ def simple(value: float) -> Fraction | None:
     short_fraction = Fraction(value).limit_denominator(SIMPLE)
     short_decimal = Fraction(f"{value:.{DIGITS}g}")
     for candidate in (short_fraction, short_decimal):
+        # The tolerance is relative, except for small values near a simple fraction, such as the remainder of 1 - c.
         scale = max(1.0, abs(value)) if candidate.denominator <= SIMPLE else abs(value)
         if abs(float(candidate) - value) <= 1e-15 * scale:
             return candidate

@@ -92,6 +92,7 @@ def extract(
             names it.
     """
     algorithm = _with_probes(algorithm)
+    # Each new vector takes one unit vector, so the width doubles until there are enough of them.
     width = 32
     while True:
         try:
@@ -145,6 +146,7 @@ def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recur
     """Simulate one round from a state of new vectors."""
     if algorithm.plays_in_cohorts and tape.play(algorithm.cohort(k, tape.n, tape.draws)) is not None:
         raise Unsupported("only some nodes take part in a round. Certificates need all nodes")
+    # Replace each tensor of the state by new vectors, and note which of them all nodes share.
     before = {}
     shared = []
     for name, value, is_rows in parts_of(state):
@@ -153,6 +155,7 @@ def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recur
             before[name] = tape.fresh(parts).reshape(value.shape)
             shared += [not is_rows] * parts
     after = tape.play(algorithm.round(dataclasses.replace(state, **before), k, tape, tape.draws))
+    # Fields that are no tensors are coefficients of the recursion, so a round must not change them.
     for (name, value, _), (_, new, _) in zip(parts_of(state), parts_of(after), strict=True):
         if name not in before and not isinstance(value, torch.Tensor) and value != new:
             raise Unsupported(f"{name} changes from round to round. Certificates need constant coefficients")

@@ -156,11 +156,13 @@ class RoundInequalities:
             yield Multiplier(symmetric(len(play.now)), "free", forms)
         yield from self._of_functions("gradient", smooth(self.claim.L, self.claim.mu), square)
         yield from self._of_functions("subgradient", CONVEX, square)
+        # Each compression error has one multiplier for the mean and the disagreement together.
         for place in (0, 2):
             for operator_pair in zip(*(self.plays[k].operators("error") for k in (place, place + 1)), strict=True):
                 yield Multiplier(
                     ONE, "positive", {place + k: error(operator) for k, operator in enumerate(operator_pair)}
                 )
+        # Only the disagreement depends on the eigenvalues of the network.
         for place in (1, 3):
             for kind, interval in self.claim.spectrum.items():
                 yield from self._of_network(place, kind, interval)
@@ -224,6 +226,7 @@ def flows(points: int, past: int, square: Any) -> Array:
             if a != b:
                 flow[begin + a, begin + b] = 1
             basis.append(flow)
+    # These flows belong to the function value of each past point in `V`.
     if square is not None:
         for a in range(past):
             flow = np.zeros((size, size), object)

@@ -55,6 +55,7 @@ def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
                 value = candidate
                 break
         else:
+            # Neither direction is faster, so the search continues with a smaller factor.
             factor **= 0.5
     return best, speed
 

@@ -114,11 +114,13 @@ class FirstCalls:
             openers: see `Caller.replies`.
             silent: clients and kinds of messages that have no reply.
         """
-        # A call begins with its client, its kind, and the number of the client's earlier messages.
+        # An opener is the run's first call of a kind. Leave out those that got no reply.
         answering = [opener for opener in openers if (opener.client, opener.kind) not in silent]
         # Keep the first opener of each kind.
         first_of_kind = {opener.kind: opener for opener in reversed(answering)}
         openers = list(reversed(first_of_kind.values()))
+        # Repeat the openers that this process has not made, except for the call itself. The first three fields
+        # identify a call: its client, its kind, and the number of the client's earlier messages.
         repeated = [
             opener for opener in openers if opener[:3] != call[:3] and (opener.client, opener.kind) not in self._made
         ]
@@ -127,7 +129,8 @@ class FirstCalls:
         for kind, earlier in call.firsts.items():
             is_new = (call.client, kind) not in self._made and (call.client, kind) not in silent
             if earlier < call.earlier and kind in first_of_kind and is_new:
-                # The records of the client before its first message are known, and those before others are not saved.
+                # Before a client's very first message, its state is empty. Otherwise the current state stands in,
+                # because earlier ones are not saved.
                 if earlier:
                     state = call.state
                 else:
@@ -209,6 +212,7 @@ class ClientCalls(Caller):
                 reply = self._component.app(message, context)
                 state = internals.packed(context.state)
         except _Rehearsed:
+            # `_count_step` ends a rehearsal at the first step of an optimiser. Its reply is not used.
             return Reply(message=b"", state=b"", size=0, steps=0, samples=0, error="")
         # Flower reports it to the strategy, which continues without this client.
         except (Exception, SystemExit) as failure:

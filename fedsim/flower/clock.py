@@ -54,6 +54,7 @@ class AppClock:
         if not exchange.follows:
             self._begun = server_time_before
         start_time = self._clocks.server = self._begun
+        # Simulate the download, the clients' training and the upload.
         self._clocks.play(Step(ROUND, empty, empty, empty))
         self._clocks.play(Step(DOWN, sorted_clients, empty, np.array(exchange.sizes, np.int64)[order]))
         has_work = samples > 0 if self._by_samples else steps > 0
@@ -63,6 +64,7 @@ class AppClock:
                 Step(COMPUTE, sorted_clients[has_work], np.maximum(steps, 1)[has_work], samples[has_work])
             )
         self._clocks.play(Step(UP, sorted_clients, empty, sizes))
+        # If a reply is late, the server stops waiting at the timeout. Its clock never runs backwards.
         limit = math.inf if exchange.timeout is None else exchange.timeout
         is_late = np.empty(len(sorted_clients), bool)
         is_late[order] = self._clocks.now[sorted_clients] - start_time > limit

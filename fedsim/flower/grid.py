@@ -123,6 +123,7 @@ class SimulatedGrid(internals.Grid):
 
     def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> list[Any]:
         sent = list(messages)
+        # `gather` sets `_expected` if several threads of an older strategy each send one message.
         if self._expected:
             return self._in_company(sent)
         return self._exchange(sent, timeout)
@@ -193,6 +194,7 @@ class SimulatedGrid(internals.Grid):
             self._round, label, calls, sizes, trains, timeout, request_hash, self._strategies, follows, is_polled
         )
         self._exchanges += 1
+        # Store each client's new state, and add every reply to the hash of the run.
         replies = {}
         for call, message, reply in zip(calls, messages, self._answer(exchange), strict=True):
             self._states[call.client] = reply.state

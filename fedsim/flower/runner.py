@@ -272,6 +272,7 @@ class AppRunner(Runner):
         """Return the replies of the clients, or those that they gave before an interruption."""
         assert self._log is not None
         replies = self._log.find(exchange.asked)
+        # The log has no replies, so the clients are really called.
         if replies is None:
             replies = []
             answers = self._calls.replies(exchange.calls, self._possible_openers(exchange.calls))
@@ -281,6 +282,7 @@ class AppRunner(Runner):
                     logging.getLogger("flwr").error("Client %d failed:\n%s", call.client, trace)
             self._refuse_incomplete_installation(replies)
             self._log.append(exchange.asked, replies)
+        # New and logged replies count alike, so that a resumed run has the same totals.
         for call, reply in zip(exchange.calls, replies, strict=True):
             if not reply.silent:
                 self._openers.setdefault(call.kind, call)
@@ -303,7 +305,7 @@ class AppRunner(Runner):
         return [reply._replace(late=bool(late)) for reply, late in zip(replies, is_late, strict=True)]
 
     def _possible_openers(self, calls: Sequence[Call]) -> list[Call]:
-        """Return the first call of each kind. For new kinds, other calls follow, in case that this client is silent."""
+        """Return the first call of each known kind, and all calls of new kinds, since the first may get no reply."""
         openers = list(self._openers.values())
         first_messages: dict[str, bytes] = {}
         for call in calls:

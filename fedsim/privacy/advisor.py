@@ -87,6 +87,7 @@ def advise(
         for _ in range(20):
             share = balanced(share, recommended(share))
     period = recommended(share)
+    # A period of 1 has no differences and no meaningful share, so the stable period then uses the default share.
     stable_period = stable(share if period > 1 or refresh_share else 0.8)
     if stable_period < 2:
         why = (

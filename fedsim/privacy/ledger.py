@@ -103,6 +103,7 @@ class Ledger:
         """Return the new entries for these releases. A release that is already in the ledger adds nothing."""
         new = []
         for entry in entries:
+            # A resumed run reaches a release from before the interruption. `_come_to` adds it to the totals so far.
             if entry.place in self._ahead:
                 self._come_to(self._ahead.pop(entry.place))
             last = self._last.get(entry.place)
@@ -120,6 +121,7 @@ class Ledger:
             self._append("".join(line for _, line in new), durable=self._fresh)
         for entry, line in new:
             self._add(entry, line)
+            # While older releases are still ahead, the totals so far are separate and need the new entry, too.
             if self._ahead:
                 self._come_to(entry)
 
@@ -134,6 +136,7 @@ class Ledger:
             self._square = self._square + self._squares(entry)
 
     def _come_to(self, entry: Entry) -> None:
+        """Add a release to the totals of those that the resumed run has reached so far."""
         self._costs_so_far[entry.cost] += 1
         if entry.rate == 1:
             self._square_so_far = self._square_so_far + self._squares(entry)
@@ -205,10 +208,12 @@ class Ledger:
         The accountant is slow. This method therefore tests many repetitions at once, and remembers the result.
         """
         costs_after = self._costs + extra
+        # Skip the accountant if the costs are within an earlier result, or within the promised events.
         if any(costs_after <= allowed for allowed in self._allowed):
             return True
         if self.promised and _less(_at_most(costs_after), self.promised):
             return True
+        # Test `_stride` repetitions of the new releases at once, and halve this number until they fit.
         while self._stride >= 1:
             costs_ahead = self._costs + Counter({cost: self._stride * count for cost, count in extra.items()})
             if self._worst(costs_ahead) <= budget * (1 + TOLERANCE):
@@ -237,6 +242,7 @@ class Ledger:
         for worker in np.argsort(self.exposure).tolist():
             most_exposed[tuple(sorted(individual.get(worker, ())))] = worker
         candidates = {self._events(costs, worker) for worker in most_exposed.values()}
+        # `_less(a, b)` says that the events b contain the events a, so that a cannot cost more.
         return {
             events for events in candidates if not any(events != other and _less(events, other) for other in candidates)
         }
@@ -351,6 +357,7 @@ class Ledger:
                 f"{FILE}: contains {len(entries)} releases, but the checkpoint has counted {least}. The run can only be"
                 " resumed with the complete file"
             )
+        # Fresh noise cannot be repeated, so all earlier releases count at once, and none is ahead.
         if self._fresh:
             reached = len(entries)
         elif reached is None:

@@ -23,10 +23,10 @@ def multipliers(privacy: Privacy, plan: Sequence[Planned]) -> dict[str, float]:
     if privacy.multipliers is not None:
         return _given(privacy.multipliers, plan)
     assert privacy.epsilon is not None
-    used = tuple(kind for kind in plan if kind.count)
+    occurring = tuple(kind for kind in plan if kind.count)
     if privacy.calibration == "paper":
-        return paper(privacy.epsilon, privacy.delta, used)
-    return dict(_calibrated(privacy.epsilon, privacy.delta, privacy.relation, used))
+        return paper(privacy.epsilon, privacy.delta, occurring)
+    return dict(_calibrated(privacy.epsilon, privacy.delta, privacy.relation, occurring))
 
 
 def _given(values: dict[str, float], plan: Sequence[Planned]) -> dict[str, float]:

@@ -72,6 +72,7 @@ class History:
 
         Among queries with the same distance, older ones are preferred.
         """
+        # Missing values are stored as the large number `GAP`, and `_gaps` says whether there are any.
         if self._gaps:
             usable = (self.values[: self.count] < GAP).nonzero()[:, 0]
         else:

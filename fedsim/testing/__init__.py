@@ -78,6 +78,7 @@ def check(
     sections = {name: value for name, value in arguments.items() if value is not None}
     candidate = candidate() if isinstance(candidate, type) else candidate
     role = _role(candidate)
+    # Only a scenario file remains the `candidate`. Anything else becomes a part of the sections.
     if role == "scenario" and isinstance(candidate, Mapping | None):
         sections = {**(candidate or {}), **sections}
         candidate = None

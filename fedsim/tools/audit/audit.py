@@ -180,6 +180,7 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
         of_records = {}
     else:
         of_records = reach_of_own_records(p, z, rounds, seed)
+    # Pool the noise of all attacks, and list everything that contradicts the claim.
     noises = Noises()
     for attack in attacks:
         noises += attack.noises
@@ -275,19 +276,20 @@ class _Distance:
 
 
 def _distance(found: _Found, kind: str) -> _Distance:
-    """Measure the distance on releases without sampling (`plain`) or with it. Left-out canaries then show the noise."""
+    """Measure how far apart canaries of the two sides are, in releases without sampling (`plain`) or with it."""
     tally = found.tallies[kind]
     upper = found.upper
-    heard = tally.square > 0
-    if not heard.any():
+    is_released = tally.square > 0
+    if not is_released.any():
         return _Distance(math.nan, math.nan, math.nan)
-    statistic = tally.sum[heard] / np.sqrt(tally.square[heard])
-    mu = np.sqrt(tally.square[heard])
-    upper = upper[heard]
+    statistic = tally.sum[is_released] / np.sqrt(tally.square[is_released])
+    mu = np.sqrt(tally.square[is_released])
+    upper = upper[is_released]
     if kind == "plain":
         return _Distance(float(mu.mean()), separation(statistic, upper), 2 / math.sqrt(len(upper)))
     # Each canary was heard in another number of releases, so all are scaled to the mean one.
     moved = statistic / mu * mu.mean()
+    # With sampling, the statistics of the lower side give the size of the noise.
     noise = float(statistic[~upper].std(ddof=1))
     shift = (moved[upper].mean() - moved[~upper].mean()) / noise
     error = math.sqrt(moved[upper].var() / upper.sum() + moved[~upper].var() / (~upper).sum()) / noise

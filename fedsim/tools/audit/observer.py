@@ -146,6 +146,7 @@ class Play:
         self._z = z
         self._m = len(self._owners)
         self._factor = privacy.factor
+        # Each canary is on the upper side with probability 1/2. A run without noise measures all on the upper side.
         self.upper = np.random.default_rng(seed).random(self._m) < (1.0 if silent else 0.5)
         # The other side is the opposite gradient if a record is replaced, and no gradient if it is left out.
         side = np.where(self.upper, 1.0, -1.0 if privacy.relation == "replace_one" else 0.0)
@@ -183,6 +184,7 @@ class Play:
         rows = self._rows
         is_released = np.ones(self._m, bool)
         heard_rows = np.arange(len(seen))
+        # An individual release concerns one worker's canaries. Without local trust, a common release has only row 0.
         if isinstance(request, Perturb) and charge.worker is not None:
             is_released = self._owners == charge.worker
             heard_rows = np.flatnonzero(noise)
@@ -196,6 +198,7 @@ class Play:
         heard = sign * seen[rows, np.arange(self._m)] / unit[rows]
         tally = self.tallies["sampled" if charge.rate < 1 else "plain"]
         tally.add(is_released, charge.rate / self._z[charge.name], heard)
+        # `heard` is in units of the noise. This converts it to units of the most that one record may contribute.
         largest_change = float(np.abs(heard[is_released]).max(initial=0.0)) * self._factor * self._z[charge.name]
         self.reach[charge.name] = max(
             self.reach.get(charge.name, 0.0), largest_change if math.isfinite(largest_change) else math.inf
