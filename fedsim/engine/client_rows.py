@@ -89,8 +89,10 @@ class ClientRows:
         nodes = sum(map(len, parts))
         first = parts[0][:1]
         is_one_row = all(part.stride(0) == 0 and torch.equal(part[:1], first) for part in parts)
+        # A store without written rows returns its initial row for every node, so this one row is the whole field.
         if nodes == 1 or is_one_row:
             return ClientRows(Store(nodes, _sparing(first)), version=0, rows=np.empty(0, np.int64), latest=[])
+        # Otherwise the parts count as a first round that has returned every row. They enter the store when needed.
         return ClientRows(
             Store(nodes, _sparing(torch.zeros_like(first))), version=1, rows=np.arange(nodes), latest=parts
         )
@@ -118,6 +120,7 @@ class ClientRows:
 
     def by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
         """Return the given rows for each block, to be read."""
+        # If the last round returned exactly these rows, they are read from its blocks, without the store.
         if self._is_pending and np.array_equal(rows, self._rows):
             has_same_blocks = [len(part) for part in self.latest] == [len(rows[block]) for block in blocks]
             if has_same_blocks:
@@ -288,9 +291,9 @@ class Store:
 
     def _reshape(self, shape: tuple[int, ...]) -> None:
         """Allocate longer rows, at least twice as long as before, so that growing rows are not copied every time."""
-        room = self._space.array.shape[1:]
-        if any(new > old for new, old in zip(shape, room, strict=True)):
-            wider = [old if new <= old else max(new, 2 * old) for new, old in zip(shape, room, strict=True)]
+        capacity = self._space.array.shape[1:]
+        if any(new > old for new, old in zip(shape, capacity, strict=True)):
+            wider = [old if new <= old else max(new, 2 * old) for new, old in zip(shape, capacity, strict=True)]
             before = self._space.array
             self._space = Space((len(before), *wider), before.dtype)
             rows = np.flatnonzero(self._written)

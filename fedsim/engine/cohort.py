@@ -76,6 +76,7 @@ class Cohort:
         held = np.searchsorted(self._positions, layout.ranges)
         played = np.searchsorted(self._positions, self._ranges)
         self.moves = not np.array_equal(held, played)
+        # `rows` are the places of the stored members among this rank's nodes. If none moves, they follow `self.nodes`.
         self.rows = self._positions[held[layout.rank] : held[layout.rank + 1]] - layout.lo
         if not self.moves:
             self.rows = self.rows[self._order]
@@ -105,9 +106,9 @@ class Cohort:
         rank = self._layout.rank
         size = self._layout.size
         array = np.ascontiguousarray(rows.detach().cpu().numpy())
-        # A rank gets from another the members that both their ranges contain.
         row_bytes = array.itemsize * math.prod(array.shape[1:])
 
+        # A rank gets from another the members that both their ranges contain.
         def shared_bytes(mine: Ints, theirs: Ints) -> list[int]:
             """Return the bytes of the rows in this rank's range of `mine` and each rank's range of `theirs`."""
             low = np.maximum(mine[rank], theirs[:size])
@@ -143,6 +144,7 @@ class Cohort:
         tile_sizes = [end - begin for _, begin, end in tiles]
         heights = np.repeat(tile_heights, tile_sizes)
         levels = []
+        # `remaining` are the clients whose rows still hold a partial sum. The left row of a pair receives the sum.
         remaining = np.arange(len(row))
         for level in range(int(heights.max(initial=0))):
             parents = places[remaining] >> (level + 1)
@@ -205,7 +207,7 @@ def _add(values, into, other):  # pragma: no cover - compiled
     """Add rows `other` of `values [rows, d]` to rows `into`."""
     for begin in range(0, values.shape[1], COLUMNS):
         for pair in range(len(into)):
-            to = values[into[pair], begin : begin + COLUMNS]
-            what = values[other[pair], begin : begin + COLUMNS]
-            for c in range(len(to)):
-                to[c] += what[c]
+            target = values[into[pair], begin : begin + COLUMNS]
+            addend = values[other[pair], begin : begin + COLUMNS]
+            for c in range(len(target)):
+                target[c] += addend[c]

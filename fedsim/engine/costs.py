@@ -76,6 +76,7 @@ class RoundCosts(Account):
         self._computations = []
         cancelled = {}
         for name, (amounts, lost_amounts, passes, lost) in tallies.items():
+            # The costs of an averaged count are spread evenly over all passes of a node, whichever pass caused them.
             if name in AVERAGED:
                 finished = amounts * (passes - lost) // np.maximum(passes, 1)
             else:

@@ -122,20 +122,22 @@ class Clocks:
     def until(self, end: float) -> Batch:
         """Return the events since the last call, up to the time `end`."""
         expected = self._total * max(end - self.now, 0.0)
+        # The number of ticks is Poisson distributed. There is space for six standard deviations above its mean.
         capacity = int(expected + 6.0 * math.sqrt(expected)) + 64
         while True:
             saved = self.next.copy(), self.count.copy()
-            used, time, clock = self._ticks_until(end, capacity)
-            if used >= 0:
+            n_ticks, time, clock = self._ticks_until(end, capacity)
+            if n_ticks >= 0:
                 break
             # The ticks did not fit, so the clocks are set back.
             # This happens in one of 10^9 windows.
             (self.next, self.count) = saved
             capacity = 2 * capacity
-        time, clock = _sorted(time[:used], clock[:used], self.now, end)
+        time, clock = _sorted(time[:n_ticks], clock[:n_ticks], self.now, end)
         self.now = max(self.now, end)
+        # The clocks of nodes are numbered first, and then those of edges.
         at_node = clock < self._nodes
-        edge = np.full(used, -1, np.int64)
+        edge = np.full(n_ticks, -1, np.int64)
         edge[~at_node] = self._edge[clock[~at_node] - self._nodes]
         first_row = self._row[self._u[clock]]
         second_row = np.where(at_node, NO_PEER, self._row[self._v[clock]])
@@ -188,19 +190,19 @@ def _ticks(seed, nodes, u, v, mean, following, count, end, time, clock_of):  # p
 
     `count` is -1 for clocks whose first tick has not been sampled yet.
     """
-    used = 0
+    n_ticks = 0
     for clock in range(len(u)):
         # There is a single call of `_gap`, because numba copies it to every place that calls it.
         while count[clock] < 0 or following[clock] <= end:
             if count[clock] >= 0:
-                if used == len(time):
+                if n_ticks == len(time):
                     return -1
-                time[used] = following[clock]
-                clock_of[used] = clock
-                used += 1
+                time[n_ticks] = following[clock]
+                clock_of[n_ticks] = clock
+                n_ticks += 1
             count[clock] += 1
             following[clock] += _gap(seed, nodes, u, v, mean, clock, count[clock])
-    return used
+    return n_ticks
 
 
 def _sorted(time: Reals, clock: Ints, start: float, end: float) -> tuple[Reals, Ints]:

@@ -74,6 +74,7 @@ class CrossRankExchanges:
         first_bad = len(batch.time)
         self._open(batch)
         while len(remaining) or self._peers:
+            # Each pass runs the events that need not wait, exchanges messages with the peers, and completes exchanges.
             remaining, bad_of_step = self._hand.step(batch, remaining)
             events, messages, depths = self._hand.sent(batch)
             self._begun[events] = True
@@ -94,12 +95,14 @@ class CrossRankExchanges:
         self._events: Ints = np.flatnonzero(crossing)
         owner = self._owner[batch.edge[self._events]]
         peer = np.where(batch.a[self._events] == REMOTE, owner[:, 0], owner[:, 1])
+        # `_of[r]` lists the events shared with rank r. The place of an event in this list, `_order`, is its number.
         self._of = {int(r): self._events[peer == r] for r in np.unique(peer)}
         self._peer, self._order = np.full((2, len(batch.time)), -1, np.int64)
         self._peer[self._events] = peer
         for events in self._of.values():
             self._order[events] = np.arange(len(events))
         self._begun = np.zeros(len(batch.time), bool)
+        # This is the inbox slot of the peer's message for each event, or -1 until the message arrives.
         self._slot = np.full(len(batch.time), -1, np.int64)
         # For each peer: how many messages this rank still has to send, and to receive.
         self._peers = {r: [len(events), len(events)] for r, events in self._of.items()}

@@ -144,6 +144,7 @@ def _evaluate(flow: CompiledFlow, t: float) -> Matrix:
 def _difference(table: FlowTable, reference: FlowTable) -> float:
     """Return max |E - E_ref| / max(1, |E_ref|) in balanced coordinates over the checked times."""
     worst = 0.0
+    # Multiplying entry (i, j) by scale[j] / scale[i] converts a matrix to balanced coordinates.
     weight = reference.scale[None, :] / reference.scale[:, None]
     by_modes = table.pack()
     by_squaring = reference.pack()
@@ -160,7 +161,7 @@ def _squaring(balanced: Matrix, scale: NDArray[np.float64]) -> FlowTable:
 
 
 def _pattern(generator: Matrix) -> NDArray[np.bool_]:
-    """Return which powers of A are not zero at each entry: what is reached by going along A's entries."""
+    """Return the entries at which some power of A can be non-zero: the transitive closure of the entries of A."""
     reached = np.eye(len(generator), dtype=bool) | (generator != 0.0)
     for _ in range(len(generator)):
         reached = reached | ((reached.astype(int) @ reached.astype(int)) > 0)
@@ -176,6 +177,7 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
     powers = []
     modes = []
     eigenvalues = np.linalg.eigvals(squaring.balanced).astype(np.complex128)
+    # The weights undo the balancing, and set the entries outside the pattern to 0.
     weight = np.where(pattern, squaring.scale[:, None] / squaring.scale[None, :], 0.0)
     clusters = _clusters(eigenvalues, tolerance)
     try:
@@ -186,6 +188,7 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
         # The conjugate eigenvalue stands for both.
         if centre.imag < 0.0:
             continue
+        # The mean eigenvalue of the refined block replaces the first estimate of the centre.
         mean = complex(np.trace(block) / len(members))
         if centre != 0j:  # An exact 0 stays exact, and a real eigenvalue stays real.
             centre = complex(mean.real, mean.imag if centre.imag else 0.0)
@@ -198,6 +201,7 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
             if centre.imag == 0.0:
                 modes.append(term.real * weight)
             else:
+                # A term T and its conjugate add up to 2 Re(T) cos - 2 Im(T) sin, which gives two real modes.
                 modes += [2 * term.real * weight, -2 * term.imag * weight]
     return FlowTable(
         np.array(exponents, dtype=np.float64).reshape(-1, 2),
@@ -264,7 +268,10 @@ def _invariant_spaces(balanced: Matrix, eigenvalues: NDArray[np.complex128], clu
 
 
 def _refined(balanced: Matrix, left: Any, right: Any, places: list[slice]) -> Space:
-    """Return bases with `right left = 1` and `right A left` free of what couples two clusters, to extended digits."""
+    """Return `(left, right, right A left)`, refined in extended precision.
+
+    The aim is `right left = 1`, and a product `right A left` without entries between different clusters.
+    """
     from scipy.linalg import solve_sylvester
 
     matrix = balanced.astype(np.clongdouble)
@@ -360,7 +367,7 @@ def add(out, at, factor, values, start, size):  # pragma: no cover - compiled
 
 @lean
 def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
-    """Write the same by squaring `F = exp - 1`, `F <- 2 F + F^2`, which keeps the digits that `E^2` would lose."""
+    """Write `exp(A t)` to `out[at:]` by squaring `F = exp - 1`, `F <- 2 F + F^2`. Squaring `exp` would lose digits."""
     # A plain 0 has a type of its own, for which numba would compile the functions below again.
     balanced = np.int64(0)
     # These are the places of matrices in `numbers`: the balanced A, its scales, and three for the calculation.

@@ -131,9 +131,9 @@ class RowGradients:
             weights = np.empty(0)
         else:
             # No records would mean all of them, so an empty minibatch keeps one record of weight 0.
-            used = max(int(np.count_nonzero(batch.weights[place])), 1)
-            indices = batch.indices[place, :used]
-            weights = batch.weights[place, :used]
+            n_records = max(int(np.count_nonzero(batch.weights[place])), 1)
+            indices = batch.indices[place, :n_records]
+            weights = batch.weights[place, :n_records]
         reals = self._compiled.reals
         ints = self._compiled.ints
         self._compiled.gradient(row, x, indices, weights, reals, ints, self._scratch, out)

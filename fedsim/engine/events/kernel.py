@@ -445,10 +445,12 @@ def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
         _weighted(m, FIRST, table.message, own, FIRST, TILE, size)
         _weighted(m_other, FIRST, table.message, other, FIRST, TILE, size)
         add(m, FIRST, -1.0, m_other, FIRST, size)
+        # Only the first `travels` coordinates are sent, so the difference is set to 0 in the others.
         _keep(m, table.travels - lo, size)
         is_finite &= _finite(m, FIRST, size)
         _store(v, at_i, dim, own, jump, 1.0, m, size)
         _store(v, at_j, dim, other, jump, -1.0, m, size)
+    # Both nodes get the larger of their depths, plus 1.
     _meet(state.depth, i, j)
     return is_finite
 
@@ -550,6 +552,7 @@ def apply(state, table, room, i):  # pragma: no cover - compiled
     is_finite = True
     # Tables may have one part for each of a node's first gradients. The last part holds from then on.
     part = min(state.gradients[i], len(table.gradient_jump) // k - 1)
+    # Tile by tile: `g` becomes the residual e = g + residual . v, and then v <- gradient_map v + gradient_jump e.
     for lo in range(0, dim, TILE):
         size = min(TILE, dim - lo)
         at = i * k * dim + lo
@@ -586,13 +589,14 @@ def compute(gradient, state, data, room, i):  # pragma: no cover - compiled
 @flat
 def _records(data, node, count):  # pragma: no cover - compiled
     """Sample the minibatch of a node. Return its length in `data.indices`, and its number of records."""
+    # `draw` is the address of the sampling function, or 0 for full gradients.
     if data.draw == 0:
         return 0, data.records[node]
-    used = _draw_at(data.draw)(
+    n_sampled = _draw_at(data.draw)(
         data.seed, node, count, data.records[node], data.kind, data.size, data.indices, data.weights
     )
     # Without any record, compiled gradients get one of weight 0.
-    return max(used, 1), used
+    return max(n_sampled, 1), n_sampled
 
 
 def play(gradient, state, table, room, data, batch):  # pragma: no cover - compiled

@@ -110,6 +110,7 @@ class PlainHand:
             return _gossip(self._rules, self._state, i, j, int(batch.edge[event]), t)
 
     def _begin(self, event: int, row: int, t: float) -> None:
+        """Start an exchange with another rank. The row keeps its message, and waits until `meet` completes it."""
         _elapse(self._rules, self._state, row, t)
         self._sent[row] = _of_node(self._rules, self._state, row).message(self._state.v[row], row)
         self._away[row] = True
@@ -252,11 +253,11 @@ def _add(out: Reals, weights: Reals, v: Reals) -> None:
 
 def _weighted(weights: Reals, v: Reals) -> Reals:
     """Return `weights . v` in the type of `v [k, dim]`. Variables of weight 0 are not read."""
-    used = np.flatnonzero(weights)
-    if len(used) == 0:
+    nonzero = np.flatnonzero(weights)
+    if len(nonzero) == 0:
         return np.zeros(v.shape[1], v.dtype)
-    out = (weights[used[0]] * v[used[0]]).astype(v.dtype)
-    _add(out, weights[used[1:]], v[used[1:]])
+    out = (weights[nonzero[0]] * v[nonzero[0]]).astype(v.dtype)
+    _add(out, weights[nonzero[1:]], v[nonzero[1:]])
     return out
 
 

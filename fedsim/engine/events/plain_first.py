@@ -62,6 +62,7 @@ class PlainFirst:
 
     def _count(self, seconds: float) -> None:
         """Add the duration of some events, and switch to the compiled player when it is time."""
+        # Once the run is no longer short, a note on disk tells later runs to compile from the start.
         if self._seconds <= SHORT < self._seconds + seconds:
             # The folder may not be writable.
             with suppress(OSError):
@@ -83,6 +84,7 @@ def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], P
         return compiled()
     code = kernel.py_func.__code__
     note = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
+    # An earlier run that was not short has left this note. It is valid until the kernel's source file changes.
     is_wanted = note.exists() and note.stat().st_mtime >= Path(code.co_filename).stat().st_mtime
     if kernel.signatures or is_wanted or is_saved(kernel):
         return compiled()

@@ -188,17 +188,17 @@ class Events(Runner):
         """Return the variables of this rank's nodes at time 0, `[rows, k, dim]`."""
         x0 = self._x0
         table = self._table
-        takes = self._start_takes()
+        needed_gradients = self._start_takes()
         gradient = mean = x0.new_zeros((1, x0.shape[1]))
-        if takes:
+        if needed_gradients:
             gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
-        if "mean_gradient" in takes:
+        if "mean_gradient" in needed_gradients:
             mean = self._mean(gradient)
         if table is None:
             assert isinstance(self._algorithm, EventAlgorithm)
             gradients = {"gradient": gradient, "mean_gradient": mean}
             x0 = separate(x0)
-            first = self._algorithm.in_round(0).start(x0, **{name: gradients[name] for name in takes})
+            first = self._algorithm.in_round(0).start(x0, **{name: gradients[name] for name in needed_gradients})
             plain.refuse_missing(self._algorithm, "start", first)
             return torch.stack([first[name].expand_as(x0) for name in self._algorithm.variables], dim=1).numpy()
         v = np.empty((len(x0), table.k, x0.shape[1]), x0.numpy().dtype)
@@ -237,12 +237,12 @@ class Events(Runner):
         """Return a function that runs a batch and returns the first event with a non-finite value (-1: none)."""
         if self._layout.size > 1:
             if self.player in ("kernel", "waves"):
-                hand = self._waves()
+                executor = self._waves()
             else:
-                hand = plain.PlainHand(*self._rules())
+                executor = plain.PlainHand(*self._rules())
             dim = self._problem.dim
             dtype = self.state.v.dtype
-            return CrossRankExchanges(hand, self._layout, self._ends, dim, dtype).play
+            return CrossRankExchanges(executor, self._layout, self._ends, dim, dtype).play
         if self.player == "kernel":
             function = kernel.compiled(kernel.play)
             if not self._may_switch:
@@ -311,6 +311,7 @@ class Events(Runner):
     def _within_budget(self, batch: Batch, end: float) -> tuple[Batch, float]:
         """Return the events that the budget allows, and the time at which they end."""
         counted = batch.counted_here()
+        # Exact costs are only computed if their upper bound comes near the budget.
         if not self._budget.near(self.counts, self._costs(counted, bound=True)):
             return batch, end
         limit = self._budget.last_allowed(self.counts, counted.time, self._costs(counted))
@@ -369,6 +370,7 @@ class Events(Runner):
         self._play(self._batch(np.asarray(kind), np.asarray(a), np.asarray(b), times))
         if len(times):
             self._now = float(times[-1])
+        # The ticks of the clocks during the trace are discarded.
         self._clocks.until(self._now)
 
     def _batch(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> Batch:
@@ -461,6 +463,7 @@ class Events(Runner):
         """Return the models of an `EventAlgorithm`, each with the step sizes that its node has reached."""
         algorithm = self._algorithm
         assert isinstance(algorithm, EventAlgorithm)
+        # If no parameter changes with the step, all nodes form a single group.
         steps = self.state.gradients if algorithm._changing else np.zeros_like(self.state.gradients)
         models = []
         for step in np.unique(steps).tolist():

@@ -159,9 +159,9 @@ class Waves:
         answers = np.empty_like(self._wave.point[:awaited])
         if not is_exchange.all():
             is_gradient = ~is_exchange
-            chosen = rows[is_gradient]
-            steps = self._state.gradients[chosen]
-            answers[is_gradient] = self._gradients.primal(chosen, points[torch.from_numpy(is_gradient)], steps)
+            gradient_rows = rows[is_gradient]
+            steps = self._state.gradients[gradient_rows]
+            answers[is_gradient] = self._gradients.primal(gradient_rows, points[torch.from_numpy(is_gradient)], steps)
         if is_exchange.any():
             answers[is_exchange] = self._gradients.dual(rows[is_exchange], points[torch.from_numpy(is_exchange)])
         n_begun, first_bad = _finish(self._nodes, batch, self._wave, awaited, answers)

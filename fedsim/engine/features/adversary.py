@@ -179,6 +179,7 @@ class Adversary(Feature):
             return torch.where(bad, forged[places].to(v.device), v)
         honest = self._statistics(v, sends & ~is_bad, self._network.total)
         known = self._recalled(honest, v)
+        # Without any honest message so far, the Byzantine nodes use the statistics of their own rows.
         # All ranks take the same branch, because statistics are sums over all of them.
         if known is None:
             known = self._statistics(v, sends & is_bad, self._network.total)
@@ -208,7 +209,7 @@ class Adversary(Feature):
         return f"{self._requests}.{v.shape[1]}"
 
     def _recalled(self, honest: torch.Tensor | None, v: torch.Tensor) -> torch.Tensor | None:
-        """Remember and return what is known of the honest messages, or return the same of an earlier round."""
+        """Store and return `honest`. If it is None, return what an earlier round stored for the same request."""
         if honest is None:
             return self._known.get(self._place(v))
         self._seen[self._place(v)] = honest
@@ -305,7 +306,8 @@ class Adversary(Feature):
             assert known is not None
             forged[torch.from_numpy(is_bad)] = self._from_statistics(known).to(items.device)
             return forged
-        # The items of a node keep their order among those of all ranks.
+        # The items of a node keep their order among those of all ranks. So the place of an item in `rows` is that of
+        # its node's first item, plus the number of earlier items of this node.
         order = np.argsort(nodes, kind="stable")
         earlier_of_node = np.arange(len(nodes)) - nodes[order].searchsorted(nodes[order])
         places = senders.searchsorted(nodes) + earlier_of_node[np.argsort(order)]

@@ -80,6 +80,8 @@ class Budget:
             moment = times[reaching[0]]
             # On a cluster, events can have the same time. The budget allows all of them or none.
             last_at_moment = np.searchsorted(times, moment, side="right") - 1
+            # The run ends before all events if nothing is left, at `moment` if the bound is met exactly, and otherwise
+            # just before `moment`.
             if before[name] >= bound:
                 end = -np.inf
             elif spent[last_at_moment] == bound:

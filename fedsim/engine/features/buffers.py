@@ -130,7 +130,7 @@ class _Averaged(Feature):
         self._offer = None
         if offer is None:
             return
-        # Training replaces the tensor of buffers, so its identity tells.
+        # Training replaces the tensor of buffers, so a block has trained if it no longer holds the offered tensor.
         has_trained = any(f.buffers is not offered for f, offered in zip(self._oracles, offer.given, strict=True))
         if self._run.total(np.array([int(has_trained)]))[0]:
             self._send(self._last, offer.before)

@@ -115,6 +115,8 @@ class Guard(Feature):
         """Return each block's answer to its private request."""
         first = requests[0]
         if not isinstance(first, PrivateRequest):
+            # A request needs no noise of its own if it is the sum inside a release, only marks values for an attack,
+            # or follows a `Perturb` of this round.
             is_covered = self._is_releasing or isinstance(first, Attacked) or self._run.round <= self._perturbed
             if not is_covered:
                 self._unprotected.add(type(first).__name__)
@@ -177,6 +179,7 @@ class Guard(Feature):
         if self.privacy is None or charge.rate == 1:
             return
         sampled = {sample.of for sample in self._samples if (sample.round, sample.charge) == (request.round, charge)}
+        # `sampled` holds the kinds of samples that were drawn for this charge. A release without any is noted.
         if not sampled:
             self._unsampled.add(charge.name)
         if "workers" not in sampled or self.privacy.trust != "local":
