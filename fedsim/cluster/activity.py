@@ -91,6 +91,7 @@ class Activity:
             self._extend(UP, sizes)
             self._extend(DOWN, np.array([size]))
             return
+        # The steps of a sum carry `behind` in the place of their counts.
         count = self._place(np.array([behind]) if behind else NOTHING)
         mark = 0 if is_sum else NO_SUM
         self._add(UP + mark, self._place(up), count, self._value(sizes))

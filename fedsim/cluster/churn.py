@@ -77,9 +77,10 @@ def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0)
     assert churn.down
     state = Presence(np.uint64(seed), churn.up / unit, churn.down / unit, *no_spells, away, until, changes)
     _begin(state)
-    stay = _staying(churn, n)
-    away[stay] = False
-    until[stay] = math.inf
+    # Some nodes never leave.
+    permanent_nodes = _staying(churn, n)
+    away[permanent_nodes] = False
+    until[permanent_nodes] = math.inf
     return state
 
 

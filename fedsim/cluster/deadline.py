@@ -50,6 +50,7 @@ class Deadline(Feature):
         self._oracles = oracles
         self._members = cohort.members
         if self._is_waiting:
+            # Any client may be late, so the oracles get a cohort even if all clients take part.
             for oracle in oracles:
                 oracle.cohort = cohort.members
 

@@ -77,13 +77,13 @@ class ClusterEvents(Events):
 
     def _start_seconds(self) -> float:
         """Return the duration of the gradients, and of their averaging over a server, that the start needs."""
-        takes = self._start_takes()
+        needed_gradients = self._start_takes()
         nodes = np.arange(self._layout.n)
         clocks = NodeClocks(self._time.platform, self._seed)
         size = np.full(len(nodes), self._time.size)
-        if takes:
+        if needed_gradients:
             clocks.play(Step(COMPUTE, nodes, np.ones_like(nodes), self._problem.records))
-        if "mean_gradient" in takes:
+        if "mean_gradient" in needed_gradients:
             clocks.play(Step(UP, nodes, NOTHING, size))
             clocks.play(Step(DOWN, nodes, NOTHING, size))
         return clocks.latest
@@ -168,6 +168,7 @@ class ClusterEvents(Events):
 
     def _play_passes(self, entries: Entries, order: Ints, level: Ints) -> int:
         """Simulate this rank's entries, and exchange messages after each pass. Return the first bad entry, or -1."""
+        # First select the offers and answers that travel between ranks. Each is sent after the pass of its entry.
         messages = np.flatnonzero((entries.kind == OFFER) | (entries.kind == ACCEPT))
         edge = entries.edge[messages]
         is_answer = entries.kind[messages] == ACCEPT
@@ -222,6 +223,7 @@ class ClusterEvents(Events):
                 body = body[size:]
 
     def _charge(self, entries: Entries) -> None:
+        """Count the completed exchanges and the applied gradients among these entries, with their records."""
         edges = entries.edge[entries.kind == ACCEPT]
         steps = int(np.count_nonzero(entries.kind == APPLY))
         self._count_exchanges(edges)
@@ -321,6 +323,7 @@ class GossipTime:
         # An edge with few ticks gets the mean fraction of all edges.
         fraction = np.where(ticks >= OFTEN, (done + 1) / np.maximum(ticks, 1), mean_fraction)
         both_available = availability(self.platform.churn, self.layout.n)[self.layout.topology.edges].prod(axis=1)
+        # A fraction above `KEPT` counts as the full rate.
         return self.rates * np.where(fraction > KEPT, 1.0, fraction) * both_available
 
     @property

@@ -50,10 +50,10 @@ class Outages:
         # Each edge or node follows a Markov chain of a good and a bad state, which is replayed up to round k.
         if k < self._round:
             self._round = -1
-        # The first state is sampled from the stationary distribution of the chain.
         while self._round < k:
             self._round += 1
             draws = self._drawn(self._round)[:, 1]
+            # The first state is sampled from the stationary distribution of the chain.
             if self._round == 0:
                 chance_of_bad = given.p / (given.p + given.r)
             else:
@@ -84,5 +84,6 @@ def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, se
 
         return mixing.at(k).only(used)
 
+    # Failures can change the mean of the models if the weights without any failure are not symmetric.
     intact = (mixing.at(k).W for k in range(mixing.period or SAMPLED_ROUNDS))
     return WeightSequence(at, None, may_lose_mean=any(W is not None and not is_symmetric(W) for W in intact))

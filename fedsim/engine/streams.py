@@ -235,6 +235,7 @@ class RoundDraws:
         return name, *arguments
 
     def _use(self, name: str, is_shared: bool) -> None:
+        """Report a name that is used a second time in this round, since it gives the same random numbers again."""
         if self.on_repeat is not None:
             if (name, is_shared) in self._names:
                 self.on_repeat(name)

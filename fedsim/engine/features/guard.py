@@ -376,8 +376,8 @@ class Guard(Feature):
         """
         if self.ledger is None or self.privacy is None:
             return
-        promise = {name: field_values(self.privacy)[name] for name in ("unit", "relation", "trust", "delta")}
-        header = {**promise, "exposure": self.ledger.exposure.tolist()}
+        guarantee = {name: field_values(self.privacy)[name] for name in ("unit", "relation", "trust", "delta")}
+        header = {**guarantee, "exposure": self.ledger.exposure.tolist()}
         if self._layout.rank == 0:
             text = self.ledger.open(folder, again)
         else:
@@ -388,6 +388,7 @@ class Guard(Feature):
                 self._refuse_another(read(text)[0], header, folder / FILE)
             self.ledger.merge(text, **_counted(saved))
         except RunError:
+            # A rejected ledger must not stay open.
             self.close()
             raise
         if not text and self._layout.rank == 0:
@@ -431,6 +432,7 @@ class Guard(Feature):
         return {"privacy": self._facts(self.ledger, self.privacy)}
 
     def _facts(self, ledger: Ledger, p: Privacy) -> dict[str, Any]:
+        """Return the privacy report of a run. A trusted server sees messages without noise, so its epsilon is infinite."""
         spent = ledger.by_worker()
         if p.trust == "central":
             server = [math.inf] * len(spent)

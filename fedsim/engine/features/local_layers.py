@@ -120,6 +120,7 @@ class LocalLayers(Feature):
         """Return the pieces of each part of a request: one for a model, and none for a part without local numbers."""
         parts = _parts(request.v)
         dim = self._model.width
+        # Declared models come first. Otherwise, a part counts as a model if it has the length of one.
         has_its_shape = [dense(part).shape[1:] == (dim,) for part in parts]
         if request.models is not None:
             if any(declared and not fits for declared, fits in zip(request.models, has_its_shape, strict=True)):
@@ -135,9 +136,11 @@ class LocalLayers(Feature):
     def _joined_pieces(self, request: Any) -> Pieces:
         """Return the pieces of a single tensor that is longer than a model."""
         dim = self._model.width
+        # If the tensor is a result of `torch.cat`, the recorded widths of its parts show which of them are models.
         widths = self._concatenations.widths.get(dense(request.v)) or []
         if dim in widths:
             return [self._model if width == dim else _Piece(width, width) for width in widths]
+        # Otherwise, fedsim guesses that the tensor consists of whole models.
         n_models, leftover = divmod(dense(request.v).shape[1], dim)
         if leftover or not n_models:
             what = type(request).__name__
@@ -190,6 +193,7 @@ class LocalLayers(Feature):
             return _cut(part, pieces[place])
 
         def cut(result: Any, is_vector: bool) -> Any:
+            """Return a result of the server without local numbers. A vector is treated as a single row."""
             if is_vector:
                 parts = [without_local(part[None], number)[0] for number, part in enumerate(_parts(result))]
             else:
@@ -197,6 +201,7 @@ class LocalLayers(Feature):
             return _like(result, parts)
 
         def server(uploads: Any, *nodes: Any) -> Any:
+            """Call the algorithm's server function on uploads padded with zeros, and shorten its result again."""
             padded = [_filled(part, of_part, None) for part, of_part in zip(_parts(uploads), pieces, strict=True)]
             result = first.of(_like(uploads, padded), *nodes)
             if isinstance(first, Collect):
@@ -207,6 +212,7 @@ class LocalLayers(Feature):
             return cut(replies, is_vector=False), memory
 
         def completed(result: Any, request: Any) -> Any:
+            """Return the server's shortened result with the local numbers of the block that made the request."""
             if result is None:
                 return None
             local_rows = [None if place is None else _own(request)[place] for place in places]

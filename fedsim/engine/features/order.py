@@ -177,6 +177,7 @@ class Features:
             for hook in HOOKS:
                 methods = [getattr(feature, hook) for feature in self._active.values() if _defines(feature, hook)]
                 setattr(self.hooks, hook, tuple(methods))
+        # The hook that a feature waits for gets a substitute, which makes the feature join at the first call.
         for entry in self._waiting.values():
             assert entry.waits_for is not None
             setattr(self.hooks, entry.waits_for, (partial(self._join_late, entry),))
@@ -193,6 +194,7 @@ class Features:
         return getattr(feature, str(entry.waits_for))(*arguments)
 
     def _wake(self, entry: Entry) -> Feature:
+        """Create a feature that has been waiting for its first call, and let it join the run."""
         feature = load(entry)()
         self._active[entry.name] = feature
         del self._waiting[entry.name]
@@ -236,6 +238,7 @@ class Features:
         return self._contexts(self.hooks.playing, step)
 
     def _contexts(self, hooks: Called, *arguments: Any) -> AbstractContextManager[Any]:
+        """Return one context that combines those of all hooks."""
         if not hooks:
             return nullcontext()
         if len(hooks) == 1:

@@ -71,6 +71,7 @@ class PacketStatistics(Feature):
                 f" {ratio:.3g} times the uncompressed length). Keep fewer values, or send them in a shorter type",
                 stacklevel=2,
             )
+        # `excess` only grows, so every later record finds that the warning has been given.
         self._has_warned = total.excess > 0
         return {}
 

@@ -69,8 +69,8 @@ class Queries:
             remaining = self._limit - int(self.asked.sum())
         if wanted.sum() <= remaining:
             return wanted
-        each, n_extra = divmod(int(remaining), int(taking_part.sum()))
-        allowed = np.where(taking_part, each, 0)
+        points_per_node, n_extra = divmod(int(remaining), int(taking_part.sum()))
+        allowed = np.where(taking_part, points_per_node, 0)
         allowed[np.flatnonzero(taking_part)[:n_extra]] += 1
         return allowed
 
@@ -160,10 +160,10 @@ class FunctionValues(Feature):
         allowed = queries.allowed(rows, count)
         values = torch.zeros(points.shape[:2], dtype=torch.float64)
         # At the end of the budget, some nodes get fewer values. Those with equal numbers are evaluated together.
-        for number in np.unique(allowed[oracle.nodes]):
-            chosen = np.flatnonzero(allowed[oracle.nodes] == number)
-            if number and len(chosen):
-                values[chosen, :number] = self._values(oracle, queries, points[chosen, :number], chosen, batch)
+        for n_allowed in np.unique(allowed[oracle.nodes]):
+            chosen = np.flatnonzero(allowed[oracle.nodes] == n_allowed)
+            if n_allowed and len(chosen):
+                values[chosen, :n_allowed] = self._values(oracle, queries, points[chosen, :n_allowed], chosen, batch)
         queries.asked += allowed
         wanted = count * (oracle.n if rows is None else int(np.count_nonzero(rows)))
         if int(allowed.sum()) < wanted:
@@ -178,8 +178,8 @@ class FunctionValues(Feature):
         nodes = oracle.nodes[chosen]
         count = points.shape[1]
         if batch is None:
-            # Users' functions may draw from the global generators, which follow a seed of (run, node, number of the
-            # value).
+            # Users' functions may draw from the global generators. Their seed depends on the run, the node and the
+            # number of the value.
             numbers = queries.asked[nodes][:, None] + np.arange(count)
             seeds = oracle.streams.seeds("user function", np.repeat(nodes, count), numbers.reshape(-1))
             problem.follow(seeds.reshape(numbers.shape))

@@ -53,6 +53,8 @@ class UncountedWork(Feature):
                 del attributes[name]
 
     def _watcher(self, number: int, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a wrapper of `method` that sets `_seen[number]` if the algorithm calls it directly."""
+
         def call(*arguments: Any, **named: Any) -> Any:
             # If the oracle has not made the call, the nearest caller in the engine is the loop over the coroutines.
             frame = sys._getframe(1)

@@ -136,6 +136,7 @@ class DeviceNetwork(LocalNetwork):
         """Return the sum of the rows of all ranks. Each rank first adds its own tiles of the tree of sums."""
         layout = self._layout
         cohort = self._cohort
+        # Both branches sum this rank's tiles. Unless `_reduced` returns the total, the ranks gather and add all tiles.
         if cohort is not None:
             levels, roots = cohort.additions
             for into, other in levels:

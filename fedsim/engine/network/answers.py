@@ -154,6 +154,7 @@ class LocalNetwork:
         """Return the network's own answers, after all features have seen the requests."""
         if isinstance(requests[0], Attacked):
             return [request.v for request in requests]
+        # Absent nodes are removed from the mask of participating rows.
         if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
             if requests[0].rows is None:
                 taking_part = self.here
@@ -294,6 +295,7 @@ class LocalNetwork:
             rows_per_rank = max(1, n_nodes // self._layout.size)
             senders = _senders(weight, mask)
             total = sum_columns(values, lambda part: self.total(weighted(part, weight, senders)), rows_per_rank)
+        # The answer is counted in the type of the messages, even if the sum was computed in another one.
         total_bytes = total.numel() * dense(requests[0].v).element_size()
         if mean:
             mass = self._mass(weight, mask, requests[0].rows)
@@ -408,10 +410,10 @@ class LocalNetwork:
             return float(self.participants(rows))
         weight = weight.cpu()
         if mask is None:
-            kept = weight.clone()
+            present_weights = weight.clone()
         else:
-            kept = torch.where(torch.from_numpy(mask), weight, torch.zeros_like(weight))
-        return float(self._cpu_total(kept[:, None])[0])
+            present_weights = torch.where(torch.from_numpy(mask), weight, torch.zeros_like(weight))
+        return float(self._cpu_total(present_weights[:, None])[0])
 
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
         """Count one message for every pair of neighbours and direction."""

@@ -52,8 +52,8 @@ class Plan:
         """Receivers and senders of all messages between nodes, by position."""
         offsets, columns, _ = self._whole
         rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
-        other = rows != columns
-        return rows[other], columns[other]
+        is_off_diagonal = rows != columns
+        return rows[is_off_diagonal], columns[is_off_diagonal]
 
     @cached_property
     def pairs(self) -> int:

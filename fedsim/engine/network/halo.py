@@ -214,6 +214,7 @@ class Ghosts:
         bodies = {rank: [_body(packets, blocks, int(row)) for row in rows] for rank, rows in self._to.items()}
         # Packets differ in length, so receivers must know the lengths before they can allocate memory.
         # The first message is the header, followed by the length of each packet, all as int64.
+        # The width -1 says that the rows have no common length.
         head = header(self._layout.transport, -1)
         sizes = {rank: np.array([*head.view(np.int64), *map(len, parts)], np.int64) for rank, parts in bodies.items()}
         received_sizes = {rank: np.empty(8 * (HEADER + len(place)), np.uint8) for rank, place in self._places.items()}

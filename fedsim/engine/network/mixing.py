@@ -126,8 +126,10 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     dim = out.shape[1]
     size = out.itemsize
     written = out.ctypes.data
+    # `tile` is the number of columns per pass: at first, the largest multiple of 32 for which all rows fit the cache.
     tile = CACHE // (len(addresses) * size) // 32 * 32
-    # Load the next columns while the current ones are summed.
+    # There are three modes. With `ahead`, the next columns are loaded while the current ones are summed. With
+    # `streams`, the sums bypass the caches. Otherwise, the passes have a fixed width.
     ahead = tile >= NARROW and len(addresses) * dim * size > LARGE
     streams = not ahead and dim >= STREAMED and out.shape[0] * dim * size > LARGE
     if streams:
@@ -136,19 +138,20 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
         tile = TILE
     # Part of a sum that is then written directly to memory.
     piece = np.empty(STREAMED if streams else 1, out.dtype)
+    # For rows of a length within `CLAIMED`, the output two rows ahead is loaded into the cache for writing.
     if CLAIMED[0] <= dim * size <= CLAIMED[1]:
-        claimed = dim * size
+        claimed_bytes = dim * size
     else:
-        claimed = 0
+        claimed_bytes = 0
     for start in range(0, dim, tile):
         n = min(tile, dim - start)
         shift = start * size
         begin = base + shift
-        following = min(tile, dim - start - n) * size if ahead else 0
+        prefetched_bytes = min(tile, dim - start - n) * size if ahead else 0
         for row in range(out.shape[0]):
-            for line in range(0, following, 64):
+            for line in range(0, prefetched_bytes, 64):
                 _fetch(begin + addresses[first + row] + n * size + line)
-            for line in range(0, claimed, 64):
+            for line in range(0, claimed_bytes, 64):
                 _claim(written + (row + 2) * dim * size + line)
             p = offsets[first + row]
             end = offsets[first + row + 1]

@@ -50,6 +50,7 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
         forms = _with_integers_as(torch.float64, forms)
     if isinstance(first, Sum | Mean):
         requests[0] = replace(requests[0], length=_length(first.length, forms))
+    # Sums of integers need a wide type. This follows `_length`, so that the costs are not those of int64.
     if isinstance(first, Sum):
         forms = _with_integers_as(torch.int64, forms)
     return [_split(one, forms) for one in answer(requests)]
@@ -113,8 +114,8 @@ def _for_all(part: Part, rows: int) -> Part:
     values = dense(part)
     if len(values) != 1:
         return part
-    each = values.expand(rows, *values.shape[1:])
-    return each if isinstance(part, torch.Tensor) else Decoded(each, part.lengths().repeat(rows))
+    repeated_rows = values.expand(rows, *values.shape[1:])
+    return repeated_rows if isinstance(part, torch.Tensor) else Decoded(repeated_rows, part.lengths().repeat(rows))
 
 
 def _forms(v: Any) -> list[_Form] | None:

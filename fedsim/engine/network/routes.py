@@ -37,7 +37,7 @@ class Routes:
         self._layout = layout
         self._blocks = blocks
         self._counts = counts
-        # This rank's rows by ascending node number.
+        # For each row, the index of its node among this rank's node numbers in ascending order.
         self._rank_of_row = np.argsort(np.argsort(layout.nodes))
         self._sources = [np.sort(layout.topology.order[a:b]) for a, b in pairwise(layout.ranges)]
 
@@ -227,6 +227,7 @@ def _counting_sort(to, source, table, order):  # pragma: no cover - compiled
     """Count the items by receiver and source in `table`, and write their sorted `order`. Return whether it is new."""
     for i in range(len(to)):
         table[to[i], source[i]] += 1
+    # `slot` is the next free place in `order` for each pair of receiver and source.
     slot = np.empty_like(table)
     total = 0
     for receiver in range(table.shape[0]):

@@ -88,6 +88,7 @@ class Clients:
         """
         layout = self._layout
         no_nodes = np.empty(0, np.int64)
+        # Clients that are held out for evaluation have the last numbers, and are never sampled.
         n = layout.n - self._everybody.problem.unseen_clients
         draws = RoundDraws(self._streams, no_nodes, k, scope="cohort")
         shared = {"s": shared_fields(state)} if self._cohort_needs_state else {}
@@ -108,7 +109,8 @@ class Clients:
             return copies(taken(state, cohort, blocks), safe)
 
         def safe(tensor: torch.Tensor) -> torch.Tensor:
-            # Clients that have never taken part share one row.
+            # A tensor must be protected if the old state is needed again, or if it is one expanded row, which clients
+            # that have never taken part share.
             is_needed = needs_old or (tensor.dim() > 0 and alike(tensor))
             return self._player.kept_safe(tensor) if is_needed else tensor
 
@@ -142,7 +144,7 @@ class Clients:
         layout = self._layout
         network = self._network
         everybody = self._everybody
-        self.played = (), ()  # Old states need memory.
+        self.played = (), ()  # This frees the states of the last round.
         block_bytes = BLOCK_BYTES
         if before is None:
             # All clients start at once, so the start has larger blocks.
@@ -168,7 +170,7 @@ class Clients:
             everybody.take_over(oracles[0])
         share(states)
         for oracle in oracles:
-            oracle.server = None  # The old model needs memory.
+            oracle.server = None  # This frees the old model.
         self.played = states, [f.nodes for f in oracles]
         # Late clients keep the state that they had before the round.
         if network.here is None:

@@ -57,7 +57,10 @@ class Downloads:
 
     @contextmanager
     def answering(self, is_upload: bool) -> Iterator[None]:
-        """Return the context of a request. The function of a server reads for free."""
+        """Return the context of a request. Fields read before an upload count as needed by the clients.
+
+        Fields that the server's function reads during the request do not count.
+        """
         before = set(self._read)
         if is_upload:
             self._needed |= before
@@ -78,6 +81,7 @@ class Downloads:
         for name in sorted(self._needed & self._vectors.keys()):
             address, version, size = self._vectors[name]
             value = getattr(state, name, None)
+            # A field has changed if it is another tensor, or if torch's version counter shows a change in place.
             if isinstance(value, torch.Tensor) and (value.data_ptr(), value._version) != (address, version):
                 sizes[name] = size
         if sum(sizes.values()) < self._received + self._least:

@@ -103,17 +103,17 @@ class Outputs:
         # Completing zeros gives the personal layers and the buffers of all nodes.
         zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
         stored = in_blocks(self._features.complete(zeros))
-        for rows, s, before in self._pieces(blocks):
-            held = stored.between(rows.start, rows.stop)
+        for rows, s, block_oracle in self._pieces(blocks):
+            stored_rows = stored.between(rows.start, rows.stop)
             # A new oracle samples the same batches in every observation, and other ones than the training.
-            f = self._oracle_of(before.nodes)
+            f = self._oracle_of(block_oracle.nodes)
             f.draws = OBSERVATION
-            f.buffers = held[:, problem.dim :].to(device)
+            f.buffers = stored_rows[:, problem.dim :].to(device)
             if problem.local_dim and self._run.algorithm.plays_in_cohorts:
-                f.layers = held[:, problem.dim - problem.local_dim : problem.dim].to(device)
+                f.layers = stored_rows[:, problem.dim - problem.local_dim : problem.dim].to(device)
             x = model(s, f).detach()
-            has_rows = x.dim() == 2 and len(x) in (1, len(held))
-            if not has_rows or x.shape[1] not in (problem.dim, held.shape[1]):
+            has_rows = x.dim() == 2 and len(x) in (1, len(stored_rows))
+            if not has_rows or x.shape[1] not in (problem.dim, stored_rows.shape[1]):
                 raise RunError(
                     f"algorithm: a model has the shape {list(x.shape)}. Return {problem.dim} parameters for each node, "
                     "or one row for all"
@@ -121,7 +121,7 @@ class Outputs:
             is_one_row = len(x) == 1 or x.stride(0) == 0
             if states.is_shared(x, blocks[0]) and is_one_row:
                 return self._of_server(x)
-            parts.append(f.whole(x) if x.shape[1] == problem.dim else x.expand(len(held), -1))
+            parts.append(f.whole(x) if x.shape[1] == problem.dim else x.expand(len(stored_rows), -1))
         return self._gathered(parts)
 
     def _pieces(self, blocks: Sequence[Any]) -> Iterator[tuple[slice, Any, BlockOracle]]:
@@ -165,7 +165,7 @@ class Outputs:
             return torch.cat(parts).cpu()
         if not parts[0].is_cpu or are_large(self._run.layout.rows, self._row_bytes):
             return RowBlocks(parts)
-        # So could the next round of a custom algorithm.
+        # The next round of a custom algorithm could change the models, too, so `cat` copies them.
         return joined(parts) if self._is_built_in else torch.cat(parts)
 
     def _requested(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:

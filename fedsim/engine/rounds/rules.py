@@ -367,6 +367,7 @@ def _one_row(value: Any) -> Any:
 
 
 def _checksum(value: Any) -> int:
+    """Return a checksum of a shared value, by which ranks compare it without sending it."""
     value = _one_row(value)
     if isinstance(value, torch.Tensor):
         return zlib.crc32(value.reshape(-1).view(torch.uint8).numpy().data)

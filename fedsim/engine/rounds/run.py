@@ -97,6 +97,7 @@ class Rounds(Runner):
         if algorithm.declared_batch is not None:
             check(algorithm.declared_batch, problem)
         by_cohort = algorithm.plays_in_cohorts
+        # Federated methods keep all clients in one block. `Clients` forms the blocks of each round's participants.
         if by_cohort:
             self._blocks = [slice(0, layout.rows)]
         else:
@@ -194,6 +195,7 @@ class Rounds(Runner):
         with self._features.advancing() if self._until_close is None else nullcontext():
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
+        # Stacked rounds have already been checked for values that are not finite.
         if not self._is_checked:
             if self._clients:
                 played = self._clients.played
@@ -226,6 +228,7 @@ class Rounds(Runner):
         # A round is undone if it exceeds a bound. States are never modified, only replaced.
         before = self._states if has_bounds else []
         try:
+            # The first `TRIAL` rounds are computed alone, so that the run can compare them with those of the stack.
             is_stacked = self._siblings is not None and k >= TRIAL and self._take_round(k, self._siblings)
             if not is_stacked:
                 with self._features.playing(k):
@@ -266,6 +269,7 @@ class Rounds(Runner):
         for note in self._hooks.exchanged:
             for ends, sizes in played.exchanges:
                 note(ends, sizes)
+        # The run is charged its share of the stack's time, instead of the time that this call took.
         self.shared_seconds += played.seconds - (time.perf_counter() - begun)
         return True
 
@@ -287,6 +291,7 @@ class Rounds(Runner):
         if needs_old:
             inputs = states.copies(before, self.player.kept_safe)
         else:
+            # Only `inputs` refers to the old states now, so they are freed as soon as the algorithm drops them.
             inputs = before
             before = self._states = []
         self._let_take_part(here)

@@ -150,6 +150,7 @@ def play_together(
     x0 = x0.repeat_interleave(len(cells), dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
     has_schedules = any(cell._changing for cell in cells)
+    # The stack keeps every round for the other cells. It ends when these copies have used up `free_bytes`.
     free_bytes = min(MOST_BYTES, memory() // (8 * free_cores()))
     totals = _of_one_cell(counts, len(cells))
     for k in itertools.count():
