@@ -41,10 +41,13 @@ def finished(time, usual, seed, nodes, before, gradients, jitter, probability, m
     done = np.zeros(len(nodes), np.int64)
     for place in range(len(nodes)):
         node = nodes[place]
-        left = time[place] * (1.0 + 1e-12)
+        # The margin lets a gradient count if it ends exactly at the deadline, whatever the rounding.
+        seconds_left = time[place] * (1.0 + 1e-12)
         while done[place] < gradients[place]:
-            left -= usual[place] * factor(seed, node, before[place] + done[place], jitter, probability, multiple)
-            if left < 0.0:
+            seconds_left -= usual[place] * factor(
+                seed, node, before[place] + done[place], jitter, probability, multiple
+            )
+            if seconds_left < 0.0:
                 break
             done[place] += 1
     return done

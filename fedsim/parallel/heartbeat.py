@@ -133,7 +133,7 @@ class Watch:
             peer.connection.settimeout(2.0)
             selector.register(peer.connection, selectors.EVENT_READ, peer)
         next_sign = 0.0
-        looked = time.monotonic()
+        last_pass = time.monotonic()
         while self._peers and not self._done:
             if time.monotonic() >= next_sign:
                 next_sign = time.monotonic() + self._every
@@ -145,9 +145,9 @@ class Watch:
                     del self._peers[peer.rank]
             now = time.monotonic()
             # This process was suspended, for example on a closed laptop, and others may have been, too.
-            if now - looked > self._timeout / 2:
+            if now - last_pass > self._timeout / 2:
                 self._forgive(now)
-            looked = now
+            last_pass = now
             for peer in list(self._peers.values()):
                 self._judge(peer)
             if self._transport.rank == 0:
@@ -177,7 +177,8 @@ class Watch:
                 self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", peer)
             return False
         now = time.monotonic()
-        # A peer that waits is not stuck itself. But the job is stuck if all of them wait.
+        # `peer.moved` is the last time at which this peer was not stuck: it made progress, or waited for others.
+        # `_stirred` is the last time at which any rank made progress or did not wait, which rules out a deadlock.
         if progress != peer.progress or waits or not self.playing:
             peer.moved = now
         if progress != peer.progress or not waits or not self.playing:
@@ -212,7 +213,8 @@ class Watch:
             self._end_job(
                 f"{peer.name} has not answered for {self._timeout:g} s (it is stopped, or its host is down)", peer
             )
-        elif self._transport.rank == 0 and self.playing and peer.seen - peer.moved > self._timeout:  # its signs show it
+        # The peer's own signs of life, and not the present time, must show that it has made no progress.
+        elif self._transport.rank == 0 and self.playing and peer.seen - peer.moved > self._timeout:
             self._end_job(
                 f"{peer.name} made no progress for {self._timeout:g} s and is not blocked in communication."
                 " If its work takes that long, increase engine.timeout",

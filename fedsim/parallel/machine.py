@@ -64,6 +64,7 @@ def within_memory() -> Iterator[None]:
         kilobytes = dict(re.findall(r"(MemAvailable|VmData):\s*(\d+) kB", text))
         # A container or a job may have less memory than its host.
         available = min([1024 * int(kilobytes["MemAvailable"]), *group_limits()])
+        # The process may grow by the available memory. A lower existing limit stays; a negative one means none.
         limit = 1024 * int(kilobytes["VmData"]) + available
         soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
         resource.setrlimit(resource.RLIMIT_DATA, (limit if soft < 0 else min(soft, limit), hard))

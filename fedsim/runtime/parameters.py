@@ -58,20 +58,23 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
 
     An update of fedsim may have changed defaults or formulas since then.
     """
-    kept = compute_on_root(lambda: _started(folder), prepared.layout.transport)
-    if not kept:
+    recorded = compute_on_root(lambda: _started(folder), prepared.layout.transport)
+    if not recorded:
         return prepared, Started()
     section = prepared.scenario.algorithm or {}
-    old_defaults = {name: value for name, value in kept["defaults"].items() if name not in section}
-    saved = {**old_defaults, **from_json(to_json(kept["parameters"]))}
+    # Old defaults only apply to keys that the scenario does not set. Recorded parameters take precedence.
+    old_defaults = {name: value for name, value in recorded["defaults"].items() if name not in section}
+    saved = {**old_defaults, **from_json(to_json(recorded["parameters"]))}
     algorithm = prepared.algorithm
     if saved and is_dataclass(algorithm):
         algorithm = _with_schedule(_restored(algorithm, saved), saved.get("_changing", {}))
     setting = prepared.setting
-    multipliers = kept["multipliers"]
+    multipliers = recorded["multipliers"]
     if setting.privacy is not None and multipliers:
         setting = replace(setting, privacy=replace(setting.privacy, multipliers=multipliers))
-    return replace(prepared, algorithm=algorithm, setting=setting), Started(kept["version"], tuple(kept["notes"]))
+    return replace(prepared, algorithm=algorithm, setting=setting), Started(
+        recorded["version"], tuple(recorded["notes"])
+    )
 
 
 def _started(folder: Path) -> dict[str, Any]:

@@ -63,16 +63,16 @@ def guard_of(p: Prepared) -> Guard | None:
 
     privacy = p.setting.privacy
     if privacy is None:
-        z = {}
+        noise_multipliers = {}
     else:
-        z = multipliers(privacy, p.algorithm.plan(p.setting))
+        noise_multipliers = multipliers(privacy, p.algorithm.plan(p.setting))
     bounds = [privacy.epsilon if privacy else None, (p.scenario.stop or {}).get("epsilon")]
     budget = min((float(bound) for bound in bounds if bound is not None), default=None)
     # Every scenario has another seed, because noise that is common to two releases could be subtracted.
     seed = int(hashlib.sha256(f"noise {p.scenario.digest()}".encode()).hexdigest()[:16], 16)
-    guard = Guard(privacy, z, p.problem, p.layout, seed, budget)
+    guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
     if guard.ledger is not None and privacy is not None and budget == privacy.epsilon:
-        guard.ledger.promised = promised(z, p.algorithm.plan(p.setting))
+        guard.ledger.promised = promised(noise_multipliers, p.algorithm.plan(p.setting))
     return guard
 
 

@@ -64,6 +64,7 @@ class GracefulShutdown:
         # The run advances in pieces, between which the ranks agree on signals and checkpoints.
         self._piece = self._piece or (1.0 if whole else (until - runner.now) / 64)
         while runner.now < until:
+            # In a live run, a piece lasts `LIVE` seconds of real time.
             if runner.seconds_per_unit is not None:
                 self._piece = LIVE / runner.seconds_per_unit
                 self._since = 0.0
@@ -74,7 +75,8 @@ class GracefulShutdown:
                 step = max(1.0, math.floor(step))
             runner.advance(min(until, before + step))
             self._since += runner.now - before
-            # Observations may take much longer than the rounds between them. Ranks cannot decide by their own clocks.
+            # Observations may take much longer than the rounds between them, so a piece may also end at `until`.
+            # Several ranks always end it there, because their own clocks could lead to different decisions.
             is_overdue = live or layout.size > 1 or self.asked or time.perf_counter() - self._clock > PIECE
             if self._since >= self._piece * (1 - 1e-9) or (is_overdue and runner.now >= until):
                 is_late = time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
@@ -97,9 +99,9 @@ class GracefulShutdown:
             decides about the last two.
         """
         now = time.perf_counter()
-        fitting = self._since * PIECE / max(now - self._clock, 1e-6)
+        ideal_length = self._since * PIECE / max(now - self._clock, 1e-6)
         # The length changes only by limited factors, since one measurement may be an outlier.
-        wanted = min(max(fitting, self._piece / 4), 16 * self._piece)
+        wanted = min(max(ideal_length, self._piece / 4), 16 * self._piece)
         self._clock = now
         self._since = 0.0
         piece = max(1, math.floor(wanted)) if whole else wanted

@@ -432,7 +432,7 @@ class Guard(Feature):
         return {"privacy": self._facts(self.ledger, self.privacy)}
 
     def _facts(self, ledger: Ledger, p: Privacy) -> dict[str, Any]:
-        """Return the privacy report of a run. A trusted server sees messages without noise, so its epsilon is infinite."""
+        """Return the privacy report. A trusted server sees messages without noise, so its epsilon is infinite."""
         spent = ledger.by_worker()
         if p.trust == "central":
             server = [math.inf] * len(spent)

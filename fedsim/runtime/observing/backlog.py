@@ -85,7 +85,7 @@ class Backlog:
                 row |= metrics
         # The next group should take about as long as the delay, including its metrics.
         now = time.perf_counter()
-        fitting = int(len(waiting) * DELAY / max(now - self._since, 1e-6))
-        self._group = max(1, min(fitting, self._most))
+        n_within_delay = int(len(waiting) * DELAY / max(now - self._since, 1e-6))
+        self._group = max(1, min(n_within_delay, self._most))
         self._since = now
         return [observation for observation, _ in waiting]

@@ -52,12 +52,14 @@ class Growth:
             return
         self._first = value if math.isnan(self._first) else self._first
         self._last_at = row[self._p.kind.clock]
+        # A metric that is back at its first value has recovered, so an earlier sign of growth no longer counts.
         if value <= self._first:
             self._place = ""
         if value < self._lowest:
             self._lowest = value
             self._lowest_at = self._last_at
             return
+        # Growth is clear if the value exceeds both the first one and `GROWN` times the lowest (if that is positive).
         threshold = max(self._first, self._lowest + (GROWN - 1) * abs(self._lowest))
         has_grown = not value <= threshold  # This includes NaN.
         if has_grown and not self._place:

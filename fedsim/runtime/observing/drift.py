@@ -40,6 +40,8 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     mean = observer.mean_of(x)
     spread = observer.mean_square(x, mean)
     mean_squared_norm = float((mean[:, : p.problem.dim] ** 2).sum())
+    # The models have drifted if their spread exceeds both the size of their mean and the spread at the start,
+    # and if their losses are clearly worse than at the start.
     if spread <= mean_squared_norm:
         return []
     start = start_rows(p.scenario, p.problem, p.layout)
@@ -64,8 +66,8 @@ def _with_compressor(p: Prepared, sentence: str) -> str:
     if compress is None:
         return ""
     quality = compress.quality(p.setting.tensor_sizes)._asdict()
-    kept = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)
-    return sentence.format(f"{compress.kind} with {kept}")
+    constants = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)
+    return sentence.format(f"{compress.kind} with {constants}")
 
 
 def _infeasible_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:

@@ -85,6 +85,7 @@ class Framer:
         rows = float(p.scenario.schedule["horizon"]) // every
         self._planned = rows if p.scenario.cell and not p.scenario.stop else 0
         if self._most and traffic is not None:
+            # The runner counts traffic from its own start, so the offset adds that before the checkpoint.
             self._offset = traffic - self._traffic()
             saved = read_frames(folder) if p.layout.rank == 0 else None
             if saved:

@@ -282,6 +282,7 @@ class Observer:
         means = [self.mean_of(rows)[0] for rows in other_models]
 
         def of_row(row: int | None) -> Callable[..., torch.Tensor]:
+            """Return the prediction with the further models of one row, or with their means if `row` is None."""
             vectors = means if row is None else [rows[row] for rows in other_models]
 
             def predict(model: Any, inputs: Any) -> torch.Tensor:
@@ -379,6 +380,7 @@ class Observer:
                     values[name] = self._scores.of_nodes(name, x, cache)
                 else:
                     values[name] = metric(as_tensor(x), self._layout.nodes)
+        # Further columns are the recorded `own_` scores that are not there yet, also those of named models.
         models: dict[str, _Models] = {}
         for name in self.names:
             model, metric = self._split(name)

@@ -49,11 +49,11 @@ class Keeper:
             self._sign = -1.0
         # A resumed run must beat the best value that it has recorded so far.
         if self._metric and observed and prepared.layout.rank == 0:
-            known = read_metrics(folder)[self._metric].to_pylist()[:observed]
+            earlier_values = read_metrics(folder)[self._metric].to_pylist()[:observed]
         else:
-            known = []
+            earlier_values = []
         # No value is worse than nan, so the first model is saved even if it violates a constraint (infinite loss).
-        best = max((self._sign * value for value in known if value is not None), default=math.nan)
+        best = max((self._sign * value for value in earlier_values if value is not None), default=math.nan)
         # All ranks compute the mean of a better model together.
         self._best = broadcast_scalar(best, prepared.layout)
 

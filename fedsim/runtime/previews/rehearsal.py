@@ -40,6 +40,7 @@ def rehearse(p: Prepared) -> None:
         records = int(p.problem.records.sum())
     else:
         records = 0
+    # This estimates the work of one round. Large scenarios are not rehearsed, so that `check` stays fast.
     numbers = max(records, 100 * p.topology.n) * p.problem.dim
     if not p.kind.has_models or p.topology.n > MOST_NODES or numbers > MOST_NUMBERS:
         return
