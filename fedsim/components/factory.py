@@ -71,6 +71,7 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     kind = as_data(values.pop("kind", None))
     if _is_object(section, kind, base) and not values:
         return registry.find(section, str(kind), base)
+    # An alias is another kind with some keys already set.
     alias_description = registry.in_full(section, str(kind))
     if alias_description:
         keys = registry.ALIASES[section][str(kind)].keys
@@ -109,6 +110,7 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
         return [as_data(inner, mark) for inner in value]
     if isinstance(value, type) or not is_dataclass(value):
         return registry.name_of(value, mark(value)) if callable(value) else value
+    # A custom component is referred to by its name. Other dataclasses are written as their keys.
     has_base = any(cls.__module__.startswith("fedsim.") for cls in type(value).__mro__)
     if not registry.comes_with_fedsim(value) and (has_base or callable(value)):
         return {"kind": registry.name_of(value, mark(value))}
@@ -265,6 +267,7 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
         value = getattr(component, name)
         if key in changes:
             value = vars(make(checked, {key: changes[key]}, base, at))[name]
+        # Inner keys build a new component if there is none or if they set its kind. Otherwise, they change the old one.
         if inner and (value is None or "kind" in inner):
             value = vars(make(checked, {key: inner}, base, at))[name]
         elif inner:

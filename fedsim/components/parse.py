@@ -134,6 +134,7 @@ def _refuse_long(text: str, name: str, most: Mapping[str, int]) -> None:
                 nodes_per_entry = 2 if isinstance(event, yaml.MappingStartEvent) else 1
             elif depth == 2:
                 n_entries += 1
+            # A node at depth 1 switches between name and content. After any other node, the next one there is a name.
             is_key = depth != 1 or not is_key
             if isinstance(event, yaml.CollectionStartEvent):
                 depth += 1

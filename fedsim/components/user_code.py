@@ -177,6 +177,7 @@ def _forget_outdated(module: str, base: Path) -> None:
         if _of_script.setdefault(name, hash_of(files[name])) != hash_of(files[name]):
             outdated.add(name)
     outdated -= {"__main__"}
+    # Modules that import an outdated one, directly or indirectly, are outdated too.
     if outdated:
         outdated |= {name for name in files if not outdated.isdisjoint(_reached([name], base))}
     for name in outdated:

@@ -352,7 +352,10 @@ def _difference(name: str, one: NDArray, other: NDArray, nodes: NDArray[np.int64
 
 
 def _watch_for_changes(player: Player) -> None:
-    """Let a player compare the bits of states and answers after every round. NumPy changes no version of torch."""
+    """Let a player compare states and answers bit for bit after every round.
+
+    The version counters of torch are not enough, because they miss changes that are made through NumPy.
+    """
     play = player.play
     answer = player.answer
     watched: list[tuple[str, torch.Tensor | NDArray[Any], int, bytes]] = []

@@ -74,6 +74,7 @@ def _of_problem(problem: Problem) -> str | None:
 
     rows = min(ROWS, problem.n)
     draws = np.random.default_rng(0).standard_normal((POINTS, rows, problem.dim))
+    # This many points fit into `SECONDS`, if each takes `CALLS` gradients of every row.
     affordable = int(SECONDS / (CALLS * rows * _seconds(problem)))
     return _words(lambda: [check_rows(problem, torch.from_numpy(x).to(problem.dtype)) for x in draws[:affordable]])
 
@@ -99,8 +100,8 @@ def _of_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
     from fedsim.invariants.algorithms import check_functions, check_rounds
     from fedsim.invariants.problems import default_problem
 
-    small = problem.has_gradient and problem.n * problem.dim <= SMALL  # values of a black box may be expensive
-    if small and _seconds(problem) * problem.n * SEEDS < SECONDS:
+    is_small = problem.has_gradient and problem.n * problem.dim <= SMALL  # values of a black box may be expensive
+    if is_small and _seconds(problem) * problem.n * SEEDS < SECONDS:
         cheap_problems = [problem]
     else:
         cheap_problems = []
@@ -152,6 +153,7 @@ def _words(look: Callable[[], object]) -> str | None:
     try:
         look()
     except AssertionError as error:
+        # The part after the semicolon is advice for `testing.check`, which the note of a run leaves out.
         return str(error).partition(";")[0]
     except MissingModel:
         raise

@@ -253,6 +253,7 @@ def _derivative(s: _Subject) -> str | None:
     ahead = s.problem.loss(s.x + h * d, s.all)
     behind = s.problem.loss(s.x - h * d, s.all)
     expected = (s.gradients * d).sum(dim=1)
+    # The central difference of the loss along the unit vector d must equal the slope `gradient . d`.
     scale = s.gradients.norm(dim=1) + (ahead - behind).abs()
     _close("the gradient is not that of the loss", (ahead - behind) / (2 * h[:, 0]), expected, 1e-5, scale)
     return "the gradient is that of the loss (central differences)"
@@ -274,8 +275,8 @@ def _all_records(s: _Subject) -> str | None:
     if s.sampled is None:
         return None
     place = np.arange(s.problem.records.max())[None]
-    used = place < s.problem.records[:, None]
-    batch = Minibatch(np.where(used, place, 0), np.where(used, 1.0 / s.problem.records[:, None], 0.0))
+    is_record = place < s.problem.records[:, None]
+    batch = Minibatch(np.where(is_record, place, 0), np.where(is_record, 1.0 / s.problem.records[:, None], 0.0))
     got = s.problem.gradient(s.x, s.all, batch)
     _close("a batch of all records is not the exact gradient", got, s.gradients, TIGHT, _sizes(s.gradients))
     one = Minibatch(np.zeros((len(s.all), 1), np.int64), np.ones((len(s.all), 1)))
@@ -292,11 +293,12 @@ def _compiled(s: _Subject) -> str | None:
         return None
     scratch = np.empty(max(1, objective.scratch))
     got = np.empty((len(nodes), s.problem.dim))
-    none = np.empty(0, np.int64)
-    nothing = np.empty(0)
+    # Empty indices and weights stand for all records.
+    no_indices = np.empty(0, np.int64)
+    no_weights = np.empty(0)
     for slot, node in enumerate(nodes):
         x = s.x[int(node)].numpy()
-        objective.gradient(slot, x, none, nothing, objective.reals, objective.ints, scratch, got[slot])
+        objective.gradient(slot, x, no_indices, no_weights, objective.reals, objective.ints, scratch, got[slot])
     expected = s.gradients[torch.from_numpy(nodes)]
     _close("the compiled gradient is another one", torch.from_numpy(got), expected, TIGHT, _sizes(expected))
     return "the compiled gradient equals the gradient"

@@ -52,8 +52,8 @@ def generators(seed: int) -> Iterator[None]:
 def no_own_generators() -> Iterator[None]:
     """Raise an error if a class creates random generators during a run, because they do not follow the seed of the run.
 
-    Libraries that are imported in the meantime may create generators, and may permanently store the functions that they
-    find here.
+    Libraries that are imported in the meantime may create generators. They may also keep the guarded functions
+    for good, so the guards do nothing after this context has ended.
     """
     makers = [(np.random, "default_rng"), (np.random, "RandomState"), (torch, "Generator"), (random, "Random")]
     originals = [getattr(module, name) for module, name in makers]

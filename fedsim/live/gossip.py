@@ -33,6 +33,7 @@ def starts(layout: Layout, ends: Ints) -> Ints:
     """Return which end of each edge owns its clock: 0 or 1, `[m]`."""
     import networkx as nx
 
+    # The end with the lower colour owns the clock. Offers then only go to higher colours, so waits form no cycle.
     colours = nx.greedy_color(layout.topology.graph, strategy="largest_first")
     colour = np.array([colours[node] for node in range(layout.n)])
     first, second = ends[:, 0], ends[:, 1]
@@ -98,6 +99,8 @@ class Gossip:
                 self._tick(int(ticks.edge[next_tick]))
                 next_tick += 1
             t = now()
+            # After its time is up, a rank tells its peers once that it has no open exchange. It goes on answering
+            # their offers until all of them have said the same.
             if not is_quiet and t >= until:
                 for queue in self._due:
                     queue.clear()  # no new offers

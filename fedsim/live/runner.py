@@ -101,12 +101,12 @@ class LiveEvents(Events):
         own_rate = self._rates[(self._row[self._ends] >= 0).any(axis=1)].sum()
         own_seconds = np.array([gradient * self._layout.rows, exchange * own_rate])
         computing, gossiping = np.stack(self._layout.transport.gather(own_seconds), axis=1)
-        wanted = float(computing.mean()) or 1e-3
+        unit_of_gradients = float(computing.mean()) or 1e-3
         # With a shorter unit, gossip would take more than the share `BUSY` of the time of some rank.
-        least = float(gossiping.max()) / BUSY
+        shortest_unit = float(gossiping.max()) / BUSY
         if not self._given:
-            self._unit = max(wanted, least)
-        self.stretched = self._unit / wanted
+            self._unit = max(unit_of_gradients, shortest_unit)
+        self.stretched = self._unit / unit_of_gradients
 
     def _gradient_seconds(self) -> float:
         """Return the duration of one gradient on this rank, without its simulated slowness."""
@@ -210,6 +210,7 @@ class LiveEvents(Events):
         expected_exchanges = self._rates.sum() * elapsed
         if n_finite_ranks < self._layout.size:
             raise Diverged(f"at time {until:g}, a value is not finite")
+        # If gossip has fallen behind its rates, an automatic unit grows by the shortfall, at most fourfold.
         if not self._given and expected_exchanges > ENOUGH and n_exchanges < SUSTAINED * expected_exchanges:
             factor = min(expected_exchanges / max(n_exchanges, 1.0), 4.0)
             self._unit = self._unit * factor
@@ -241,8 +242,8 @@ class LiveEvents(Events):
         total = np.sum(self._layout.transport.gather(np.append(self._done, len(self._mesh.slots))), axis=0)
         done = total[:-1]
         shared_ends = total[-1]
-        used = self._rates > 0
-        achieved = done[used] / np.maximum(self._rates[used] * max(self._now, 1e-9), 1e-300)
+        has_rate = self._rates > 0
+        achieved = done[has_rate] / np.maximum(self._rates[has_rate] * max(self._now, 1e-9), 1e-300)
         return {
             "player": "live",
             "live": {
@@ -251,10 +252,10 @@ class LiveEvents(Events):
                 "ranks": self._layout.size,
                 "parts": self._part,
                 "shared_edges": int(shared_ends) // 2,
-                "achieved": float(done[used].sum() / (self._rates[used].sum() * max(self._now, 1e-9))),
+                "achieved": float(done[has_rate].sum() / (self._rates[has_rate].sum() * max(self._now, 1e-9))),
                 "worst_edge": float(achieved.min(initial=1.0)),
                 "edges": [
-                    [*map(int, self._ends[e]), float(self._rates[e]), int(done[e])] for e in np.flatnonzero(used)
+                    [*map(int, self._ends[e]), float(self._rates[e]), int(done[e])] for e in np.flatnonzero(has_rate)
                 ][:1000],
             },
         }

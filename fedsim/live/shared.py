@@ -52,6 +52,7 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
             with contextlib.suppress(OSError):
                 files[rank], memory[rank] = _make(sizes[rank])
         offers = transport.gather_objects({rank: (files[rank], memory[rank][:MARK]) for rank in memory})
+        # The higher rank opens it. A pair only uses the memory if both ranks report that they have it.
         for rank in sorted(rank for rank in wanted if transport.rank in offers[rank]):
             with contextlib.suppress(OSError, ValueError):
                 file, mark = offers[rank][transport.rank]

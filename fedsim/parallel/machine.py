@@ -110,7 +110,7 @@ class Compilation:
             def on_end(self, event: Any) -> None:
                 owner._end()
 
-        # numba holds this lock for both.
+        # numba holds this lock while it compiles, and while it loads code from its cache.
         event.register("numba:compiler_lock", Listener())
 
     @contextmanager
@@ -252,6 +252,7 @@ def _limit_blas(threads: int) -> None:
 
 
 def _instruction_set() -> str:
+    """Return the instruction set to which `MKL_CBWR` fixes MKL: AVX512 if the CPU has it, and otherwise AVX2."""
     try:
         if "avx512f" not in Path("/proc/cpuinfo").read_text(encoding="utf-8"):
             return "AVX2"

@@ -129,11 +129,11 @@ class MpiTransport(Transport):
 
     def _wait(self, requests: list[Any]) -> None:
         """Wait without blocking the core: poll several times in a row, then pause between polls."""
-        looks = 0
+        polls = 0
         self.waiting = True
         while not self._mpi.Request.Testall(requests):
-            looks += 1
-            if looks > EAGER:
+            polls += 1
+            if polls > EAGER:
                 time.sleep(NAP)
         self.calls = self.calls + 1
         self.waiting = False

@@ -111,8 +111,8 @@ class TorchTransport(Transport):
         length = torch.tensor([0 if buffer is None else buffer.nbytes])
         with self._waits():
             self._dist.broadcast(length, src=0, group=self._group)
-        mine = self.rank == 0 and buffer is not None
-        if mine:
+        is_sender = self.rank == 0 and buffer is not None
+        if is_sender:
             data = torch.from_numpy(np.array(buffer))
         else:
             data = torch.empty(int(length), dtype=torch.uint8)
@@ -168,8 +168,7 @@ class GroupLinks:
         self._transport = transport
         self._dist = dist
         self._group = group
-        # Messages between two processes need connections between all of them. The first collective operation creates
-        # these.
+        # Messages between two processes need a connected group. The first collective operation connects it.
         transport.meet()
         dist.all_reduce(torch.zeros(1).to(device), group=group)
 
@@ -202,6 +201,7 @@ class GroupLinks:
         size = self._transport.size
         self._transport.meet()
         self._dist.all_reduce(mine, group=self._group)
+        # This is what a rank sends in a ring all-reduce.
         self._transport.moved += 2 * (size - 1) * mine.nbytes // size
         return mine
 
@@ -210,6 +210,6 @@ class GroupLinks:
         arrived = rows.new_empty(sum(expected), *rows.shape[1:])
         self._transport.meet()
         self._dist.all_to_all_single(arrived, rows.contiguous(), expected, lengths, group=self._group)
-        away = sum(lengths) - lengths[self._transport.rank]
-        self._transport.moved += away * rows.new_empty(1, *rows.shape[1:]).nbytes
+        n_sent = sum(lengths) - lengths[self._transport.rank]
+        self._transport.moved += n_sent * rows.new_empty(1, *rows.shape[1:]).nbytes
         return arrived

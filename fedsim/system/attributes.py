@@ -164,6 +164,7 @@ class Attributes:
         """Return a state with copies of all objects that did not exist at the start."""
         if all(isinstance(value, ATOMS) for value in state.values()):
             return state
+        # With the watched objects in its memo, `deepcopy` refers to them instead of copying them.
         memo = dict(self._by_id)
         copies = dict(state)
         with DetachedCopies():
@@ -197,7 +198,7 @@ def _slots_of(value: Any) -> list[str]:
 def _is_writable(array: Any) -> bool:
     if isinstance(array, np.ndarray):
         return array.flags.writeable and not array.dtype.hasobject and not isinstance(array, np.memmap)
-    # Results of operations are assigned again, and never written.
+    # A tensor that needs a gradient is the result of an operation. Code replaces it, and does not write to it.
     return array.layout == torch.strided and not array.requires_grad
 
 

@@ -63,6 +63,7 @@ def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
             return numba.njit(target, **options)(function)
         dispatcher: Any = numba.njit(**options)(function)
         dispatcher._cache = _Cache(function)
+        # With a signature, numba compiles at once, so the signature is only given after the cache is replaced.
         if target is not None:
             dispatcher.compile(target)
             dispatcher.disable_compile()
@@ -74,6 +75,7 @@ def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
 @cache
 def _cache_is_known() -> bool:
     """Return whether numba's cache has the private names that `_Cache` relies on. Say so once if it does not."""
+    # Any function serves to see the attributes of a dispatcher. It is never compiled.
     probe: Any = numba.njit(_hash.__wrapped__)
     methods = {*vars(caching.Cache), *vars(caching.IndexDataCacheFile)}
     fields = set(caching.Cache.__init__.__code__.co_names)

@@ -48,6 +48,7 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
         twin, twin_loss, twin_hooks = deepcopy((model, loss, hooks), memo)
         for function in functions:
             _fill(memo[id(function)], function, memo)
+    # The copies of the parameters start without gradients, and get the copied hooks.
     for p, (gradient_hooks, accumulation_hooks) in zip(twin.parameters(), twin_hooks, strict=True):
         if not p.is_leaf:
             # TorchScript copies parameters by an operation that has a gradient.

@@ -41,7 +41,8 @@ class Recycler:
         block = self._spare.pop() if self._spare else None
         if block is None or len(block) != size:
             block = np.empty(size, np.uint8)
-        # Views of a view refer to the owner of the memory. With a buffer in between, they keep this array alive.
+        # NumPy lets views refer directly to the owner of the memory. A buffer in between makes them refer to `lent`,
+        # so that its finaliser runs only after the last view is freed.
         lent = np.frombuffer(block.data, np.uint8)
         weakref.finalize(lent, _take_back, weakref.ref(self), block).atexit = False
         return lent

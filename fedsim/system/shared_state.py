@@ -42,7 +42,7 @@ class SharedState:
         # Remember the global and enclosed variables that the model, the functions and the data can reach.
         reached = [*own.values(), *functions, *self._datasets.objects.values()]
         self._variables = [((name, scope, key), _value(scope, key)) for name, scope, key in _variables_of(reached)]
-        # Also remember the contents of those that do not belong to the model.
+        # Also remember the contents of the variables whose values do not belong to the model.
         known = set(map(id, own.values()))
         outer = [(name, value) for (name, *_), value in self._variables if id(value) not in known]
         self._outer = [(name, value) for name, value in outer if not isinstance(value, (*ATOMS, FunctionType))]

@@ -237,6 +237,7 @@ class GossipDriver:
         steps_before = self.round
         yield from loader
         self._epochs += 1
+        # A pass without any step, such as an evaluation, does not wait for the other ranks.
         if self.round == steps_before:
             return
         for batch in repeatedly(loader):
@@ -348,6 +349,7 @@ class GossipDriver:
             point = self._x0 if self._starts_with_gradient else self._start(None).point()
             self.question = Question(point, running, None)
             return
+        # The events must exist before their state is restored. The gradient of this start does not matter.
         events = self._events or self._start(Gradient(torch.zeros_like(self._x0), running, []))
         events.continue_from(saved)
         events.counts.restore(saved_counts(saved))

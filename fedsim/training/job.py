@@ -57,6 +57,7 @@ class Job:
             self.pause_gossip(place)
         transport = self.transport
         if transport.size > 1:
+            # The ranks first wait for each other without a time limit, since a script may be busy for any time.
             transport.next_request(place)
             transport.waiting = True
             transport.leaves_with_all(math.inf)

@@ -144,6 +144,7 @@ class LoopModel:
         self._wrappers.silence()
         self._refuse_other_parameters()
         self._refuse_changed_values()
+        # Dropping the reference to the point lets the method free its memory.
         self._point = self.layout.initial
         values = self.recycler.empty((self.layout.dim,), self.dtype, self.device)
         missing = []
@@ -195,6 +196,7 @@ def _differ(parameter: torch.Tensor, loaded: torch.Tensor) -> torch.Tensor:
     loaded = loaded.to(parameter)
     if parameter.is_cpu and parameter.numel() >= COMPILED and parameter.dtype in (torch.float32, torch.float64):
         return torch.tensor(_count_differences(parameter.numpy(), loaded.contiguous().numpy()) > 0)
+    # `loaded == loaded` is false for nan, so these entries never count as changed.
     return ((parameter != loaded) & (loaded == loaded)).any()
 
 

@@ -148,6 +148,7 @@ class Optimizer(torch.optim.Optimizer):
         self._groups.read(self.param_groups)
         same_numbers = nullcontext if closure is None else repeater()
         loss = self._call(closure)
+        # A GradScaler sets `found_inf` on the optimiser if the gradients have overflowed.
         is_skipped = bool(getattr(self, "found_inf", 0))
         # Repeat the closure for as long as the method asks for gradients of the same batch.
         while True:

@@ -190,6 +190,7 @@ class RoundsDriver:
                 "optimizer.eval: this model needs further training, such as fine-tuning. Call eval() for the common"
                 " model, and train a copy of it"
             )
+        # A step size that the round has read before its first gradient is saved, so that a resumed round uses it too.
         if not self._start.gradients:
             self._start.early_step = self._groups.kept
         gradient = self._suspended.ask(question)
@@ -234,6 +235,7 @@ class RoundsDriver:
         return iter(loader)
 
     def output(self) -> torch.Tensor:
+        # `_x0` is only kept until the start of the method is complete.
         if self._x0 is not None:
             return self._initial(self._x0)
         with self._start.restored():

@@ -61,6 +61,7 @@ class Suspended:
             raise RunError("optimizer: an earlier step has failed or was interrupted. Create a new optimiser")
         # After an interrupt, the next question in the queue would belong to the wrong step.
         self._is_usable = False
+        # The two threads may use different CUDA streams, which must then wait for each other at each handover.
         stream = _current_stream(self._device)
         if stream != self._stream:
             self._stream.wait_stream(stream)
