@@ -138,7 +138,7 @@ class Groups:
         """Return the property that replaces the step size of the method, and follows `lr`."""
 
         def get(instance: Any) -> float:
-            """Return the step size of a derived copy, or else `lr`. A round usually keeps the value of its first read."""
+            """Return the step size of a derived copy, or else `lr`. A round usually keeps the first value read."""
             if "_fixed_step" in vars(instance):
                 return instance._fixed_step
             self._was_read = True
