@@ -99,6 +99,7 @@ class ADMM(SyncAlgorithm):
         penalty = float(self.penalty)
         proximal_weight = 2 * penalty * self._degrees[f.nodes].to(s.x)
         a = s.a + penalty * disagreement
+        # The new model minimises `f_i(x) + (a + penalty disagreement) . x + proximal_weight ||x - s.x||^2 / 2`.
         return MultiplierState(
             f.local_prox(s.x - (penalty * disagreement + a) / proximal_weight, 1 / proximal_weight), a
         )
@@ -153,8 +154,8 @@ class DLM(BoundedStep):
         """Run one round: one gradient, one exchange."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         disagreement = self.penalty * await Mix(s.x, "laplacian")
-        z = s.a + disagreement
-        return MultiplierState(s.x - self.step * (g + disagreement + z), z, memory)
+        multiplier = s.a + disagreement
+        return MultiplierState(s.x - self.step * (g + disagreement + multiplier), multiplier, memory)
 
 
 @dataclass
@@ -227,6 +228,7 @@ class LTADMM(GradientMethod):
         """Run one round: tau gradients, one exchange."""
         x = s.x
         memory = s.memory
+        # `s.s` is the sum of the edge variables that a node holds, and `s.t` that of their counterparts at its neighbours.
         own_weight = self.penalty * self._degrees[f.nodes].to(s.x)
         pull = own_weight * s.x - s.s
         for t in range(self.local_steps):
@@ -234,7 +236,7 @@ class LTADMM(GradientMethod):
             x = x - self.step * g - (self.dual_step or self.step) * pull
         # The Laplacian gives `degree x_i - sum_j x_j`, so this is the penalty times the sum of the neighbours' models.
         neighbour_sum = own_weight * x - self.penalty * await Mix(x, "laplacian")
-        a = self.relaxation
-        new_s = (1 - a) * s.s - a * s.t + 2 * a * neighbour_sum
-        new_t = (1 - a) * s.t - a * s.s + 2 * a * own_weight * x
+        relaxation = self.relaxation
+        new_s = (1 - relaxation) * s.s - relaxation * s.t + 2 * relaxation * neighbour_sum
+        new_t = (1 - relaxation) * s.t - relaxation * s.s + 2 * relaxation * own_weight * x
         return EdgeState(x, new_s, new_t, memory)

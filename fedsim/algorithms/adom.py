@@ -99,6 +99,7 @@ class ADOMPlus(SyncAlgorithm):
             T = math.ceil(chi * math.log(2) - 1e-12)
         else:
             T = 1
+        # T mixings together act like one mixing with a condition number of at most 2.
         chi = 2.0 if T > 1 else chi
         return self.derived(_L=setting.L, _mu=setting.mu, _chi=chi, _largest=largest, _T=T)
 
@@ -156,19 +157,22 @@ class ADOMPlus(SyncAlgorithm):
         x = (s.x + eta * alpha * xg - eta * (d - y)) / h
         p = gamma / nu * (yg + zg) + s.m
         mixed = await self._mixed(torch.cat([p, yg + zg], dim=1))
-        gp, gyz = mixed.split(p.shape[1], dim=1)
+        gossiped_p, gossiped_yz = mixed.split(p.shape[1], dim=1)
         return ADOMState(
             x=x,
             x_f=xg + tau2 * (x - s.x),
             y=y,
             y_f=yg + sigma2 * (y - s.y),
-            z=s.z + gamma * delta * (zg - s.z) - gp,
-            z_f=zg - zeta * gyz,
-            m=p - gp,
+            z=s.z + gamma * delta * (zg - s.z) - gossiped_p,
+            z_f=zg - zeta * gossiped_yz,
+            m=p - gossiped_p,
         )
 
     async def _mixed(self, v: torch.Tensor) -> torch.Tensor:
-        """Return `G v`, or `v - (I - G)^T v` with multi-consensus."""
+        """Return `G v`, or `v - (I - G)^T v` with multi-consensus, where T is a power.
+
+        The gossip matrix G is the Laplacian divided by its largest eigenvalue, or `I - W` if `_largest` is 0.
+        """
         remainder = v
         for _ in range(self._T):
             if self._largest:

@@ -111,8 +111,10 @@ class EF21(CompressedGradients):
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Take the server's step, then receive the compressed changes."""
         s = KnownState(s.x - self.eta * s.mean, s.known, s.mean)
+        # The packet has the compressed differences between the clients' gradients and the estimates `s.known`.
         packet = self.news(s, f, rng)
         mean_change = await self.mean(packet, f)
+        # The mean only covers the participants, so it counts with their share of all clients.
         return KnownState(s.x, s.known + packet.dense, s.mean + self.share(f) * mean_change)
 
 
@@ -166,8 +168,9 @@ class DIANA(CompressedGradients):
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Receive the compressed differences, take the server's step, and update the estimates."""
+        # The packet has the compressed differences between the clients' gradients and the estimates `s.known`.
         packet = self.news(s, f, rng)
         alpha = float(self.alpha)
-        q = await self.mean(packet, f)
-        mean = s.mean + alpha * self.share(f) * q
-        return KnownState(s.x - self.eta * (s.mean + q), s.known + alpha * packet.dense, mean)
+        mean_difference = await self.mean(packet, f)
+        mean = s.mean + alpha * self.share(f) * mean_difference
+        return KnownState(s.x - self.eta * (s.mean + mean_difference), s.known + alpha * packet.dense, mean)

@@ -60,6 +60,7 @@ class DANE(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         g = f.gradient(s.x)
         correction = g - self.eta * await Mean(g)
+        # Each client minimises `f_i(x) - correction . x + mu ||x - s.x||^2 / 2`. For mu = 0, this is a dual gradient.
         if self.mu:
             solved = f.local_prox(s.x + correction / self.mu, 1 / self.mu)
         else:

@@ -57,9 +57,10 @@ class DFedAvg(SyncAlgorithm):
 
     async def round(self, s: ModelState, k: int, f: Oracle, rng: Draws) -> ModelState:
         """Run one round: K gradients, one mixing."""
-        u = s.x
-        v = 0.0
+        local_model = s.x
+        velocity = 0.0
         for _ in range(self.local_steps):
-            v = self.momentum * v + f.gradient(u, self.batch, rng)
-            u = f.take_pass().applied(u) - self.eta * v
-        return ModelState(await Mix(u))
+            velocity = self.momentum * velocity + f.gradient(local_model, self.batch, rng)
+            # A network's pass may itself change the model, so that change is applied before the step.
+            local_model = f.take_pass().applied(local_model) - self.eta * velocity
+        return ModelState(await Mix(local_model))

@@ -224,6 +224,7 @@ class DIFF2GD(PrivateAlgorithm):
         if privacy is not None:
             constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
             noise_multipliers = multipliers(privacy, self.plan(setting))
+            # The noise of a step along a difference, per coordinate and per unit of the distance that the model has moved.
             noise = (
                 float(self.eta)
                 * privacy.factor
@@ -231,6 +232,7 @@ class DIFF2GD(PrivateAlgorithm):
                 * setting.unit_weight
                 * noise_multipliers.get("difference", 0.0)
             )
+            # kappa is the expected squared length of this noise, over the squared length of the last step.
             kappa = setting.dim * noise**2
             constants.append(Constant("kappa T", kappa * float(self.restart_period), "below 1: noise stays bounded"))
         if self._advice is not None:

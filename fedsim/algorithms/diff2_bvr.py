@@ -96,6 +96,7 @@ class DIFF2BVRLSGD(DIFF2GD):
         has_turn = np.arange(f.n) == k % f.n
         turn_weight = torch.from_numpy(has_turn[f.nodes]).double()
         before = x.expand(shape)
+        # u estimates the gradient, and y is the local iterate. Each later step corrects u by a private difference.
         u = v.expand(shape)
         y = before - eta * (u + f.regular_gradient(before))
         candidate_step = 1 + int(rng.shared("local candidate").integers(self.local_steps))

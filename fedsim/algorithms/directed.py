@@ -121,6 +121,7 @@ class PushDIGing(GradientMethod):
     async def round(self, s: TrackedPushState, k: int, f: Oracle, rng: Draws) -> TrackedPushState:
         """Run one round: one gradient, one mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
+        # h tracks the mean gradient. v has the push-sum weights, and dividing u by them removes the bias of the mixing.
         h = s.y + g - s.g
         u, y, v = await Mix((s.u - self.step * h, h, s.v), "column", models=(True, True, False))
         return TrackedPushState(u / v, u, v, y, g, memory)

@@ -144,6 +144,7 @@ class DProxSGT(WithUpdateRule):
         """Run one round: one gradient, two exchanges."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         g = clipped(g, self.clip)
+        # h is the tracker of the mean gradient before mixing. `half` is the model after the step and before mixing.
         h = s.y + g - s.g
         if type(self).round is DProxSGT.round:
             # Large models need this memory for the new state. A custom subclass may still read the old one.
@@ -158,6 +159,7 @@ class DProxSGT(WithUpdateRule):
             half = f.prox(x, self.eta)
             x, y = await self._mix_both(half, h)
             return TrackedState(x, y, g, half, moments, memory)
+        # The order `atc` mixes the tracker before the step, and the model after it.
         y = await self._mix(h)
         x, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
         half = f.prox(x, self.eta)

@@ -70,6 +70,7 @@ class FiniteDifferences:
         # The points are `[rows, 1 + Q, dim]`, with x itself first.
         points = f.inside(torch.cat([x[:, None].double(), x[:, None].double() + self.smoothing * u], dim=1))
         y = f.query(points, batch=batch)
+        # Unit directions have `E u u^T = I / dim`, so the estimate needs the factor dim.
         if self.kind in ("sphere", "coordinate"):
             scale = x.shape[1]
         else:

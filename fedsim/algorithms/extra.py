@@ -76,6 +76,7 @@ class Extra(BoundedStep):
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         mixed = await Mix(s.x)
         x = f.prox(mixed - self.step * g - s.d, self.step)
+        # The correction d is the sum of `(x - W x) / 2` over all rounds so far.
         return ExtraState(x, s.d + (s.x - mixed) / 2, memory)
 
 
@@ -152,6 +153,7 @@ class ExactDiffusion(BoundedStep):
         """Run one round: one gradient, one mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         half = s.x - self.step * g
+        # `s.half` is the gradient step of the last round. z is the model before the prox; without a prox, it equals x.
         z = s.z - s.x + await self.average(half + s.x - s.half, k)
         return DiffusionState(f.prox(z, self.step), z, half, memory)
 

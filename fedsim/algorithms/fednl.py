@@ -110,6 +110,7 @@ class FedNL(SyncAlgorithm):
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
             # A decoded upload has the gradient, the norm of the residual (option 2), and the flattened correction.
             g, shift, correction = uploads.mean(dim=0).split([d, error.shape[1], d * d])
+            # Both options make the learned Hessian positive definite: 1 raises its eigenvalues to mu, 2 adds `shift I`.
             if self.option == 1:
                 curvatures, axes = torch.linalg.eigh(s.mean.view(d, d).nan_to_num())
                 step = axes @ (g @ axes / curvatures.clamp(min=self._mu))

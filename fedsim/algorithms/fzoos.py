@@ -303,6 +303,7 @@ class FZooS(Federated):
         moments = self.optimiser.start(x)
         if self.repeat_query:
             clients.ask(x[:, None])
+        # The correction needs the weights of an earlier round. Without the features phi, there is none.
         if k > 0 and self.gamma != 0.0:
             phi = self._features(s, x.shape[1])
         else:
@@ -396,6 +397,7 @@ class FZooS(Federated):
         else:
             n_candidates = self.candidates
             n_chosen = self.active
+        # Only `trace` selects among the candidates. Otherwise, all that are drawn are queried.
         if self.selection != "trace":
             n_candidates = n_chosen
         candidates = self._around(

@@ -28,7 +28,8 @@ def weights_in_order(problem: Problem) -> list[str]:
     Raises:
         InputError: a weight does not depend on all earlier ones, so that the layers form no chain.
     """
-    # For each weight, the fewest weights on which the result of an operation with it depends.
+    # For each weight, the smallest set of weights that meet in an operation with it. In a chain, these are the
+    # weight itself and all before it.
     needed: dict[str, frozenset[str]] = {}
 
     def trace(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -77,8 +78,8 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
             raise InputError(NO_CHAIN)
         kept_inputs = kept_units * inputs // units
         units = outputs
-        # Without rounding, 0.55 * 100 would be above 55.
         is_last = weight == order[-1]
+        # Without rounding, 0.55 * 100 would be above 55.
         kept_units = units if is_last else math.ceil(round(rate * units, 9))
         factor = 1.0 if is_last else 1 / rate
         parts[weight][:kept_units, :kept_inputs] = factor
@@ -167,7 +168,7 @@ class HeteroFL(WithEta):
         def direction(f: Oracle, x: torch.Tensor) -> torch.Tensor:
             factor = factors[: len(x)]
             g = f.own(f.gradient(factor * x, self.batch, rng, **self._loss))
-            # The penalty is that of the weights, and not of the scaled ones.
+            # The submodel computes with `factor * x`, but the penalty must apply to x itself, so its gradient is replaced.
             return self.limited(factor * (g - f.regular_gradient(factor * x)) + f.regular_gradient(x), f)
 
         return Update(self.train(self.submodels(s.x, f.nodes).dense, k, f, rng, direction=direction).x)
@@ -219,7 +220,7 @@ class HeteroFL(WithEta):
         changes = changes.cpu()
         trained = trained.cpu()
         mean = torch.zeros_like(changes[:1])
-        # The submodels are nested, so the number of its clients identifies a group of parameters.
+        # The submodels are nested, so parameters with the same number of clients have the same clients.
         counts = trained.sum(dim=0)
         for count in counts[counts >= self.min_clients].unique().tolist():
             group = counts == count

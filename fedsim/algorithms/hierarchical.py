@@ -142,6 +142,7 @@ class HierarchicalFedAvg(WithEta):
         edge_servers = f.nodes - f.nodes % self.group  # the first node of each group
         at_edge = await Route(_weighted(sent, f, rows), edge_servers[rows], rows)
         senders = np.split(at_edge.source, at_edge.offsets[1:-1])
+        # A group's weight is the sum over its participants, which are all its nodes unless clients are sampled.
         if self._is_client is None:
             weights = self._masses[f.nodes // self.group, None].to(s.x)
         else:
@@ -170,6 +171,7 @@ class HierarchicalFedAvg(WithEta):
         """Return the new model of each group, followed by its term in the sum of the cloud, `[rows, 2, dim]`."""
         sums, weights = received
         means = torch.where(weights > 0, sums / weights, s.x)
+        # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
         if self._is_client is not None:
             sums = self._masses[f.nodes // self.group, None].to(s.x) * means
         return torch.stack([means, sums], dim=1), {}
@@ -186,7 +188,7 @@ class HierarchicalFedAvg(WithEta):
         x = await self._sent_to_groups(means, server_rows, f)
         if not is_cloud_round or s.cloud is None:
             return {"x": x}
-        # The step has no further input, so it does not matter whether the cloud or its receivers compute it.
+        # The server's step needs only the mean, which all nodes now have. So they can compute it in place of the cloud.
         cloud, moments = await self.advance(ServerState(s.cloud, s.moments), k // self.every, x[:1], f)
         return {"x": cloud.expand_as(x).clone(), "cloud": cloud, "moments": moments}
 

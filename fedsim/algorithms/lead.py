@@ -147,6 +147,7 @@ class LEAD(GradientMethod):
         gamma = float(self.gamma)
         alpha = float(self.alpha)
         g, memory = self.estimator(f, s.x, s.memory, k + 1, self.batch, rng)
+        # Nodes send the compressed difference to their reference point h. `hw` is the mix of h, and d the dual variable.
         packet = compressed(self.compress, s.x - self.step * (g + s.d) - s.h, rng, "lead", self._sizes)
         mixed = await Mix(packet)
         disagreement = s.h - s.hw + packet.dense - mixed
@@ -161,6 +162,7 @@ def stable_gamma(omega: float, eta: float, setting: Setting) -> float:
 
     def largest(b: float) -> float:
         """Return gamma for `b = 1 - lambda_min(W)`, which is at most 2."""
+        # Gamma is the larger of the theorem's bound, which needs strong convexity, and a bound without mu.
         e = eta * (setting.mu or 0.0) * (2 - eta * (setting.mu or 0.0))
         if 0 < e < 2:
             theorem = min(2 / ((3 * omega + 1) * b), 2 * e / ((2 - e) * omega * b))

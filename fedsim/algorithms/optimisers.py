@@ -264,7 +264,7 @@ class Muon(_Rule):
     def constants(self) -> tuple[Constant, ...]:
         """Return the number of parameters in matrices, and the names of their tensors."""
         count = sum(rows * columns for _, rows, columns in self._matrices)
-        # The blocks of a deep network repeat the same names.
+        # The blocks of a deep network repeat the same names, so their numbers become `*`, as in `blocks.*.mlp.weight`.
         names = dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.\w+\.)", "*", name) for name in self._names)
         tensors = f" in {', '.join(names)}" if names else ""
         remark = f"{len(self._matrices)} matrices{tensors}; adamw for the others"
@@ -289,19 +289,21 @@ class Muon(_Rule):
         dim = x.shape[1]
         new_x = _rows_for(x, moments[:, 0, :dim], reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
+        # Matrices take a step along their orthogonalised Nesterov momentum.
         for begin, rows, columns in self._matrices:
             part = slice(begin, begin + rows * columns)
             fresh = (1.0 - self.momentum) * g[:, part]
             mean = torch.add(self.momentum * moments[:, 0, part], fresh, out=new_moments[:, 0, part])
             change = fresh + self.momentum * mean
-            # Products of a batch of matrices depend on its size, and others on the place in memory. So each client's
-            # matrix is copied and multiplied separately.
+            # The rounding of a matrix product depends on the size of its batch and on its place in memory. So each
+            # client's matrix is copied and multiplied separately.
             for row in change:
                 row.copy_(_orthogonal(row.clone().view(rows, columns)).reshape(-1))
             point = x[:, part]
             if self.weight_decay:
                 point = point - step * self.weight_decay * point
             torch.sub(point, 0.2 * max(rows, columns) ** 0.5 * step * change, out=new_x[:, part])
+        # All other parameters take a step of AdamW. `squares_start` is the column of their next mean squares.
         squares_start = dim
         corrections = _bias_corrections(self, k, x)
         for other in self._others(dim):

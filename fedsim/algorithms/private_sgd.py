@@ -172,6 +172,7 @@ class DPSRM(PrivateAlgorithm):
         await Spend(k, (charge,))
         weights = await Subsample(k, charge)
         per_layer = self.clipping == "per_layer"
+        # The release is `a gradient + (1 - a) difference`. `max_norm` bounds one record's part of it.
         max_norm = a * radius(self.clip_grad)
         g = a * f.clipped(s.x, Clip(radius(self.clip_grad), per_layer), weights=weights)
         if a < 1:

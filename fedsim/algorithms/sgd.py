@@ -96,7 +96,7 @@ class AllReduceSGD(Aggregating):
                 return ModelState((await Mean(x)).expand_as(x).clone(), moments)
             mean, change = await self._mean_change(x - s.x, s, f)
             return ModelState(s.x + mean, moments, change)
-        # Rules and compressors have a scale, whereas the built-in attacks only need the direction of the change.
+        # Rules and compressors depend on the length of a change, so they get the step `-eta g`. Attacks only need `-g`.
         has_scale = self.robust is not None or self.compress is not None
         factor = -(self.eta or 1.0) if has_scale else -1.0
         change = None
@@ -259,6 +259,7 @@ class Deepstorm(SyncAlgorithm):
         batch = f.sample(self.batch, rng)
         old = clipped(f.gradient(s.x, batch), self.clip)
         new = clipped(f.gradient(x, batch), self.clip)
+        # d estimates the node's gradient by recursive momentum, and y tracks the mean of d over the nodes.
         d = (1.0 - self.beta) * (s.d - old) + new
         return DeepstormState(x, await Mix(s.y + d - s.d), d)
 

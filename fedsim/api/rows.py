@@ -75,7 +75,7 @@ def joined(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
         if not is_next or part.untyped_storage().data_ptr() != first.untyped_storage().data_ptr():
             return torch.cat(list(blocks))
         next_address += part.nbytes
-    # A single row can have stride 0, which would mean that all nodes of all ranks are equal. See `alike`.
+    # The stride of the rows is set anew: a single row can have stride 0, which `alike` takes for equal nodes.
     shape = first.shape[1:]
     return first.as_strided((sum(map(len, blocks)), *shape), (shape.numel(), *first.stride()[1:]))
 

@@ -191,7 +191,7 @@ def _chances(topology: Topology, parts: list[NDArray[np.bool_]], budget: float) 
     laplacians = np.array([laplacian(topology, part.astype(float)).toarray() for part in parts])
     chances = matching_chances(laplacians, budget, topology.name)
     mean = np.tensordot(chances, laplacians, 1)
-    # The square of a matching's Laplacian is twice this Laplacian.
+    # `spread` is `E Lap^2 - (E Lap)^2`. It uses that the square of a matching's Laplacian is twice that Laplacian.
     spread = 2 * np.tensordot(chances * (1 - chances), laplacians, 1)
     without_mean = np.eye(topology.n) - 1 / topology.n
 

@@ -40,6 +40,7 @@ def chi(topology: Topology) -> tuple[float, float] | None:
     extremes = extreme_eigenvalues(topology)
     if extremes is None:
         return None
+    # chi1 is `1 / lambda_2`, and chi2 is half the largest resistance R of an edge. In a tree, R is 1.
     kind, parameters = _recipe(topology)
     if kind in ("star", "path"):
         return 1 / extremes[0], 0.5

@@ -198,6 +198,7 @@ def _of_text(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.
         return values
     from_zero = tuple(map(str, range(len(names))))
     from_one = tuple(map(str, range(1, len(names) + 1)))
+    # A plain numbering 0, 1, ... or 1, 2, ... gives positions, and not the names of nodes.
     if names in (from_zero, from_one):
         return values
     number = {name: node for node, name in enumerate(topology.names)}

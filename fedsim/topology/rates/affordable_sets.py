@@ -152,6 +152,6 @@ def _matrices(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse,
         merge = hstack([identity, identity], format="csr")
     else:
         merge = identity
-    # Both ends of an edge pay for its only arc, or each one for its own arc.
+    # With `node_rate`, an edge has two arcs, and each end pays for its own. Otherwise, both ends pay for one arc.
     positions = np.concatenate(topology.edges.T), np.arange(2 * topology.m) % merge.shape[1]
     return coo_array((np.tile(costs, 2), positions), shape=(topology.n, merge.shape[1])).tocsr(), merge

@@ -100,6 +100,7 @@ def _start(topology: Topology, rates: RateSet) -> _Point:
     laplacian = weighted_laplacian(edge_rates, topology)
     lambda_2 = np.linalg.eigvalsh(laplacian)[1]
     max_resistance = forms(pseudo_inverse(laplacian), topology).max()
+    # After scaling, t lies strictly between the largest resistance and lambda_2. The factors 1.1 leave the slack.
     scale = 1.1 * np.sqrt(max_resistance / lambda_2)
     load = ((rates.cover @ arc_rates) / rates.caps).max()
     return _Point(topology, rates, scale * arc_rates, float(np.sqrt(lambda_2 * max_resistance)), 1.1 * scale * load)
@@ -127,7 +128,10 @@ class _Point:
         self.last = 1.0
 
     def _evaluate(self) -> None:
-        """Compute the slacks and inverses at (l, t, g)."""
+        """Compute the slacks and inverses at (l, t, g).
+
+        `S1` is the slack of `lambda_2 >= t`, `s` that of `resistance <= t`, and `q` that of the caps.
+        """
         n = self.topology.n
         self.lap = weighted_laplacian(self.set.merge @ self.l, self.topology)
         self.P = pseudo_inverse(self.lap)
