@@ -228,7 +228,7 @@ class LTADMM(GradientMethod):
         """Run one round: tau gradients, one exchange."""
         x = s.x
         memory = s.memory
-        # `s.s` is the sum of the edge variables that a node holds, and `s.t` that of their counterparts at its neighbours.
+        # `s.s` sums the auxiliary variables of a node over its edges, and `s.t` those of its neighbours.
         own_weight = self.penalty * self._degrees[f.nodes].to(s.x)
         pull = own_weight * s.x - s.s
         for t in range(self.local_steps):

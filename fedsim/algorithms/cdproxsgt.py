@@ -236,7 +236,7 @@ class CDProxSGT(Compressed):
         """Run one round: one gradient, two compressed exchanges."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         h = s.y + g - s.g
-        # `_tell` sends the compressed difference to a public copy. It returns the new copies, and their mix.
+        # `_tell` sends the compressed change of a public copy. It returns the new copies, and their mix.
         y_hat, y_sum = await self._tell(self.compress_y or self.compress, h, s.y_hat, rng, "compress y")
         y = _gossip_step(h, self.gamma_y, y_sum, y_hat)
         u, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
@@ -303,7 +303,7 @@ class ChocoSGD(Compressed):
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         u, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
         half = f.prox(u, self.eta)
-        # `_tell` sends the compressed difference to a public copy. It returns the new copies, and their mix.
+        # `_tell` sends the compressed change of a public copy. It returns the new copies, and their mix.
         exchange = self._tell(self.compress, half, s.x_hat, rng, "compress x")
         # The exchange only runs when it is awaited, so memory can be freed before it starts.
         if type(self).round is ChocoSGD.round:
@@ -378,7 +378,7 @@ class BEER(Compressed):
 
     async def round(self, s: BEERState, k: int, f: Oracle, rng: Draws) -> BEERState:
         """Run one round: one gradient, two compressed exchanges."""
-        # `x_hat` and `v_hat` are the public copies of x and v, and `x_sum` and `v_sum` their mixes. `_tell` renews both.
+        # `x_hat` and `v_hat` are the public copies of x and v, and `x_sum` and `v_sum` are their mixes.
         mixed = s.x + float(self.gamma) * (s.x_sum - s.x_hat)
         x, moments = self.optimiser(mixed, s.v, s.moments, k, self.eta)
         x_hat, x_sum = await self._tell(self.compress, x, s.x_hat, rng, "compress x")

@@ -111,7 +111,7 @@ class EF21(CompressedGradients):
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Take the server's step, then receive the compressed changes."""
         s = KnownState(s.x - self.eta * s.mean, s.known, s.mean)
-        # The packet has the compressed differences between the clients' gradients and the estimates `s.known`.
+        # The packet has the compressed differences of the clients' gradients from the estimates `s.known`.
         packet = self.news(s, f, rng)
         mean_change = await self.mean(packet, f)
         # The mean only covers the participants, so it counts with their share of all clients.
@@ -168,7 +168,7 @@ class DIANA(CompressedGradients):
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Receive the compressed differences, take the server's step, and update the estimates."""
-        # The packet has the compressed differences between the clients' gradients and the estimates `s.known`.
+        # The packet has the compressed differences of the clients' gradients from the estimates `s.known`.
         packet = self.news(s, f, rng)
         alpha = float(self.alpha)
         mean_difference = await self.mean(packet, f)

@@ -224,7 +224,7 @@ class DIFF2GD(PrivateAlgorithm):
         if privacy is not None:
             constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
             noise_multipliers = multipliers(privacy, self.plan(setting))
-            # The noise of a step along a difference, per coordinate and per unit of the distance that the model has moved.
+            # The noise of a step along a difference, per coordinate and per unit length of the last step.
             noise = (
                 float(self.eta)
                 * privacy.factor

@@ -168,7 +168,7 @@ class HeteroFL(WithEta):
         def direction(f: Oracle, x: torch.Tensor) -> torch.Tensor:
             factor = factors[: len(x)]
             g = f.own(f.gradient(factor * x, self.batch, rng, **self._loss))
-            # The submodel computes with `factor * x`, but the penalty must apply to x itself, so its gradient is replaced.
+            # The penalty applies to x, and not to the scaled `factor * x`, so its gradient is replaced.
             return self.limited(factor * (g - f.regular_gradient(factor * x)) + f.regular_gradient(x), f)
 
         return Update(self.train(self.submodels(s.x, f.nodes).dense, k, f, rng, direction=direction).x)

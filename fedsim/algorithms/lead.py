@@ -147,7 +147,7 @@ class LEAD(GradientMethod):
         gamma = float(self.gamma)
         alpha = float(self.alpha)
         g, memory = self.estimator(f, s.x, s.memory, k + 1, self.batch, rng)
-        # Nodes send the compressed difference to their reference point h. `hw` is the mix of h, and d the dual variable.
+        # Nodes compress their difference from the reference h. `hw` is the mix of h, and d the dual variable.
         packet = compressed(self.compress, s.x - self.step * (g + s.d) - s.h, rng, "lead", self._sizes)
         mixed = await Mix(packet)
         disagreement = s.h - s.hw + packet.dense - mixed

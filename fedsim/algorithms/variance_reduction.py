@@ -106,7 +106,7 @@ class SAGA(_Estimator):
             indices = minibatch.indices[:, place : place + 1]
             g = f.gradient(x, Minibatch(indices, np.ones(indices.shape)))
             record = torch.from_numpy(indices[:, 0]).to(x.device)
-            # The estimate uses the table from before this call. The new table also handles a record that is drawn twice.
+            # The estimate uses the old table. The mean uses the new one, since a record may be drawn twice.
             estimate += (g - memory[rows, record]) / minibatch.indices.shape[1]
             table[:, -1] += (g - table[rows, record]) / _column(f.records, x)
             table[rows, record] = g

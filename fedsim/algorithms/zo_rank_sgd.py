@@ -73,7 +73,7 @@ class ZORankSGD(SyncAlgorithm):
         """Rank m points around the model, in the directions xi `[rows, m, dim]`, and step towards the better ones."""
         xi = rng.normal("directions", self.m * s.x.shape[1]).view(len(s.x), self.m, -1).to(s.x)
         ranks = f.rank(s.x[:, None] + self.mu * xi, best=self.k, batch=f.sample(self.batch, rng))
-        # `worse[row, i, j]` is 1 if point i ranks worse than j, -1 if better, and 0 for a tie. The weight of direction i
+        # `worse[row, i, j]` is 1 if point i ranks worse than j, -1 if better, else 0. The weight of direction i
         # is its sum over j, divided by the number of pairs without a tie.
         worse = (ranks[:, :, None] - ranks[:, None]).sign()
         ordered_pairs = (worse > 0).sum(dim=(1, 2)).clamp(min=1)

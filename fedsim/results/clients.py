@@ -168,7 +168,8 @@ def _count(metric: str, difference: Values, error: Values, sizes: NDArray[np.int
     # The error is estimated from a few seeds, so it needs Student's factor. One seed leaves the margin unknown (NaN).
     margin = stdtrit(seeds - 1, 1 - LEVEL / 2) * error
     if metric.endswith("accuracy"):
-        # If d more of m test records are correct, chance alone explains a difference of about the square root of d.
+        # If d more of m test records are correct, chance explains about sqrt(d) of them. As a difference in accuracy,
+        # this is `sqrt(d) / m = sqrt(difference / m)`.
         of_records = CERTAIN * np.sqrt(np.abs(difference) / np.maximum(sizes, 1))
         margin = np.hypot(np.nan_to_num(margin), of_records)
     is_certain = np.abs(difference) > np.maximum(margin, 1e-12)

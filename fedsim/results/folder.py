@@ -96,11 +96,12 @@ class RunFolder:
         root = self.path / CHECKPOINT
         root.mkdir(exist_ok=True)
         existing = self.checkpoints()
-        # The number is new even if nothing was observed since the last checkpoint: the manifest still names that file.
+        # Always use a new number, because the manifest names the old file until this checkpoint is complete.
         used_names = [*(checkpoint["file"] for checkpoint in existing), *(file.name for file in root.glob("state-*"))]
         used_numbers = [int(match[1]) for name in used_names if (match := STATE.match(name))]
         number = 1 + max(used_numbers, default=0)
         name = f"state-{number:08d}.npz"
+        # Arrays that only grow are appended to their own files. All others go into the state file.
         previous = (self._resumed or existing)[:1]
         growing = {name: array for name, array in arrays.items() if name in growing_arrays.NAMES}
         grown = growing_arrays.save(root, number, growing, previous[0].get("grown", {}) if previous else {})
@@ -115,6 +116,7 @@ class RunFolder:
         manifest_entries = [{**facts, "file": name, "sha256": sha256, "grown": grown}, *older]
         self.write_manifest(manifest_entries)
         self._resumed = []
+        # Only now that the new manifest is written can the files that it does not name be removed.
         for old in root.glob("state-*"):
             if old.name not in [checkpoint["file"] for checkpoint in manifest_entries]:
                 patiently(old.unlink)

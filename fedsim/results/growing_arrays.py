@@ -40,6 +40,7 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
         content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
         old = before.get(name)
         old_size = _size(old) if old else 0
+        # The hash first covers the old length, to test whether that part is unchanged, and later the whole array.
         sha256 = hashlib.sha256(content[:old_size])
         file = root / f"grown-{number:08d}-{name.rpartition('.')[2]}.bin"
         kept_bytes = 0

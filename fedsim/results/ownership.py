@@ -29,6 +29,7 @@ def is_own(found: Result | StudyResult) -> bool:
     """Return whether this user created the folder, and it is not a copy."""
     place = found.folder.stat()
     try:
+        # A new file shows which owner this user's files get here. A copied folder has another inode than its facts.
         with tempfile.TemporaryFile(dir=found.folder) as file:  # Some file systems assign root's files to another user.
             owner = os.fstat(file.fileno()).st_uid
     except OSError:

@@ -156,7 +156,8 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
     else:
         visible_points = len(grid)
     marker_spacing = 1 if visible_points <= FEW else visible_points // MARKS
-    marks = (look.index * 3 % marker_spacing, marker_spacing)  # Markers alternate if lines coincide.
+    # The first marker depends on the variant, so that markers alternate if lines coincide.
+    marks = (look.index * 3 % marker_spacing, marker_spacing)
     style = "steps-post" if has_steps else "default"
     axis.plot(grid, middle, markevery=marks, label=label, drawstyle=style, **look.line)
     if len(complete) > 1:

@@ -156,6 +156,7 @@ class _Point:
 
     def step(self) -> float:
         """Move towards the central path; return the smaller of the primal and dual step lengths."""
+        # `size` is the number of products of a slack and its dual variable. The step aims at a share of their mean.
         size = self.topology.n - 1 + len(self.p) + len(self.z) + len(self.y)
         centring = min(0.8, max(0.1, 1 - self.last))  # more centring after short steps
         mu = centring * self.complementarity / size
@@ -204,6 +205,8 @@ class _Direction:
         self.at = at
         self.mu = mu
         XY = at.X @ at.Y
+        # S is the derivative of the resistances' slacks by the edge rates. With the caps left aside, Newton's system
+        # for the change w of these rates has the matrix H, the right side g0, and the column h that couples w with t.
         K_P = _gram(at.P, at)
         self.S = K_P**2
         self.kappa = forms(0.5 * (XY + XY.T), at.topology)

@@ -95,6 +95,7 @@ def _auto(topology: Topology, affordable: RateSet) -> Answer:
             return _by("interior_point", topology, affordable)
         if _gap(topology, affordable, first_answer) < SURE:
             return first_answer
+        # The interior-point method gets a second try.
         return _second(topology, affordable, first_answer)
     is_dense = m > max(SMALL, DENSE * n)
     if not is_dense and m <= PAIRS:
@@ -122,6 +123,7 @@ def _by(solver: str, topology: Topology, affordable: RateSet) -> Answer:
         return semidefinite.solve(topology, affordable)
     if solver == "interior_point":
         return interior_point.solve(topology, affordable, _tolerance(topology))
+    # The work of a step of the surrogate grows with n^3, so larger graphs get fewer steps.
     steps = max(20, min(300, int(WORK / topology.n**3)))
     arcs, bound = surrogate.minimise(topology, affordable, steps=steps)
     return Answer(affordable.normalise(affordable.merge @ arcs), bound, solver)

@@ -68,6 +68,7 @@ def _value_and_slope(arcs: Vector, topology: Topology, rates: RateSet, power: fl
     log_resistance, resistance_weights = _soft_max(np.log(resistances), power)
     load = (rates.cover @ arcs) / rates.caps
     log_load, load_weights = _soft_max(np.log(load), power)
+    # The gradient has one term each for chi1, the resistances and the load. Only the last is given by arc.
     edge_gradient = -0.5 * forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
     laplacian = weighted_laplacian(resistance_weights / resistances, topology)
     edge_gradient -= 0.5 * forms(inverse @ laplacian @ inverse, topology)

@@ -153,6 +153,7 @@ def rates_table(
             solver or for `prune`.
     """
     schemes = {name: gossip_rates(topology, name, set, caps) for name in SCHEMES}
+    # A graph that is too large omits the SDP, unless an option asks for it. Then the SDP raises its error.
     if topology.n <= NODES or prune or solver != "auto":
         schemes["sdp"] = gossip_rates(topology, "sdp", set, caps, solver)
     if prune:

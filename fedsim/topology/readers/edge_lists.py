@@ -95,6 +95,7 @@ def of_table(
     table = without_empty_ends(full)
     if not table:
         raise InputError(f"topology {file!r}: at least 2 nodes are needed, and the file is empty")
+    # Try the meanings in this order: a matrix, lists of neighbours, and a list of edges.
     if matrix is not False:
         square = _matrix(file, [cells for _, cells in full], table, header, matrix)
         if square:
@@ -216,6 +217,7 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
     _, first_cells = table[0]
     has_row_labels = has_header and len(first_cells) > n
     first_column = 1 if has_row_labels else 0
+    # A table that cannot be a list is a matrix, unless it is tiny and does not look like one either.
     if not _may_be_list([fields for _, fields in body], (first_column, first_column + 1)):
         return n > 3 or matrices.is_typical(values)
     # If the first two columns have no fractions, those in other columns are attributes of edges.
@@ -410,6 +412,7 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
     is_numbered = len({*labels}) == len(labels) and all(map(str.isdecimal, labels))
     first_column = 1 if len(columns) > 2 and columns[0] in INDEX and is_numbered else 0
     pairs = [fields[first_column : first_column + 2] for fields in rows]
+    # Further columns without a declared header leave room for doubt. Column names or fractions confirm the doubt.
     is_undeclared = width > first_column + 1 and header is None
     has_contrary_signs = bool(columns) or _fractions(chain(*pairs))
     if is_undeclared and has_contrary_signs and not _may_be_ends(pairs):
@@ -433,6 +436,7 @@ def _relation_between(lists: Sequence[Sequence[str]]) -> bool:
         return False
     if second & first:
         return False
+    # Nodes usually occur at both ends of edges, and there are fewer types of relations than nodes.
     return bool(third & first) or len(second) < min(len(third), len(lists))
 
 
@@ -558,6 +562,7 @@ def _counts_others(
     """
     # Some files list every edge in both directions.
     counts_fit = first[0] >= names and edges in (first[1], 2 * first[1])
+    # A pair that repeats is hardly an edge. Otherwise, the counts need more evidence than that they fit.
     if repeats:
         return counts_fit
     if counts_fit and (gap or (first[0] == names and not known)):
@@ -582,6 +587,7 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
     names = head.columns
     known_ends = _known_ends([name.lower() for name in names])
     if len(columns) > 2:
+        # With a third column, the first one may be row numbers. Only `of_table` can then find the ends.
         has_unknown_names = names and known_ends is None
         may_number_the_edges = len(np.unique(columns[0])) == len(columns[0])
         if has_unknown_names or may_number_the_edges:

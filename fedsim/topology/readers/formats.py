@@ -317,6 +317,7 @@ def matrix(file: str, data: bytes) -> ListedGraph:
     ends = content if content.shape[1] == 2 else content.T
     names, edges = np.unique(ends, return_inverse=True)
     count = int(names[-1]) + 1
+    # Keep the numbers if at least half of 0, 1, ..., count - 1 occur. Sparser numbers are only names.
     are_node_numbers = names[0] >= 0 and count <= 2 * len(names)
     if are_node_numbers:
         return ListedGraph(file, range(count), ends.astype(np.int64))

@@ -143,12 +143,14 @@ def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
     if 2 * len(texts) > len(columns) * len(rows):
         # The table is a list of edges between names that occur in the first row and column.
         return None
+    # With only two columns, different names are too little evidence of a faulty matrix to raise an error.
     if {*columns} != {*rows} and len(columns) < 3:
         return None
     _refuse_other_names(file, rows, columns)
     if values is None:
         problem = f"with the cell {texts[0]!r}" if texts else "without a number"
         raise InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
+    # If the corner means "no link", the numbers taken for names could be a first row and column of weights.
     may_be_entries = header is None and cells[0][0].lower() in NO_LINK and columns == rows
     if may_be_entries and _may_be_weights(columns, values):
         raise InputError(

@@ -178,6 +178,7 @@ class _Sources:
             line = "" if graph.lines is None else f":{graph.lines[place]}"
             where = f"{self._at}.file: {graph.file}{line}: {column} from {pair[0]} to {pair[1]}"
             value = quantity.checked(cell, where)
+            # Repeated undirected edges are parallel links. Other repeated pairs are measurements of the same link.
             if graph.directed is False or (graph.two_way is not None and graph.two_way[place]):
                 parallel[min(pair), max(pair)].append(value)
             else:

@@ -63,6 +63,7 @@ def metis(file: str, text: str) -> ListedGraph | None:
     pairs, weights = neighbours
     is_mutual = {*pairs} == {(v, u) for u, v in pairs}
     if len(pairs) != 2 * n_edges or not is_mutual:
+        # A header of two numbers may be the first edge of a plain list. Such a text is no faulty METIS file.
         could_be_edges = len(head) < 3 and (len(lines) - 1 < n_nodes or not is_mutual)
         if could_be_edges:
             return None

@@ -94,8 +94,8 @@ def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]]
         if separator not in " \t":
             return None
         return _between_blanks(body, width)
-    # In Arrow, buffer 1 of a chunk has its values, and the offset counts numbers of 8 bytes.
     # Read the numbers from Arrow's buffers, because `to_numpy` would import pandas.
+    # Buffer 1 of a chunk has its values, and the offset counts numbers of 8 bytes.
     columns = [
         np.concatenate(
             [np.frombuffer(part.buffers()[1], np.int64, len(part), 8 * part.offset) for part in column.chunks]
