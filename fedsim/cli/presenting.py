@@ -188,7 +188,7 @@ def compare(
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
         text = to_json_text(frame) if as_json else written(frame, format)  # type: ignore[arg-type]
     if format == "latex" and not as_json and frame.attrs.get("paper"):
-        # The table has no room for these.
+        # The table for a paper has no room for the notes, so they are printed separately.
         for note in frame.attrs["notes"]:
             print(f"note     {note}", file=sys.stderr)
     if is_aligned:

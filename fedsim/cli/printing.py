@@ -45,7 +45,7 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
     if is_sweep:
         print(counts(result))
     print(f"results  {result.folder}")
-    # Figures come in several formats, which have the same name.
+    # Figures come in several formats, so only the first file of each label is shown.
     one_of_each_kind = {LABELS.get(file.suffix, "figure"): file for file in reversed(files)}
     for label, file in one_of_each_kind.items():
         print(f"{label:<8} {file}")

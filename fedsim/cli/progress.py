@@ -54,6 +54,7 @@ def shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
             total = None if math.isinf(horizon) else horizon
             if name not in tasks:
                 tasks[name] = bar.add_task(name, total=total, facts="")
+            # Only the rows of a sweep have the entry `failed`.
             if "failed" in row:
                 facts = _cells(now, horizon, row)
             else:

@@ -75,12 +75,14 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
         columns[said.metric]["higher"] = said.question.highest
     names = [name for view in said.views for name in view.lines]
     looks = _looks(said)
+    # The variants share a budget of points, to keep the page small.
     points = max(20, min(POINTS, ALL_POINTS // max(len(names), 1)))
     views = []
     graphs_left = GRAPHS
     for view in said.views:
         variants = []
         for place, (name, its_runs) in enumerate(view.lines.items()):
+            # `looks` numbers the methods. Those below `COLOURED` have their own colour.
             method = _look_key(name, its_runs)
             # To keep the page small, later variants only get the curve of the question.
             is_detailed = place < DETAILED or looks[method] < COLOURED

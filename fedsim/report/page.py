@@ -111,6 +111,7 @@ def live_data(said: Answer, details: str) -> dict[str, Any]:
     _, is_fine = runs.standing(result.runs)
     shown_answer = said
     notes = [*said.notes[:1], *said.caveats]
+    # During a tuning, the page shows the best cells so far instead of the reported runs.
     if tuning and not said.views and "select" in result.facts:
         shown_answer = answer(sweeps.best_so_far(tuning, result.facts["select"]))
         seeds = ", ".join(map(str, result.facts["select"]["seeds"]))

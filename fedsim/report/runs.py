@@ -137,6 +137,7 @@ def first_of_each(result: Result | StudyResult) -> dict[str, Result]:
 def constants(result: Result | StudyResult) -> list[Table]:
     """Return the constants with their formulas. Variants with equal constants share a column."""
     first_runs = first_of_each(result)
+    # The variants by the text of their constants.
     groups = dict[str, list[str]]()
     for name, run in first_runs.items():
         if run.constants:

@@ -72,7 +72,7 @@ class Watch:
             return
         result = with_runs(load(self.folder), self._kept)
         runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
-        # For each run, this is the state of its files and its status; see `_kept`.
+        # The state has the facts of the result, and for each run the state of its files and its status; see `_kept`.
         state = (result.facts, [self._runs[run.folder][0] for run in runs])
         statuses = [run.status for run in runs]
         if state != self._state:
@@ -95,7 +95,7 @@ class Watch:
             with suppress(FileNotFoundError):
                 stat = (run.folder / name).stat()
                 file_state += [name, stat.st_mtime_ns, stat.st_size]
-        # A cached state is that of the files, followed by the status.
+        # A cached state lists the names, times and sizes of the files, followed by the status of the run.
         old_state, cached = self._runs.get(run.folder, ([], run))
         current = cached if old_state[:-1] == file_state else run
         # A run whose process was killed changes its status, but no file.

@@ -42,7 +42,8 @@ class _Content(pickle.Pickler):
     """Writes objects for a hash. The output cannot be loaded."""
 
     def persistent_id(self, obj: Any) -> Any:
-        # A pickle shows whether two equal texts are one object, and the order of a set differs between processes.
+        # Texts and sets are replaced, so that equal values give equal hashes: a pickle shows whether two equal texts
+        # are one object, and the order of a set differs between processes.
         if type(obj) is str:
             return obj.encode(errors="backslashreplace")
         if type(obj) not in (set, frozenset):
@@ -53,7 +54,7 @@ class _Content(pickle.Pickler):
         content = _content(obj)
         if content is None:
             return NotImplemented
-        # As the state of an empty list, the content may refer to this object again.
+        # The content is pickled as the state of an empty list, which allows it to refer to this object again.
         return (list, (), content)
 
 

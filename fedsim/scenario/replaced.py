@@ -27,6 +27,7 @@ def still_meaningful(before: Mapping[str, Any], now: Any, base: Path) -> dict[st
     """
     cls = class_of(now, base)
     defaults = {field.name: field.default for field in fields(cls)} if cls else {}
+    # A key that the new method lacks gets its own value as the default, and is therefore left out.
     meaningful = {key: value for key, value in before.items() if defaults.get(key, value) not in ("auto", value)}
     return {"kind": before.get("kind"), **meaningful}
 

@@ -149,6 +149,7 @@ def _unswept(key: str, parts: Sequence[Part], base: Path, value: Any) -> Any:
         algorithm = value if key == "algorithm" else part.merged.get("algorithm")
         names = [*map(str, axes)]
         step = own_name(LR, algorithm, base) or LR
+        # An axis of the step size replaces it under both of its names.
         if LR in names or step in names:
             names += [LR, step]
         for name in names:

@@ -85,10 +85,12 @@ class Origin:
                     named = tuple(head[1].split("."))
                 else:
                     named = ()
+                # `data` and `partition` are sections inside of `problem`.
                 if named[:1] in (("data",), ("partition",)):
                     path = ("problem", *named)
                 else:
                     path = named
+                # The key that the error names gives a more exact line, if it lies in this section.
                 position, _ = self.of(path if path[:1] == section[:1] else section)
                 error.args = (f"{position}: {error}",)
                 error.placed = True

@@ -106,6 +106,7 @@ def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, An
         facts["spread"] = spread(p, ranks)
     if p.platform is not None and p.kind.has_models:
         facts["cluster"] = on_cluster(p)
+    # `at_once` gives a proved rate if one is available without a long computation.
     certified = at_once(p)
     if certified is not None:
         facts["certified"] = {**certified.as_dict(), "about": certified.about("every")}

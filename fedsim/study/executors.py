@@ -117,6 +117,7 @@ class Workers:
         objects = {str(folder.resolve()): _objects_of(run) for folder, run in runs.items()}
         message = "stopped by a signal; the tasks on the executor were cancelled"
         with stopped_on_sigterm(message), shipped(waiting[0].parent, objects) as shipment:
+            # Each pass submits the runs that no other command has locked, and waits for these tasks.
             while waiting:
                 free = [folder for folder in waiting if _is_free(folder)]
                 if not free:
@@ -259,11 +260,11 @@ def advance(task: Task) -> str:
                 if len(shared) > KEPT:
                     shared.clear()
                 facts = RunFolder(Path(name)).read_run()
-                # Only the submitter tries a run again, since every task may have it.
+                # Every task may have this run in its list, so only the submitting process may repeat a failed one.
                 if facts["status"] in ("failed", "interrupted") and facts.get("error"):
                     continue
                 run_objects = objects.get(name, {})
-                # The cache knows objects by their address, which a later task may use again.
+                # The cache identifies objects by address, which a later task may reuse. So runs with objects bypass it.
                 simulate_folder(Path(name), shared={} if run_objects else shared, until=task.until, objects=run_objects)
     return ""
 

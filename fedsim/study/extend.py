@@ -87,14 +87,15 @@ def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> No
     now = prepare(long, shared)
     old = before.algorithm
     new = now.algorithm
-    # In an asynchronous run, some nodes have computed more gradients than the horizon says.
-    # They keep the last planned step size.
+    # Compare the scheduled step sizes. In an asynchronous run, fast nodes have passed the old horizon and kept the last
+    # planned step size, so the comparison must cover the new horizon.
     counted = short if before.kind.in_rounds else long
     steps = range(math.ceil(counted.schedule["horizon"]))
     for name, value in old._changing.items():
         last_planned = old._rounds_planned - 1
         if any(value(min(k, last_planned)) != new._changing[name](k) for k in steps):
             raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {ANEW}")
+    # Compare the derived parameters for both horizons, and then those that the run has recorded.
     for name, value in vars(old).items():
         if name in ("_changing", "_rounds_planned"):
             continue
@@ -139,7 +140,8 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
     # The report shows the shorter run. `run.json` is written last, and marks the copy as complete.
     shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
     files = RunFolder(copy)
-    # The longer run may lack the last row, or some of its metrics. That row may have had the best model.
+    # The last row of the short run only recurs in the longer run if it falls on a regular observation. Otherwise, the
+    # kept best model may be from a row that the longer run lacks, and no checkpoint can be used.
     n_intervals = run.settings["schedule"]["horizon"] / scenario.record["every"]
     has_same_row = abs(n_intervals - round(n_intervals)) < 1e-9 and not scenario.record.get("intervals")
     has_other_best = scenario.keep is not None and not has_same_row
@@ -173,6 +175,7 @@ def finish_swaps(folder: Path) -> None:
     for shorter in (folder.with_name(folder.name + SHORTER), *folder.glob(f"*{SHORTER}")):
         place = shorter.with_suffix("")
         longer = shorter.with_suffix(LONGER)
+        # The longer run is already in its place, or still under its temporary name.
         finished = place if place.exists() else longer
         if (shorter / RUN).exists() and (finished / RUN).exists() and "extended_from" in Result(finished).facts:
             finished.rename(place)

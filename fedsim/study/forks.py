@@ -54,6 +54,7 @@ class Fork:
         """Run `main` in the copy, and end it without returning to the code of the original."""
         code = 1
         try:
+            # The garbage collector then leaves the inherited objects alone.
             gc.freeze()
             atexit._clear()  # What the original must do at its end is not for the copy.
             os.setsid()  # Ctrl-C only reaches the original, which then stops its workers.

@@ -166,7 +166,8 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     current_marks = from_json(to_json(scenario.marks()))
     if all(facts.get(name) == now for name, now in current_marks.items()):
         return replace(scenario, started_as=facts["scenario_digest"])
-    # A later version may have added defaults, which the folder does not have.
+    # A later version may have added defaults, which the folder does not have. So compare the sections as they were
+    # written, and only the marks and files that the run has recorded.
     written = read_yaml(folder / SCENARIO)[0]
     as_written = replace(
         scenario, sections={name: written.get(name, section) for name, section in scenario.sections.items()}
@@ -306,9 +307,10 @@ def simulate_folder(
         if state is not State.FREE:
             return state
         error = attempt()
-        # fedsim cannot know why other code has failed. If the cause is the scenario, it fails again.
+        # An error in other code may be temporary, so the run gets a second attempt.
         if error and not isinstance(error, Diverged | InputError) and not is_of_machine(error):
             error = attempt()
+        # An input error that comes from changed files is no result of the scenario, so the run stays missing.
         if isinstance(error, InputError) and scenario and not _has_its_files(scenario, folder):
             error = Unavailable(str(error))
         if error and connected().rank == 0:

@@ -101,6 +101,7 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
     if topology.is_server and isinstance(algorithm.traits, Traits) and algorithm.traits.graph != "both ways or server":
         return "it needs a graph"
     reason = _other_purpose(run, algorithm, kind, question, problem.has_gradient)
+    # Only `baselines: all` leaves out methods for other purposes. A method that the user has listed is tried.
     if reason and study.baselines["asked"] == "all":
         return reason
     try:

@@ -253,6 +253,8 @@ def _resume(
                 scenario = replace(scenario, folder=run.folder.name)
             return scenario, root / run.folder.relative_to(place)
 
+        # There are four cases: extend finished runs, return a finished run, continue a sweep, or continue pending runs.
+        # The last two start after this block, which may only have a temporary copy of the folder.
         if changes:
             longer = [(longer_scenario(run, objects[run.facts.get("variant")], changes), run) for run in results.runs]
             for scenario, run in longer:

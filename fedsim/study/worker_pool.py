@@ -99,6 +99,7 @@ def _next_run(
     """Take the next run for a worker, preferably of its last `family`. Return it with those that share its stack."""
     of_others = set(chain.from_iterable(other_families))
     folder = waiting.take(family, of_others)
+    # A run of another worker's family is simulated alone. A run of a new family brings its waiting siblings.
     if folder in of_others:
         return folder, [folder]
     if folder in family:
@@ -133,6 +134,7 @@ def _play_in_parallel(
     ):
         free = pool.idle
         free += [pool.started(gpus) for _ in range(count - len(free))]
+        # Give a run to every free worker, then handle one answer. A worker that has died is replaced.
         while waiting or busy:
             while waiting and free:
                 worker = free.pop()
@@ -155,6 +157,7 @@ def _play_in_parallel(
                 lost.append(folder)
             free.append(worker)
             waiting.note(folder, state)
+            # A lost run is only reported as ended after its final attempt.
             if ended and state is not State.HELD and (final or folder not in lost):
                 ended(folder)
     return lost

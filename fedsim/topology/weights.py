@@ -214,7 +214,7 @@ class WeightSequence:
                 return 0.0
             x = x / size
             log_factor = log_factor + (np.log(size) if k >= n_warm_up else 0.0)
-        # In the exact case, x is now the product of a period divided by `exp(log_factor)`, so its radius is still missing.
+        # In the exact case, the product of a period is `exp(log_factor) x`, so the radius of x counts, too.
         if exact:
             radius = float(np.abs(np.linalg.eigvals(x)).max())
         else:
