@@ -153,7 +153,7 @@ def _words(look: Callable[[], object]) -> str | None:
     try:
         look()
     except AssertionError as error:
-        # The part after the semicolon is advice for `testing.check`, which the note of a run leaves out.
+        # Keep only the finding. The part after the semicolon explains the rule.
         return str(error).partition(";")[0]
     except MissingModel:
         raise

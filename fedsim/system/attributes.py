@@ -198,7 +198,6 @@ def _slots_of(value: Any) -> list[str]:
 def _is_writable(array: Any) -> bool:
     if isinstance(array, np.ndarray):
         return array.flags.writeable and not array.dtype.hasobject and not isinstance(array, np.memmap)
-    # A tensor that needs a gradient is the result of an operation. Code replaces it, and does not write to it.
     return array.layout == torch.strided and not array.requires_grad
 
 

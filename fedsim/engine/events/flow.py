@@ -117,7 +117,7 @@ class Flow:
         if not generator.any():
             return cls(generator, True, pattern, squaring)
         tried = [_modes(squaring, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
-        # Each way to cluster the eigenvalues is compared with squaring, which is slow but always accurate.
+        # Each way to cluster the eigenvalues is compared with squaring, which is also the fallback.
         errors = [math.inf if table is None else _difference(table, squaring) for table in tried]
         best = tried[int(np.argmin(errors))]
         if best is None or min(errors) > SQUARING_ACCURACY:

@@ -195,7 +195,7 @@ class Rounds(Runner):
         with self._features.advancing() if self._until_close is None else nullcontext():
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
-        # Stacked rounds have already been checked for values that are not finite.
+        # The check is skipped if the stack has already found this round's values to be finite.
         if not self._is_checked:
             if self._clients:
                 played = self._clients.played

@@ -95,7 +95,7 @@ def _auto(topology: Topology, affordable: RateSet) -> Answer:
             return _by("interior_point", topology, affordable)
         if _gap(topology, affordable, first_answer) < SURE:
             return first_answer
-        # The interior-point method gets a second try.
+        # The gap is too large, so the interior-point method runs as well.
         return _second(topology, affordable, first_answer)
     is_dense = m > max(SMALL, DENSE * n)
     if not is_dense and m <= PAIRS:
