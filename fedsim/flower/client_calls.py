@@ -114,7 +114,7 @@ class FirstCalls:
             openers: see `Caller.replies`.
             silent: clients and kinds of messages that have no reply.
         """
-        # An opener is the run's first call of a kind. Leave out those that got no reply.
+        # The openers are the run's first calls of each kind. Leave out those that got no reply.
         answering = [opener for opener in openers if (opener.client, opener.kind) not in silent]
         # Keep the first opener of each kind.
         first_of_kind = {opener.kind: opener for opener in reversed(answering)}

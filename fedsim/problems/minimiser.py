@@ -32,7 +32,7 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
     if mu <= 0:
         return None
     inverse_root_kappa = math.sqrt(mu / L)
-    # Every step reduces the error by the factor exp(-inverse_root_kappa / 2), and exp(-35) is the rounding error.
+    # The bound on the error falls by exp(-inverse_root_kappa / 2) per step, and exp(-35) is near the rounding error.
     if 70 / inverse_root_kappa > MOST:
         return None
     momentum = (1 - inverse_root_kappa) / (1 + inverse_root_kappa)

@@ -167,7 +167,7 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
         if problem.unseen_clients and (not selects_clients or algorithm.pools_records or "privacy" in sections):
             who = "a private run" if "privacy" in sections else algorithm.called
             raise InputError(f"problem.partition.unseen: {who} trains on all nodes. Remove it, or use fedavg")
-        # `virtual` says that asynchronous events follow Poisson clocks, and not a cluster or real time.
+        # `virtual` says that asynchronous events follow Poisson clocks or a trace, and not a cluster or real time.
         virtual = scenario.schedule.get("kind") not in ("live", "cluster")
         _refuse_what_stays(problem, algorithm, sections.get("privacy"), virtual)
         if not isinstance(algorithm, SyncAlgorithm):
