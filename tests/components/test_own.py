@@ -467,6 +467,6 @@ def test_shipped_baselines_use_what_the_guide_documents():
                     assert module.split(".")[0] in ("api", "compression", "errors"), f"{name} imports {module}"
                     used |= {alias.name for alias in node.names}
             elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
-                used |= {node.attr} if node.value.id in ("f", "rng", "setting", "packet", "heard") else set()
+                used |= {node.attr} if node.value.id in ("f", "rng", "setting", "packet", "received") else set()
     assert {"gradient", "Mix", "require", "offsets"} <= used
     assert used <= documented, f"the guide does not say what these are: {sorted(used - documented)}"
