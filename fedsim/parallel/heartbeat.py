@@ -249,7 +249,8 @@ class Watch:
             self._tell(FAILED)
             self._transport.abort(full)
         elif culprit is not None:
-            print(full, file=sys.stderr, flush=True)
+            # The main thread may have redirected `sys.stderr`.
+            print(full, file=sys.__stderr__, flush=True)
             os._exit(1)
 
     def _tell(self, kind: bytes, text: bytes = b"") -> None:

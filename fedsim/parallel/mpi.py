@@ -115,7 +115,8 @@ class MpiTransport(Transport):
 
     def abort(self, message: str) -> None:
         """Print the message once, and end all processes of the job."""
-        print(message, file=sys.stderr, flush=True)
+        # Another thread may have redirected `sys.stderr`, for example during a trial.
+        print(message, file=sys.__stderr__, flush=True)
         self._comm.Abort(1)
 
     def leaves_with_all(self, seconds: float) -> bool:

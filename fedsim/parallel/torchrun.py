@@ -141,7 +141,8 @@ class TorchTransport(Transport):
 
     def abort(self, message: str) -> None:
         """Print the message and end this process at once: torchrun then ends the others."""
-        print(message, file=sys.stderr, flush=True)
+        # While torch formats a traceback in another thread, it replaces `sys.stderr` by a buffer.
+        print(message, file=sys.__stderr__, flush=True)
         os._exit(1)
 
     def leaves_with_all(self, seconds: float) -> bool:
