@@ -79,6 +79,11 @@ FINISH = {
     "checkpoint at a rounded time": scenario(
         f"{SERVER}{QUADRATIC}{FEDBUFF}cluster: {{compute: {{gradient_seconds: 0.7}}}}"
     ),
+    "attributes of asynchronous clients": scenario(
+        f"{SERVER}algorithm: {{kind: fedasync, local_steps: 2, optimiser: {{kind: sgd, step: 0.05}}}}\n"
+        "cluster: {}\nrecord: {every: 2}\nschedule: {horizon: 6}\nseed: 74",
+        counts=True,
+    ),
     "dropout with svrg": scenario(
         "algorithm: {kind: gradient_tracking, eta: 0.03, batch: {size: 5}, estimator: {kind: svrg, probability: 0.4}}",
         dropout=0.3,
