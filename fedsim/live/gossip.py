@@ -99,7 +99,7 @@ class Gossip:
                 self._tick(int(ticks.edge[next_tick]))
                 next_tick += 1
             t = now()
-            # After its time is up, a rank tells its peers once that it has no open exchange. It goes on answering
+            # After its time is up, a rank tells its peers once that it has no open exchange. It still answers
             # their offers until all of them have said the same.
             if not is_quiet and t >= until:
                 for queue in self._due:
@@ -179,7 +179,7 @@ class Gossip:
             self._mesh.send(int(self._owner[edge, self._side[edge]]), answer)
 
     def _answered(self, frame: Frame) -> None:
-        """Complete an exchange that a node has offered, and let the node go on with waiting offers."""
+        """Complete an exchange that a node has offered, and let the node continue with waiting offers."""
         edge = frame.edge
         is_first = bool(self._side[frame.edge] == 0)
         row = int(self._row[self._ends[edge, self._side[edge]]])

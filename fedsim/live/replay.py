@@ -125,7 +125,7 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     while move < len(time):
         move, is_finite = play_on(moves.state, moves.table, moves.room, underway, table, move)
         if not is_finite:
-            move += 1  # The recorded run went on, too, up to its next observation.
+            move += 1  # The recorded run also continued until its next observation.
         elif move < len(time):
             # The live run computed this gradient alone, and several at once may differ in their last bits.
             i = int(table.row[move])
