@@ -45,6 +45,7 @@ WINDOW_UNITS = 2.0  # A window has at least this length, so that exchanges of la
 IDLE_SECONDS = 0.01  # between two comparisons while the clock stands still
 TIMED_STEPS = 15  # number of last steps whose median is the duration of a rank's step
 FEWEST_EXCHANGES = 30  # that the rates must have planned, so that chance hardly explains a lack of half of them
+LATE_STEPS = 10  # for each rank that may follow the end of the first loop without a warning
 
 
 class _Progress(NamedTuple):
@@ -169,6 +170,9 @@ class GossipDriver:
         self._common_epochs = 0
         self._progress: list[_Progress] = []
         self._has_warned = False
+        # The steps of all ranks at the time when the first one reached the next meeting.
+        self._steps_at_first_arrival: int | None = None
+        self._has_warned_of_late_steps = False
         # With gradients in its start, the method starts in the first step.
         self._starts_with_gradient = bool(table.start[:, 1:].any())
         self.question = Question(self._x0, None, None)
@@ -264,6 +268,7 @@ class GossipDriver:
         self._last_step = None
         self._raise_error()
         self._warn_of_few_exchanges()
+        self._warn_of_late_steps()
 
     def _warn_of_few_exchanges(self) -> None:
         """Warn once if the gossip is far behind the steps, which never wait for it."""
@@ -276,6 +281,20 @@ class GossipDriver:
             f"algorithm: the nodes of {self._algorithm.called} have made {exchanges} exchanges, but the rates plan"
             f" {planned:.0f} for their steps. So their models differ more than in a simulation. Use larger batches, or"
             " a synchronous method",
+            stacklevel=5,
+        )
+
+    def _warn_of_late_steps(self) -> None:
+        """Warn once if some ranks took many steps while another one had left its loop."""
+        assert self._steps_at_first_arrival is not None
+        late_steps = sum(rank.steps for rank in self._progress) - self._steps_at_first_arrival
+        self._steps_at_first_arrival = None
+        if self._has_warned_of_late_steps or late_steps <= LATE_STEPS * len(self._progress):
+            return
+        self._has_warned_of_late_steps = True
+        warnings.warn(
+            f"optimizer: slow ranks took {late_steps} steps after another rank had left its loop, so all models have"
+            " moved towards their data. Loop over optimizer.batches(loader), which ends on all ranks together",
             stacklevel=5,
         )
 
@@ -306,6 +325,8 @@ class GossipDriver:
         # A rank that waits at a meeting does not keep the others in their epoch.
         self._common_epochs = min((rank.epochs for rank in ranks if rank.place is None), default=self._epochs)
         places = [rank.place for rank in ranks if rank.place is not None]
+        if places and self._steps_at_first_arrival is None:
+            self._steps_at_first_arrival = sum(rank.steps for rank in ranks)
         if len(places) == len(ranks):
             refuse_different_places(places)
             self._progress = ranks

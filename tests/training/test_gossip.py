@@ -72,8 +72,19 @@ def steps_without_gossip(rank):
         optimizer.eval()
 
 
+def unequal_loops(rank):
+    """Rank 0 has a much longer loop than the others, which wait for it."""
+    weight = torch.nn.Parameter(torch.zeros(2).double())
+    optimizer = fedsim.Optimizer([weight], {"kind": "gossip_sgd", "lr": 0.1}, "ring")
+    for _ in range(300 if rank == 0 else 2):
+        take_step(weight, optimizer, CENTRES[rank].clone(), 0.01)
+    with pytest.warns(UserWarning, match="steps after another rank had left its loop"):
+        optimizer.eval()
+
+
 def all_methods(rank):
     steps_without_gossip(rank)
+    unequal_loops(rank)
     return {"dadao": dadao(rank)} | {kind: constant_gradients(rank, kind) for kind in ("gossip_sgd", "a2cid2")}
 
 
