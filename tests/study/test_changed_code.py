@@ -247,10 +247,10 @@ def test_a_folder_of_texts_belongs_to_its_runs(name, tmp_path):
     assert read_pending_run(tmp_path / "run").digest() == run.digest()
 
 
-@pytest.mark.parametrize("command", ["python -u simulator.py {node} log.txt", "./simulator log.txt"])
+@pytest.mark.parametrize("command", ["python -u simulator.py {node} log.txt", "./simulator log.txt", "DIR/simulator"])
 def test_the_script_of_a_command_belongs_to_its_runs(command, tmp_path):
     """An edit gives the runs of a sweep another key. A file to which the command writes does not."""
-    problem = {"kind": "command", "command": command, "dim": 2}
+    problem = {"kind": "command", "command": command.replace("DIR", tmp_path.as_posix()), "dim": 2}
     scenario = BASE | {"problem": problem, "algorithm": {"kind": "fedzo"}}
     keys = []
     for code, log in [("first", "first"), ("first", "second"), ("second", "second")]:

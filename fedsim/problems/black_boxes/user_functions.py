@@ -129,17 +129,19 @@ def _words(command: str) -> list[str]:
 
 
 def code_of_command(command: str) -> list[str]:
-    """Return the scripts that a command names, and its program if this has a relative path.
+    """Return the scripts that a command names, and its program if this is given by a path.
 
-    Other arguments are left out, because the command may write to these files.
+    Other arguments are left out, because the command may write to these files. So is an interpreter with an absolute
+    path, which may differ between the hosts of a job.
     """
     try:
         program, *arguments = _words(command)
     except ValueError:  # `CommandParameters` reports an empty or malformed command.
         return []
     scripts = [word for word in arguments if word.endswith(SCRIPTS)]
-    is_relative = Path(program).name != program and not Path(program).is_absolute()
-    if is_relative or program.endswith(SCRIPTS):
+    is_path = Path(program).name != program
+    is_interpreter = Path(program).is_absolute() and bool(scripts)
+    if program.endswith(SCRIPTS) or (is_path and not is_interpreter):
         return [program, *scripts]
     return scripts
 
