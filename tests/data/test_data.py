@@ -154,6 +154,12 @@ def test_npz(tmp_path: Path) -> None:
     assert list(data.columns) == ["client"]
 
 
+def test_npz_with_training_arrays_as_test(tmp_path: Path) -> None:
+    """A test set that names the training arrays is rejected with the reason."""
+    np.savez(tmp_path / "t.npz", X=np.arange(8.0).reshape(4, 2), y=np.array([1, 0, 0, 1]))
+    assert "Name two other arrays" in refusal({"kind": "npz", "file": "t.npz", "test": ["X", "y"]}, tmp_path)
+
+
 def test_libsvm(tmp_path: Path) -> None:
     """LIBSVM lines become dense rows; indices start at 1; labels -1 and +1 are two classes."""
     (tmp_path / "t.svm").write_text("+1 1:0.5 3:2 # a comment\n-1 2:1\n\n+1 1:1 2:4 3:1\n")
