@@ -560,3 +560,12 @@ def test_steps_and_epochs_are_not_given_together():
         load_study(SCENARIO, overrides=["algorithm.local_steps=3"])
     with pytest.raises(InputError, match=r"batch\.kind: got poisson, which has no epochs"):
         ends(FedAvg(optimiser=SGD(step=0.1), epochs=1, batch=Sampling(2, "poisson")))
+
+
+def test_geometric_median_starts_from_the_mean():
+    """Without far outliers, the result is that of Weiszfeld's iteration from the mean, as in the paper."""
+    rows = 5 + np.random.default_rng(0).normal(size=(9, 4))
+    centre = rows.mean(axis=0)
+    for _ in range(8):
+        centre = np.average(rows, axis=0, weights=1 / np.linalg.norm(rows - centre, axis=1))
+    np.testing.assert_allclose(GeometricMedian(steps=8)(torch.from_numpy(rows), None), centre, rtol=1e-12)
