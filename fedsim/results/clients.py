@@ -49,15 +49,12 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     groups = grouped("compare", results)[""]
     finished = {name: [run for run in runs if run.status == "finished"] for name, runs in groups.items()}
     kinds = {name: runs[0].facts.get("algorithm") for name, runs in finished.items() if runs}
-    alone = _alone(kinds)
+    alone = _first_local_variant(kinds)
     by_seed = {name: {run.seed: run.clients for run in finished[name]} for name in kinds}
     first_table = next(iter(by_seed[alone].values()))
     _refuse_other_clients(first_table, by_seed)
     metric_name = _client_metric(metric, first_table, results)
-    # For each variant and seed, the metric of all clients.
-    values = {}
-    for name, tables_by_seed in by_seed.items():
-        values[name] = {seed: table[metric_name].to_numpy(float) for seed, table in tables_by_seed.items()}
+    values = {name: _values_by_seed(tables_by_seed, metric_name) for name, tables_by_seed in by_seed.items()}
     columns: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}
     baselines = _baselines(finished, kinds, alone)
     sizes = _sample_sizes(finished[alone][0], metric_name)
@@ -74,12 +71,17 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         columns[f"{name}_vs_error"] = error
         if kinds[name] not in (ALONE, CENTRAL):
             lead = difference if is_maximised(finished[name], metric_name) else -difference
-            benefits[name] = _count(metric_name, lead, error, sizes, len(common))
+            benefits[name] = _count_benefits(metric_name, lead, error, sizes, len(common))
     frame = pd.DataFrame(columns, index=first_table.index)
     frame.attrs = {"metric": metric_name, "alone": alone, "baselines": baselines, "benefits": benefits}
     conclusions = [_conclusion(name, count, len(frame), baselines[name]) for name, count in benefits.items()]
     frame.attrs["notes"] = [*_caveats(groups, metric_name), *conclusions]
     return frame
+
+
+def _values_by_seed(tables_by_seed: Mapping[int, pd.DataFrame], metric: str) -> dict[int, Values]:
+    """Return for each seed the metric of all clients."""
+    return {seed: table[metric].to_numpy(float) for seed, table in tables_by_seed.items()}
 
 
 def _baselines(ended: Lines, kinds: Mapping[str, Any], default: str) -> dict[str, str]:
@@ -103,14 +105,11 @@ def _sample_sizes(run: Result, metric: str) -> NDArray[np.int64]:
 def _caveats(groups: Lines, metric: str) -> list[str]:
     """Return notes on runs that are left out, and on limits of the comparison."""
     notes = []
-    finished = []
     for name, runs in groups.items():
-        finished += [run for run in runs if run.status == "finished"]
         if unfinished := [run for run in runs if run.status != "finished"]:
             notes.append(f"{name}: runs that did not finish are left out ({outcomes(unfinished)} of {len(runs)})")
-    stored = (held_out_arrays(run.folder) for run in finished)
-    distinct_splits = {tuple(array.tobytes() for array in arrays.values()) for arrays in stored if arrays}
-    if len(distinct_splits) > 1:
+    finished = [run for runs in groups.values() for run in runs if run.status == "finished"]
+    if _differ_in_held_out_records(finished):
         notes.append(
             "the held-out records of a client differ between the runs, so a row may mix different clients. Set"
             " problem.partition.seed, so that a client has the same records in all runs"
@@ -118,6 +117,15 @@ def _caveats(groups: Lines, metric: str) -> list[str]:
     if not metric.endswith("accuracy"):
         notes.append(f"for {metric}, chance only covers the seeds, and not the choice of the held-out records")
     return notes
+
+
+def _differ_in_held_out_records(runs: Sequence[Result]) -> bool:
+    """Return whether the runs have held out different records. Runs that stored none are ignored."""
+    distinct_splits = set()
+    for run in runs:
+        if arrays := held_out_arrays(run.folder):
+            distinct_splits.add(tuple(array.tobytes() for array in arrays.values()))
+    return len(distinct_splits) > 1
 
 
 def _mean_with_error(pairs: Values) -> tuple[Values, Values]:
@@ -135,10 +143,10 @@ def _client_metric(metric: str | None, clients: pd.DataFrame, results: Sequence[
     asked = stated(results)
     if metric is None and asked and asked.metric in recorded:
         metric = asked.metric
-    return _metric(metric, recorded)
+    return _checked_metric(metric, recorded)
 
 
-def _alone(kinds: Mapping[str, Any]) -> str:
+def _first_local_variant(kinds: Mapping[str, Any]) -> str:
     """Return the first variant in which every client trains alone."""
     alone = next((name for name, kind in kinds.items() if kind == ALONE), None)
     if alone is None:
@@ -149,7 +157,7 @@ def _alone(kinds: Mapping[str, Any]) -> str:
     return alone
 
 
-def _metric(metric: str | None, known: Sequence[str]) -> str:
+def _checked_metric(metric: str | None, known: Sequence[str]) -> str:
     """Return the metric to compare: the one that was asked for, or else the accuracy if there is one."""
     if metric is None:
         return next((name for name in known if name.endswith("accuracy")), known[0])
@@ -158,7 +166,9 @@ def _metric(metric: str | None, known: Sequence[str]) -> str:
     return metric
 
 
-def _count(metric: str, difference: Values, error: Values, sizes: NDArray[np.int64], seeds: int) -> dict[str, int]:
+def _count_benefits(
+    metric: str, difference: Values, error: Values, sizes: NDArray[np.int64], seeds: int
+) -> dict[str, int]:
     """Return the numbers of clients that gain, that lose, and whose difference may be chance, and that of the seeds.
 
     A positive `difference` is a gain.
@@ -205,21 +215,27 @@ def written(frame: pd.DataFrame, format: str = "markdown") -> str:
     """Return the table of `compare_clients` as Markdown, LaTeX or CSV."""
     if format == "csv":
         return tables.written(frame, "csv").rstrip()
-    baselines = frame.attrs["baselines"]
-    variants = list(baselines)
-    head = ["client", "records", "tests"]
-    for name in variants:
-        head.append(name)
-        if f"{name}_vs" in frame.columns:
-            head.append(f"{name} - {baselines[name]}")
+    variants = list(frame.attrs["baselines"])
+    head = _headings(frame)
     rows = [_cells(client, row, variants) for client, row in frame.head(SHOWN).iterrows()]
     notes: Sequence[str] = frame.attrs["notes"]
     if len(frame) > SHOWN:
         notes = [f"the first {SHOWN} of {len(frame)} clients; --format csv has all", *notes]
     if format == "latex":
-        return "\n".join([*tabular(Section("", head, rows)), *(f"% {tables.one_line(note)}" for note in notes)])
+        comments = [f"% {tables.one_line(note)}" for note in notes]
+        return "\n".join([*tabular(Section("", head, rows)), *comments])
     title = f"**{frame.attrs['metric']} of each client on its own held-out records**"
     return "\n".join([title, "", *lines_of(head, rows), "", *notes])
+
+
+def _headings(frame: pd.DataFrame) -> list[str]:
+    """Return the headings of the table of clients. A variant is followed by its difference from its baseline."""
+    headings = ["client", "records", "tests"]
+    for name, baseline in frame.attrs["baselines"].items():
+        headings.append(name)
+        if f"{name}_vs" in frame.columns:
+            headings.append(f"{name} - {baseline}")
+    return headings
 
 
 def _cells(client: Any, row: pd.Series, variants: Sequence[str]) -> list[str]:

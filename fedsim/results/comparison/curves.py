@@ -79,21 +79,33 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     if logarithmic:
         curves = [np.log(curve) for curve in curves]
     if not all(np.array_equal(grid, costs) for costs in costs_by_run):
-        begin = max(costs[0] for costs in costs_by_run)
-        end = _common_end(runs, metric, [costs[-1] for costs in costs_by_run])
-        grid = np.unique(np.concatenate(costs_by_run))
-        grid = grid[(grid >= begin) & (grid <= end)]
-        pairs = zip(costs_by_run, curves, strict=True)
-        if column_of(metric).kind == "metric":
-            curves = [np.interp(grid, costs, curve) for costs, curve in pairs]
-        else:
-            # A step function has the value of the last observation at or before each cost.
-            curves = [curve[np.searchsorted(costs, grid, side="right") - 1] for costs, curve in pairs]
+        grid = _common_grid(runs, metric, costs_by_run)
+        curves = [_resampled(metric, costs, curve, grid) for costs, curve in zip(costs_by_run, curves, strict=True)]
     levels = [0.25, 0.5, 0.75] if len(runs) > 2 else [0.0, 0.5, 1.0]
     quantiles = np.quantile(curves, levels, axis=0)
     if logarithmic:
         quantiles = np.exp(quantiles)
     return grid, *quantiles
+
+
+def _common_grid(
+    runs: Sequence[Result], metric: str, costs_by_run: Sequence[NDArray[np.float64]]
+) -> NDArray[np.float64]:
+    """Return the costs at which any run was observed, within the range in which the median of the runs is known."""
+    begin = max(costs[0] for costs in costs_by_run)
+    end = _common_end(runs, metric, [costs[-1] for costs in costs_by_run])
+    grid = np.unique(np.concatenate(costs_by_run))
+    return grid[(grid >= begin) & (grid <= end)]
+
+
+def _resampled(
+    column: str, costs: NDArray[np.float64], curve: NDArray[np.float64], grid: NDArray[np.float64]
+) -> NDArray[np.float64]:
+    """Return a curve at the costs in `grid`. A metric is interpolated, and other columns keep their last value."""
+    if column_of(column).kind == "metric":
+        return np.interp(grid, costs, curve)
+    last_observations = np.searchsorted(costs, grid, side="right") - 1
+    return curve[last_observations]
 
 
 def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]) -> float:
@@ -202,15 +214,10 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
 
     If a study reports several values of an axis, each method has one line for all of them.
     """
-    reported = {run.variant: run.facts.get("reported_as") for run in result.runs}
-    values_by_edge: dict[tuple[str, str], list[str]] = {}
-    for name, edges in at_edges(result).items():
-        names = reported.get(name) or {"method": name, "value": ""}
-        values_by_edge.setdefault((names["method"], ", ".join(edges)), []).append(names["value"])
     space = "range" if result.facts.get("select", {}).get("trials") else "grid"
     notes = []
     unsettled = []
-    for (method, edges), values in values_by_edge.items():
+    for (method, edges), values in _reported_values_by_edge(result).items():
         label = f"{method} ({'; '.join(values)})" if any(values) else method
         if UNSETTLED in edges:
             unsettled.append(label)
@@ -220,6 +227,17 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
     if unsettled:
         notes.append(f"{EDGE} {', '.join(unsettled)}: {UNSETTLED}; more select.trials may find a better cell")
     return notes
+
+
+def _reported_values_by_edge(result: Result | StudyResult) -> dict[tuple[str, str], list[str]]:
+    """Return for each method and description of edges the reported values at which the method is at these edges."""
+    reported_as = {run.variant: run.facts.get("reported_as") for run in result.runs}
+    values_by_edge: dict[tuple[str, str], list[str]] = {}
+    for variant, edges in at_edges(result).items():
+        names = reported_as.get(variant) or {"method": variant, "value": ""}
+        key = (names["method"], ", ".join(edges))
+        values_by_edge.setdefault(key, []).append(names["value"])
+    return values_by_edge
 
 
 def tie_note(choice: dict[str, Any]) -> str:
@@ -235,26 +253,30 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
 
     For a score, it is in whole percent. For an error, it is a power of ten, unless a run starts below this power.
     """
-    sign = -1 if is_maximised(runs, metric) else 1
+    is_score = is_maximised(runs, metric)
+    sign = -1 if is_score else 1
     curves = [known(run, metric) for run in runs]
-    curves = [values for values in curves if len(values) and sign * values[-1] < sign * values[0]]
-    if not curves:
+    improving = [values for values in curves if len(values) and sign * values[-1] < sign * values[0]]
+    if not improving:
         return None
-    firsts = [values[0] for values in curves]
-    lasts = [values[-1] for values in curves]
-    if sign < 0:
-        goal = float(np.floor(100 * min(lasts)) / 100)
-        return goal if goal > max(firsts) else None
-    worst = max(lasts)
-    if not 0 < worst < np.inf:
+    starts = [values[0] for values in improving]
+    ends = [values[-1] for values in improving]
+    if is_score:
+        goal = float(np.floor(100 * min(ends)) / 100)
+        return goal if goal > max(starts) else None
+    return _error_goal(runs, metric, best_start=min(starts), worst_end=max(ends))
+
+
+def _error_goal(runs: list[Result], metric: str, best_start: float, worst_end: float) -> float | None:
+    """Round the worst final error up to a power of ten, or to two digits if a run starts below that power."""
+    if not 0 < worst_end < np.inf:
         return None
-    floors = [rounding_level(run, metric) for run in observed(runs)]
-    power = 10.0 ** np.ceil(np.log10(max(worst, *floors)))
-    if power < min(firsts):
+    rounding_levels = [rounding_level(run, metric) for run in observed(runs)]
+    power = 10.0 ** np.ceil(np.log10(max(worst_end, *rounding_levels)))
+    if power < best_start:
         return float(power)
-    # The worst value is rounded up to two digits.
-    second_digit = 10.0 ** (np.floor(np.log10(worst)) - 1)
-    return float(f"{np.ceil(worst / second_digit) * second_digit:.1e}")
+    second_digit = 10.0 ** (np.floor(np.log10(worst_end)) - 1)
+    return float(f"{np.ceil(worst_end / second_digit) * second_digit:.1e}")
 
 
 def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:

@@ -171,23 +171,24 @@ def nested(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, A
 
 
 def _titles(by: str, values: Mapping[Path, Leaves]) -> dict[Path, str]:
-    """Return `n = 8`, or `ring`: the leaves that differ between runs, texts without their names."""
+    """Return a title for each run from the settings that differ between the runs, or from all if none differs."""
     names = list(dict.fromkeys(name for leaves in values.values() for name in leaves))
     differing = [name for name in names if len({repr(leaves.get(name)) for leaves in values.values()}) > 1]
-    if not differing:
-        differing = names
+    shown = differing or names
+    return {folder: _title(leaves, shown) or f"no {by}" for folder, leaves in values.items()}
 
-    def title(leaves: Leaves) -> str:
-        parts = []
-        for name in differing:
-            value = leaves.get(name)
-            if isinstance(value, str):
-                parts.append(value)
-            elif value is not None:
-                parts.append(f"{name.rpartition('.')[2]} = {_text(value)}")
-        return ", ".join(parts) or f"no {by}"
 
-    return {folder: title(leaves) for folder, leaves in values.items()}
+def _title(leaves: Leaves, names: Sequence[str]) -> str:
+    """Return the named settings as a title such as `ring, n = 8`, in which texts have no name."""
+    parts = []
+    for name in names:
+        value = leaves.get(name)
+        if isinstance(value, str):
+            parts.append(value)
+        elif value is not None:
+            short_name = name.rpartition(".")[2]
+            parts.append(f"{short_name} = {_text(value)}")
+    return ", ".join(parts)
 
 
 def _text(value: Any) -> str:
@@ -199,24 +200,30 @@ def _text(value: Any) -> str:
 def _without_titles(
     groups: Mapping[str, Sequence[_Line]], texts: Mapping[str, Sequence[str]]
 ) -> dict[str, list[_Line]]:
-    """Leave out of variants' names what the title says: `EXTRA, n=8` and `EXTRA, n=16` are one method.
-
-    That is a part between commas or colons that mentions the group's value, and that all names of this group share and
-    none of another.
-    """
-    # The split has texts at its even places, and the separators between them.
-    parts = {title: [set(SEPARATOR.split(line.name)[::2]) for line in lines] for title, lines in groups.items()}
+    """Leave out of variants' names what the title says: `EXTRA, n=8` and `EXTRA, n=16` are one method."""
     shorter = {}
     for title, lines in groups.items():
-        in_other_groups = set()
-        for other in groups.keys() - {title}:
-            in_other_groups.update(*parts[other])
-        only_here = set.intersection(*parts[title]) - in_other_groups
-        values = "|".join(re.escape(text) for text in texts[title] if text)
-        whole_value = rf"(?<![\w.])({values})(?![\w.])"
-        redundant = {part for part in only_here if values and re.search(whole_value, part)}
+        redundant = {part for part in _parts_only_in(title, groups) if _mentions(part, texts[title])}
         shorter[title] = [replace(line, name=_without(line.name, redundant)) for line in lines]
     return shorter
+
+
+def _parts_only_in(title: str, groups: Mapping[str, Sequence[_Line]]) -> set[str]:
+    """Return the parts that all names in the group `title` share, and that no name in another group has."""
+    shared = set.intersection(*(_name_parts(line.name) for line in groups[title]))
+    other_lines = [line for other, lines in groups.items() if other != title for line in lines]
+    return shared.difference(*(_name_parts(line.name) for line in other_lines))
+
+
+def _name_parts(name: str) -> set[str]:
+    """Return the texts between the commas and colons of a name."""
+    return set(SEPARATOR.split(name)[::2])  # The odd places have the separators.
+
+
+def _mentions(text: str, values: Sequence[str]) -> bool:
+    """Return whether a text contains one of the values as a whole word or number."""
+    patterns = [rf"(?<![\w.]){re.escape(value)}(?![\w.])" for value in values if value]
+    return any(re.search(pattern, text) for pattern in patterns)
 
 
 def _without(name: str, redundant: set[str]) -> str:

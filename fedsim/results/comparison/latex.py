@@ -118,6 +118,11 @@ def _character(c: str) -> str:
         return _greek(letter_name.lower().replace("lamda", "lambda"), capital=case == "CAPITAL", final=bool(final))
     if unicodedata.category(c) in ("Cf", "Mn"):  # invisible, or a second accent
         return ""
+    return _uncommon_character(c)
+
+
+def _uncommon_character(c: str) -> str:
+    """Return LaTeX code for a character without a command of its own: a raised or lowered one, or a fallback."""
     plain = unicodedata.normalize("NFKD", c).replace("\N{FRACTION SLASH}", "/").encode("ascii", "ignore").decode()
     form = unicodedata.decomposition(c).partition(" ")[0]
     if plain and form in ("<super>", "<sub>"):
@@ -142,20 +147,24 @@ def _greek(name: str, capital: bool, final: bool) -> str:
 
 def tabular(section: Section) -> list[str]:
     """Return the lines of a table in small type, as narrow as its cells allow."""
-    spans = section.spans
     head = [_lines(lines) for lines in _headings(section)]
-    lines = [rf"\begin{{tabular}}{{@{{}}l{'r' * (len(head) - 1)}@{{}}}}", r"\toprule"]
-    if spans:
-        # LaTeX counts columns from 1, and the first one has the names.
-        first = 2
-        rules = []
-        for _, width in spans:
-            rules.append(rf"\cmidrule(lr){{{first}-{first + width - 1}}}")
-            first += width
-        headings = [rf"\multicolumn{{{width}}}{{c}}{{{escaped(text)}}}" for text, width in spans]
-        lines += [_row(["", *headings]), "".join(rules)]
+    alignments = "l" + "r" * (len(head) - 1)
+    top = [rf"\begin{{tabular}}{{@{{}}{alignments}@{{}}}}", r"\toprule"]
+    if section.spans:
+        top += _spanning_headings(section.spans)
     body = [_row([row_name(name), *_cells(cells)]) for name, *cells in section.rows]
-    return [*lines, _row(head), r"\midrule", *body, r"\bottomrule", r"\end{tabular}"]
+    return [*top, _row(head), r"\midrule", *body, r"\bottomrule", r"\end{tabular}"]
+
+
+def _spanning_headings(spans: Sequence[tuple[str, int]]) -> list[str]:
+    """Return a row of headings that each span several columns, and a line with the rules below them."""
+    column = 2  # LaTeX counts columns from 1, and the first one has the names.
+    rules = []
+    for _, width in spans:
+        rules.append(rf"\cmidrule(lr){{{column}-{column + width - 1}}}")
+        column += width
+    headings = [rf"\multicolumn{{{width}}}{{c}}{{{escaped(text)}}}" for text, width in spans]
+    return [_row(["", *headings]), "".join(rules)]
 
 
 def framed(comment: str, lines: Sequence[str]) -> str:
@@ -206,8 +215,16 @@ def width_of(section: Section) -> float:
 def points(text: str) -> float:
     """Estimate the width of a cell. Text in brackets has a smaller font."""
     value, bracket, rest = text.partition(" [")
-    size = lambda part: sum(7.0 if c in WIDE else 2.5 if c in NARROW else 5.8 if c.isupper() else 4.0 for c in part)  # noqa: E731
-    return size(value) + 0.75 * size(bracket + rest)
+    return sum(map(_letter_points, value)) + 0.75 * sum(map(_letter_points, bracket + rest))
+
+
+def _letter_points(letter: str) -> float:
+    """Estimate the width of a character in points, for a font size of 8 points."""
+    if letter in WIDE:
+        return 7.0
+    if letter in NARROW:
+        return 2.5
+    return 5.8 if letter.isupper() else 4.0
 
 
 def _headings(section: Section) -> list[list[str]]:
