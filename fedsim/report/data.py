@@ -31,7 +31,7 @@ from fedsim.results.comparison.tables import texts
 from fedsim.results.comparison.tuning import cell_value
 from fedsim.results.figures.panel import is_spread_out, limits, visible_part
 from fedsim.results.folder import CLIENTS
-from fedsim.results.frames import read_frames
+from fedsim.results.frames import Frames, read_frames
 from fedsim.results.result import ENDED, Result, StudyResult
 
 POINTS = 200  # largest number of points of a curve
@@ -68,45 +68,76 @@ def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -
         select: the selection of these cells, as in `study.json`.
     """
     runs = observed(said.result.runs)
-    pool = _Pool()
     metrics, costs = _menus(said, runs) if runs else ([], [])
     columns = {name: _column([run for run in runs if run.has(name)], name) for name in (*metrics, *costs)}
     if runs:
         columns[said.metric]["higher"] = said.question.highest
-    names = [name for view in said.views for name in view.lines]
-    looks = _looks(said)
-    # The variants share a budget of points, to keep the page small.
-    points = max(20, min(POINTS, ALL_POINTS // max(len(names), 1)))
-    views = []
-    graphs_left = GRAPHS
-    for view in said.views:
-        variants = []
-        for place, (name, its_runs) in enumerate(view.lines.items()):
-            # `looks` numbers the methods. Those below `COLOURED` have their own colour.
-            method = _look_key(name, its_runs)
-            # To keep the page small, later variants only get the curve of the question.
-            is_detailed = place < DETAILED or looks[method] < COLOURED
-            its_metrics = metrics if is_detailed else metrics[:1]
-            its_costs = costs if is_detailed else costs[:1]
-            variant = {"name": name, "look": looks[method], **_numbers(said, view, its_runs, its_metrics, its_costs)}
-            variant["method"] = method
-            variant["curves"] = {
-                metric: dict(_curves(its_runs, metric, its_costs, columns[metric]["log"], points, pool))
-                for metric in its_metrics
-            }
-            variant["clients"] = _clients(its_runs, pool) if place < COLOURED else None
-            variant["graph"] = None
-            # Only the first variants of each view get a graph, so that the views share the limit `GRAPHS`.
-            if graphs_left and place < max(3, GRAPHS // len(said.views) // 2):
-                variant["graph"] = _graph(its_runs, said.cost)
-            if variant["graph"]:
-                graphs_left -= 1
-            variants.append(variant)
-        views.append({"title": view.title, "level": view.level, "variants": variants})
+    content = _Content(said, metrics, costs, columns, _looks(said))
+    views = [content.view(view) for view in said.views]
     data: dict[str, Any] = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
     if said.question.budget is not None:
         data["budget"] = {"cost": said.cost, "amount": said.question.budget}
-    return {**data, "tuning": swept and _tuning(swept, select, said.question, looks), "pool": pool.lists}
+    tuning = _tuning(swept, select, said.question, content.looks) if swept else None
+    return {**data, "tuning": tuning, "pool": content.pool.lists}
+
+
+@dataclass
+class _Content:
+    """Collects the data of the views, within limits that keep the page small.
+
+    Attributes:
+        said: the answer that the page shows.
+        metrics: the menu of metrics, beginning with that of the question.
+        costs: the same for costs.
+        columns: the label and the axis of each metric and cost.
+        looks: the number of each method. Those below `COLOURED` have their own colour.
+    """
+
+    said: Answer
+    metrics: list[str]
+    costs: list[str]
+    columns: dict[str, dict[str, Any]]
+    looks: dict[str, int]
+    pool: _Pool = field(default_factory=_Pool)
+    graphs_left: int = GRAPHS
+
+    def view(self, view: View) -> dict[str, Any]:
+        """Return the data of a view. Only its first variants show their clients and their graph."""
+        variants = []
+        for place, (name, runs) in enumerate(view.lines.items()):
+            variant = self._variant(view, name, place)
+            variant["clients"] = _clients(runs, self.pool) if place < COLOURED else None
+            variant["graph"] = self._take_graph(runs, place)
+            variants.append(variant)
+        return {"title": view.title, "level": view.level, "variants": variants}
+
+    def _variant(self, view: View, name: str, place: int) -> dict[str, Any]:
+        """Return the numbers and curves of a variant. A late one without a colour only has those of the question."""
+        runs = view.lines[name]
+        method = _look_key(name, runs)
+        look = self.looks[method]
+        is_detailed = place < DETAILED or look < COLOURED
+        metrics = self.metrics if is_detailed else self.metrics[:1]
+        costs = self.costs if is_detailed else self.costs[:1]
+        numbers = _numbers(self.said, view, runs, metrics, costs)
+        curves = {metric: self._curves_by_cost(runs, metric, costs) for metric in metrics}
+        return {"name": name, "look": look, **numbers, "method": method, "curves": curves}
+
+    def _curves_by_cost(self, runs: Sequence[Result], metric: str, costs: Sequence[str]) -> dict[str, Any]:
+        """Return the curves of a metric, with a variant's share of the points that the page may have."""
+        n_variants = sum(len(view.lines) for view in self.said.views)
+        points = max(20, min(POINTS, ALL_POINTS // n_variants))
+        return dict(_curves(runs, metric, costs, self.columns[metric]["log"], points, self.pool))
+
+    def _take_graph(self, runs: Sequence[Result], place: int) -> dict[str, Any] | None:
+        """Return the graph of the variant at this place in its view, or None. All views share the limit `GRAPHS`."""
+        most_per_view = max(3, GRAPHS // len(self.said.views) // 2)
+        if not self.graphs_left or place >= most_per_view:
+            return None
+        graph = _graph(runs, self.said.cost)
+        if graph:
+            self.graphs_left -= 1
+        return graph
 
 
 def _menus(said: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]]:
@@ -200,27 +231,29 @@ def _curves(
 
 def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
     """Return the frames of a variant's first run that has some."""
-    run = frames = None
     for run in runs:
-        frames = read_frames(run.folder)
-        if frames:
-            break
-    if run is None or frames is None or not run.observations:
-        return None
+        if frames := read_frames(run.folder):
+            return _graph_of_run(run, frames, cost) if run.observations else None
+    return None
+
+
+def _graph_of_run(run: Result, frames: Frames, cost: str) -> dict[str, Any]:
+    """Return the frames of a run for the page, with the clock and the cost that it shows for each."""
     arrays = {"places": frames.layout(), "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
     packed = {name: base64.b64encode(array.astype("<f4").tobytes()).decode() for name, array in arrays.items()}
-    # The row of the metrics that belongs to each frame.
-    rows = np.minimum(frames.rows, run.observations - 1)
-    # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
-    is_timed = cost == "cluster_seconds"
-    if cost not in COSTS or "seconds" in cost:
-        cost = "communications"
-    clock_name = "round" if run.has("round") else "time"
+    metric_rows = np.minimum(frames.rows, run.observations - 1)
+    if cost == "cluster_seconds":
+        # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
+        clock, unit = run.column(cost)[metric_rows], "second"
+    else:
+        clock, unit = frames.clock, "round" if run.has("round") else "time"
+    is_count = cost in COSTS and "seconds" not in cost
+    shown_cost = cost if is_count else "communications"
     return packed | {
-        "clock": (run.column("cluster_seconds")[rows] if is_timed else frames.clock).tolist(),
-        "unit": "second" if is_timed else clock_name,
-        "cost": column_of(cost).label,
-        "spent": run.column(cost)[rows].tolist(),
+        "clock": clock.tolist(),
+        "unit": unit,
+        "cost": column_of(shown_cost).label,
+        "spent": run.column(shown_cost)[metric_rows].tolist(),
         "names": frames.names.tolist(),
         "byzantine": frames.byzantine.tolist(),
         "span": [float(end) for end in frames.span()],

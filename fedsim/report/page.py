@@ -22,6 +22,7 @@ from fedsim.report.data import page_data
 from fedsim.report.parts import Table
 from fedsim.results.answer import Answer, answer
 from fedsim.results.comparison.choices import notes_of, overlap_notes
+from fedsim.results.comparison.conclusion import Verdict
 from fedsim.results.comparison.curves import final_value, outcomes
 from fedsim.results.comparison.tables import texts
 from fedsim.results.folder import write_whole
@@ -103,39 +104,52 @@ def live_data(said: Answer, details: str) -> dict[str, Any]:
     """Return the parts of the page that change while a study runs: its numbers, and fragments of HTML."""
     fragments: Any = _templates().get_template("answer.html").module
     result = said.result
-    tuning = said.result.tuning
+    tuning = result.tuning
     all_runs = [*(tuning.runs if tuning else []), *result.runs]
-    name = result.facts.get("name") or result.folder.name
     has_ended = bool(result.runs) and all(run.status in ENDED for run in all_runs)
-    standing = _standing(result)
-    _, is_fine = runs.standing(result.runs)
-    shown_answer = said
-    notes = [*said.notes[:1], *said.caveats]
-    # During a tuning, the page shows the best cells so far instead of the reported runs.
-    if tuning and not said.views and "select" in result.facts:
-        shown_answer = answer(sweeps.best_so_far(tuning, result.facts["select"]))
-        seeds = ", ".join(map(str, result.facts["select"]["seeds"]))
-        notes = [f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."]
-    notes += [*notes_of(result), *overlap_notes(result)]
+    shown_answer, notes = _shown_answer(said)
     swept = _swept(result)
     data = page_data(shown_answer, swept, result.facts.get("select") or {})
-    if len(all_runs) != 1:
-        status = f"{len(all_runs)} runs: {outcomes(all_runs)}"
-    else:
-        status = all_runs[0].outcome
-    headlines = _headlines(said, has_ended, standing)
     broken = runs.not_finished([run for run in result.runs if run.status not in ("waiting", "running")])
-    progress = "" if has_ended else standing
     has_panels = len(said.views) > 1
     parts = {
-        "top": fragments.top(name, status, is_fine, headlines, _claim(result), progress, runs.subject(all_runs)),
+        "top": _top(said, all_runs, has_ended),
         "overview": fragments.overview(_overview(said), map(_with_signs, said.sentences)) if has_panels else "",
-        "notes": fragments.notes(notes),
+        "notes": fragments.notes([*notes, *notes_of(result), *overlap_notes(result)]),
         "warnings": fragments.warnings(broken, *sources.privacy(result)),
         "choices": fragments.choices(*sweeps.choices(result)) if swept and isinstance(result, StudyResult) else "",
         "rest": details,
     }
-    return {**data, "name": name, "hasEnded": has_ended, "html": {place: str(text) for place, text in parts.items()}}
+    texts_by_place = {place: str(text) for place, text in parts.items()}
+    return {**data, "name": _name_of(result), "hasEnded": has_ended, "html": texts_by_place}
+
+
+def _name_of(result: Result | StudyResult) -> str:
+    return result.facts.get("name") or result.folder.name
+
+
+def _shown_answer(said: Answer) -> tuple[Answer, list[str]]:
+    """Return the answer to draw, and notes on it. During a tuning, it is that of the best cells so far."""
+    result = said.result
+    tuning = result.tuning
+    if tuning and not said.views and "select" in result.facts:
+        select = result.facts["select"]
+        seeds = ", ".join(map(str, select["seeds"]))
+        note = f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."
+        return answer(sweeps.best_so_far(tuning, select)), [note]
+    return said, [*said.notes[:1], *said.caveats]
+
+
+def _top(said: Answer, all_runs: list[Result], has_ended: bool) -> str:
+    """Return the HTML at the top of the page: name, status, headlines, claim and progress."""
+    fragments: Any = _templates().get_template("answer.html").module
+    result = said.result
+    standing = _standing(result)
+    _, is_fine = runs.standing(result.runs)
+    status = all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcomes(all_runs)}"
+    headlines = _headlines(said, has_ended, standing)
+    progress = "" if has_ended else standing
+    return fragments.top(_name_of(result), status, is_fine, headlines, _claim(result), progress, runs.subject(all_runs))
 
 
 def _overview(said: Answer) -> Table:
@@ -160,20 +174,28 @@ def _single_answer(said: Answer, name: str, its_runs: list[Result]) -> str:
 
 
 def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, str, str]]:
-    """Return the title, the headline and a second sentence of each view. If final values are equal, costs decide."""
-    lines = []
+    """Return the title, the headline and a second sentence of each view."""
+    headlines = []
     for view in said.views:
-        verdict = view.verdict
-        name, its_runs = next(iter(view.lines.items()))
-        if verdict:
-            first, second = (_with_signs(text) for text in (verdict.answer, verdict.costs))
-            if second and (verdict.is_tie or "seconds" in said.cost):
-                first, second = second, first
-            second = "; ".join(filter(None, (second, verdict.others.removeprefix("; "))))
-            lines.append((view.title, f"{first}.", second and f"{second}."))
+        if view.verdict:
+            headlines.append((view.title, *_verdict_sentences(view.verdict, said.cost)))
         elif has_ended:
-            lines.append((view.title, f"{_single_answer(said, name, its_runs)}.", ""))
-    return lines or [("", standing if has_ended else "There is no answer until all runs have ended.", "")]
+            name, its_runs = next(iter(view.lines.items()))
+            headlines.append((view.title, f"{_single_answer(said, name, its_runs)}.", ""))
+    if headlines:
+        return headlines
+    return [("", standing if has_ended else "There is no answer until all runs have ended.", "")]
+
+
+def _verdict_sentences(verdict: Verdict, cost: str) -> tuple[str, str]:
+    """Return a headline and a second sentence. Costs come first if they are seconds, or if final values are equal."""
+    on_values = _with_signs(verdict.answer)
+    on_costs = _with_signs(verdict.costs)
+    costs_decide = on_costs and (verdict.is_tie or "seconds" in cost)
+    headline, detail = (on_costs, on_values) if costs_decide else (on_values, on_costs)
+    clauses = [clause for clause in (detail, verdict.others.removeprefix("; ")) if clause]
+    second_sentence = f"{'; '.join(clauses)}." if clauses else ""
+    return f"{headline}.", second_sentence
 
 
 def _with_signs(text: str) -> str:

@@ -63,8 +63,10 @@ class Table:
 
     def _part(self, columns: list[int]) -> Table:
         """Return some columns as the continuation of a table. The last part has the notes."""
-        head, *rows = [[row[k] for k in columns] for row in (self.columns, *self.rows)]
-        return Table(f"{self.caption} (continued)", head, rows, self.notes * (columns[-1] == len(self.columns) - 1))
+        head = [self.columns[place] for place in columns]
+        rows = [[row[place] for place in columns] for row in self.rows]
+        is_last = columns[-1] == len(self.columns) - 1
+        return Table(f"{self.caption} (continued)", head, rows, notes=list(self.notes) if is_last else [])
 
     @cached_property
     def _widths(self) -> list[int]:

@@ -53,8 +53,9 @@ def families(result: Result | StudyResult) -> list[Picture]:
 
 def partitions(runs: dict[str, Result]) -> list[dict[str, Any]]:
     """Return the bars and the caption of each different partition of the data, at most four."""
-    every = (run.facts.get("problem", {}).get("partition") for run in runs.values())
-    return [_partition(facts) for facts in [*{repr(facts): facts for facts in every if facts}.values()][:4]]
+    recorded = [run.facts.get("problem", {}).get("partition") for run in runs.values()]
+    distinct = list({repr(facts): facts for facts in recorded if facts}.values())
+    return [_partition(facts) for facts in distinct[:4]]
 
 
 def _partition(facts: dict[str, Any]) -> dict[str, Any]:
@@ -104,6 +105,15 @@ def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
     return figures, [*dict.fromkeys(notes)]
 
 
+def _degrees_in_words(edges: np.ndarray, n_nodes: int) -> str:
+    """Return a clause that says how many neighbours the nodes have."""
+    degrees = np.bincount(edges.ravel(), minlength=n_nodes)
+    low, high = degrees.min(), degrees.max()
+    if low == high:
+        return f"every node has {low} neighbours"
+    return f"nodes have {low} to {high} neighbours"
+
+
 def _topology(run: Result, rates: dict[str, Any] | None) -> Picture | str:
     """Return the figure of a run's graph, or the reason why there is none."""
     from fedsim.topology.build import build
@@ -111,13 +121,7 @@ def _topology(run: Result, rates: dict[str, Any] | None) -> Picture | str:
     graph = build(run.settings["topology"], run.base, seed=run.settings.get("data_seed", 0))
     if graph.is_server:
         return f"All {graph.n} nodes communicate only with a server, so there is no graph to draw."
-    degrees = np.bincount(graph.edges.ravel(), minlength=graph.n)
-    low, high = degrees.min(), degrees.max()
-    if low == high:
-        degree_text = f"every node has {low} neighbours"
-    else:
-        degree_text = f"nodes have {low} to {high} neighbours"
-    caption = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {degree_text}"
+    caption = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {_degrees_in_words(graph.edges, graph.n)}"
     shown = {graph.name: np.ones(graph.m)}
     if graph.n > NODES:
         return f"{caption}: too many nodes to draw."

@@ -91,36 +91,21 @@ class RunFolder:
 
     def save_checkpoint(self, arrays: dict[str, np.ndarray], facts: dict[str, Any]) -> None:
         """Write a new checkpoint. It becomes valid when its manifest is renamed. The previous checkpoint is kept."""
-        import numpy as np
-
         root = self.path / CHECKPOINT
         root.mkdir(exist_ok=True)
         existing = self.checkpoints()
-        # Always use a new number, because the manifest names the old file until this checkpoint is complete.
-        used_names = [*(checkpoint["file"] for checkpoint in existing), *(file.name for file in root.glob("state-*"))]
-        used_numbers = [int(match[1]) for name in used_names if (match := STATE.match(name))]
-        number = 1 + max(used_numbers, default=0)
-        name = f"state-{number:08d}.npz"
-        # Arrays that only grow are appended to their own files. All others go into the state file.
+        number = _unused_number(root, existing)
         previous = (self._resumed or existing)[:1]
-        growing = {name: array for name, array in arrays.items() if name in growing_arrays.NAMES}
-        grown = growing_arrays.save(root, number, growing, previous[0].get("grown", {}) if previous else {})
-        with whole(root / name) as file:
-            fixed_arrays = {name: array for name, array in arrays.items() if name not in growing}
-            np.savez(file, **fixed_arrays)  # type: ignore[arg-type]
-            file.flush()
-            os.fsync(file.fileno())
-            sha256 = sha256_of(Path(file.name))
+        grown_before = previous[0].get("grown", {}) if previous else {}
+        file_facts = _write_arrays(root, number, arrays, grown_before)
+
         # Both checkpoints have the same parameters, of which there may be one for each client.
         older = [{name: fact for name, fact in checkpoint.items() if name != "parameters"} for checkpoint in previous]
-        manifest_entries = [{**facts, "file": name, "sha256": sha256, "grown": grown}, *older]
-        self.write_manifest(manifest_entries)
+        valid = [{**facts, **file_facts}, *older]
+        self.write_manifest(valid)
         self._resumed = []
         # Only now that the new manifest is written can the files that it does not name be removed.
-        for old in root.glob("state-*"):
-            if old.name not in [checkpoint["file"] for checkpoint in manifest_entries]:
-                patiently(old.unlink)
-        growing_arrays.remove_others(root, [checkpoint.get("grown", {}) for checkpoint in manifest_entries])
+        _remove_unnamed_files(root, valid)
 
     def write_manifest(self, checkpoints: Sequence[Mapping[str, Any]]) -> None:
         """Write the facts of the valid checkpoints, the newest first."""
@@ -146,38 +131,26 @@ class RunFolder:
         Raises:
             InputError: there are checkpoints, but all of them are damaged or belong to other inputs.
         """
-        import numpy as np
-
-        damaged = []
+        damages = []
         metrics = read_metrics(self.path)
         for facts in self.checkpoints():
-            place = self.path / CHECKPOINT / facts["file"]
-            changed_inputs = [name for name, value in inputs.items() if facts.get(name) != value]
-            if changed_inputs:
-                raise InputError(
-                    f"{place}: it belongs to a run with other {' and '.join(changed_inputs)}, so the result "
-                    f"would differ from an uninterrupted run. Remove {place.parent} to start the run "
-                    "again"
-                )
+            state_file = self.path / CHECKPOINT / facts["file"]
+            _refuse_other_inputs(state_file, facts, inputs)
             try:
                 if seal_of(metrics.slice(0, facts["rows"]).to_pylist()) != facts["metrics"]:
-                    damaged.append(f"{self.path}: its metrics are damaged (within the first {facts['rows']} rows)")
+                    damages.append(f"{self.path}: its metrics are damaged (within the first {facts['rows']} rows)")
                     continue
-                if sha256_of(place) != facts["sha256"]:
-                    raise ValueError("it is not what was written")
-                with np.load(place, allow_pickle=False) as file:
-                    arrays = {name: file[name] for name in file.files}
-                arrays |= growing_arrays.load(place.parent, facts.get("grown", {}))
+                arrays = _read_arrays(state_file, facts)
             except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error) as error:
                 reason = error.strerror if isinstance(error, OSError) and error.strerror else error
-                damaged.append(f"{place} is damaged ({reason})")
+                damages.append(f"{state_file} is damaged ({reason})")
                 continue
-            if damaged:
-                print(f"fedsim: {damaged[0]}: resuming from the previous checkpoint", file=sys.stderr)
+            if damages:
+                print(f"fedsim: {damages[0]}: resuming from the previous checkpoint", file=sys.stderr)
             self._resumed = [facts]
             return arrays, facts
-        if damaged:
-            raise InputError(f"{'; '.join(damaged)}. Remove {self.path / CHECKPOINT} to start the run again")
+        if damages:
+            raise InputError(f"{'; '.join(damages)}. Remove {self.path / CHECKPOINT} to start the run again")
         return None
 
     def checkpoints(self) -> list[dict[str, Any]]:
@@ -192,12 +165,74 @@ class RunFolder:
         try:
             facts = json.loads(manifest.read_text(encoding="utf-8"))
             entries = [facts, *facts.pop("before", [])]
-            are_complete = all({"sha256", "metrics"} <= one.keys() and one["wall_seconds"] >= 0 for one in entries)
-            if are_complete and all(STATE.fullmatch(one["file"]) and one["rows"] >= 0 for one in entries):
+            if all(map(_is_valid_entry, entries)):
                 return entries
         except (ValueError, KeyError, TypeError, AttributeError):
             pass
         raise InputError(f"{manifest} is damaged. Remove {manifest.parent} to start the run again")
+
+
+def _unused_number(root: Path, checkpoints: Sequence[Mapping[str, Any]]) -> int:
+    """Return a number above those of all checkpoints, whose files must stay valid until the next one is complete."""
+    used_names = [checkpoint["file"] for checkpoint in checkpoints]
+    used_names += [file.name for file in root.glob("state-*")]
+    used_numbers = [int(match[1]) for name in used_names if (match := STATE.match(name))]
+    return 1 + max(used_numbers, default=0)
+
+
+def _write_arrays(
+    root: Path, number: int, arrays: dict[str, np.ndarray], grown_before: growing_arrays.Facts
+) -> dict[str, Any]:
+    """Write the arrays of a checkpoint, and return the names and hashes of their files for the manifest."""
+    import numpy as np
+
+    # Arrays that only grow are appended to their own files. All others go into the state file.
+    growing = {name: array for name, array in arrays.items() if name in growing_arrays.NAMES}
+    others = {name: array for name, array in arrays.items() if name not in growing}
+    grown = growing_arrays.save(root, number, growing, grown_before)
+    state_file = root / f"state-{number:08d}.npz"
+    with whole(state_file) as file:
+        np.savez(file, **others)  # type: ignore[arg-type]
+        file.flush()
+        os.fsync(file.fileno())
+        sha256 = sha256_of(Path(file.name))
+    return {"file": state_file.name, "sha256": sha256, "grown": grown}
+
+
+def _read_arrays(state_file: Path, facts: Mapping[str, Any]) -> dict[str, np.ndarray]:
+    """Return all arrays of a checkpoint. Raise a ValueError if a file lacks the hash that `facts` has."""
+    import numpy as np
+
+    if sha256_of(state_file) != facts["sha256"]:
+        raise ValueError("it is not what was written")
+    with np.load(state_file, allow_pickle=False) as file:
+        arrays = {name: file[name] for name in file.files}
+    return arrays | growing_arrays.load(state_file.parent, facts.get("grown", {}))
+
+
+def _remove_unnamed_files(root: Path, checkpoints: Sequence[Mapping[str, Any]]) -> None:
+    """Remove the files of arrays that belong to none of these checkpoints."""
+    needed = [checkpoint["file"] for checkpoint in checkpoints]
+    for file in root.glob("state-*"):
+        if file.name not in needed:
+            patiently(file.unlink)
+    growing_arrays.remove_others(root, [checkpoint.get("grown", {}) for checkpoint in checkpoints])
+
+
+def _refuse_other_inputs(state_file: Path, facts: Mapping[str, Any], inputs: Mapping[str, str]) -> None:
+    """Raise an InputError if the `facts` of a checkpoint have other hashes than the `inputs` of the run."""
+    changed = [name for name, value in inputs.items() if facts.get(name) != value]
+    if changed:
+        raise InputError(
+            f"{state_file}: it belongs to a run with other {' and '.join(changed)}, so the result "
+            f"would differ from an uninterrupted run. Remove {state_file.parent} to start the run again"
+        )
+
+
+def _is_valid_entry(facts: Mapping[str, Any]) -> bool:
+    """Return whether an entry of the manifest has its hashes, the name of a state file, and no negative amounts."""
+    has_hashes = {"sha256", "metrics"} <= facts.keys()
+    return has_hashes and facts["wall_seconds"] >= 0 and bool(STATE.fullmatch(facts["file"])) and facts["rows"] >= 0
 
 
 def continuation(root: Path) -> str:
@@ -274,22 +309,23 @@ def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
         InputError: the file is damaged, or lacks one of the `needed` keys.
     """
     try:
-        text = file.read_text(encoding="utf-8")
-        plain = json.loads(text)
-        stored_hash = plain.pop("sha256", None)  # It is missing in files that were written manually.
-        missing = [name for name in needed if name not in plain]
-        if not missing and stored_hash in (None, _hash(plain)):
-            # Few files contain such texts, and a search for them is faster than a check of each value.
-            if not any(f'"{word}"' in text for word in WORDS):
-                return plain
-            return from_json(json.dumps(plain))
-        if missing:
-            why = f"it has no {missing[0]}"
-        else:
-            why = "it is not what was written"
+        return _parse_facts(file.read_text(encoding="utf-8"), needed)
     except (ValueError, AttributeError, TypeError) as error:
-        why = str(error)
-    raise InputError(f"{file} is damaged ({why}). Restore it, or run the scenario again")
+        raise InputError(f"{file} is damaged ({error}). Restore it, or run the scenario again") from None
+
+
+def _parse_facts(text: str, needed: Sequence[str]) -> dict[str, Any]:
+    """Return the facts in a JSON text. Raise a ValueError if a `needed` key is missing or the hash is wrong."""
+    facts = json.loads(text)
+    stored_hash = facts.pop("sha256", None)  # It is missing in files that were written manually.
+    for name in needed:
+        if name not in facts:
+            raise ValueError(f"it has no {name}")
+    if stored_hash not in (None, _hash(facts)):
+        raise ValueError("it is not what was written")
+    # Few files contain inf or nan, and a search for them is faster than a check of each value.
+    may_have_words = any(f'"{word}"' in text for word in WORDS)
+    return from_json(json.dumps(facts)) if may_have_words else facts
 
 
 def _hash(plain: Any) -> str:

@@ -93,26 +93,32 @@ def read_frames(folder: Path) -> Frames | None:
 
 def layout_of(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
     """Return coordinates `[n, 2]` whose distances resemble those in the graph. They are the same in every call."""
-    if n <= OPTIMISED:
-        import networkx as nx
+    if n > OPTIMISED:
+        return _projected_layout(_hops_to_pivots(n, edges))
+    import networkx as nx
 
-        graph = nx.empty_graph(n)
-        graph.add_edges_from(edges.tolist())
-        return np.array([*nx.kamada_kawai_layout(graph).values()])
+    graph = nx.empty_graph(n)
+    graph.add_edges_from(edges.tolist())
+    return np.array([*nx.kamada_kawai_layout(graph).values()])
+
+
+def _hops_to_pivots(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
+    """Return the distances `[n, pivots]` in a graph. Each pivot is the node that is farthest from the earlier ones."""
     from scipy.sparse import csr_array
     from scipy.sparse.csgraph import shortest_path
 
-    # Pivot MDS (Brandes & Pich, 2006). Each pivot is the node that is farthest from the earlier ones.
-    matrix = csr_array((np.ones(len(edges)), tuple(edges.T.astype(np.int32))), (n, n))
+    adjacency = csr_array((np.ones(len(edges)), tuple(edges.T.astype(np.int32))), (n, n))
     distances = []
+    pivot = 0
     for _ in range(PIVOTS):
-        if distances:
-            pivot = int(np.min(distances, axis=0).argmax())
-        else:
-            pivot = 0
-        distances.append(shortest_path(matrix, directed=False, unweighted=True, indices=pivot))
-    hops = np.array(distances).T
-    # `hops` is `[n, pivots]`. Nodes without a path to a pivot count as one hop beyond the largest distance.
+        distances.append(shortest_path(adjacency, directed=False, unweighted=True, indices=pivot))
+        pivot = int(np.min(distances, axis=0).argmax())
+    return np.array(distances).T
+
+
+def _projected_layout(hops: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return coordinates `[n, 2]` from distances `[n, pivots]`, by pivot MDS (Brandes & Pich, 2006)."""
+    # Nodes without a path to a pivot count as one hop beyond the largest distance.
     squares = np.minimum(hops, hops[np.isfinite(hops)].max() + 1) ** 2
     centred = squares - squares.mean(0) - squares.mean(1, keepdims=True) + squares.mean()
     _, _, principal_axes = np.linalg.svd(centred, full_matrices=False)

@@ -48,14 +48,19 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
             file = root / old["file"]
             if file.exists():
                 kept_bytes = old_size
-        with file.open("r+b" if kept_bytes else "wb") as opened:
-            opened.seek(kept_bytes)
-            opened.write(content[kept_bytes:])
-            opened.flush()
-            os.fsync(opened.fileno())
+        _write_rest(file, content, kept_bytes)
         sha256.update(content[old_size:])
         facts[name] = {"file": file.name, "type": array.dtype.str, "shape": array.shape, "sha256": sha256.hexdigest()}
     return facts
+
+
+def _write_rest(file: Path, content: memoryview, kept_bytes: int) -> None:
+    """Write `content` to the disk, except for its first `kept_bytes`, which the file already has."""
+    with file.open("r+b" if kept_bytes else "wb") as opened:
+        opened.seek(kept_bytes)
+        opened.write(content[kept_bytes:])
+        opened.flush()
+        os.fsync(opened.fileno())
 
 
 def load(root: Path, facts: Facts) -> dict[str, np.ndarray]:

@@ -42,21 +42,21 @@ class Journal:
 
     def __init__(self, root: Path, scenario: Scenario, again: bool, inputs: Mapping[str, str]) -> None:
         self._inputs = {"scenario": scenario.digest(), **inputs}
-        self._files = _made(root)
+        self._files = _create_folder(root)
         self._ended = False
-        self._writing = threading.Lock()
+        self._status_lock = threading.Lock()
         self._recorder: Recorder | None = None
         self._parameters: dict[str, Any] = {}
         data = (scenario.problem or {}).get("data")
         is_raw = isinstance(data, Mapping) and data.get("normalise") in (None, "none")
         # This hint is appended to the note on a run that diverges.
-        self._scaling = ". If the features have different scales, set problem.data.normalise" if is_raw else ""
+        self._scaling_hint = ". If the features have different scales, set problem.data.normalise" if is_raw else ""
         # Default checkpoints are removed at the end, since a sweep may have thousands of runs.
         self._drops_checkpoints = scenario.checkpoint is None
         self._held = _held(root)
         if not again:  # The folder can now be read and resumed, even if the process is killed.
             try:
-                with self._reporting():
+                with self._reporting_write_errors():
                     self._files.write_pending(scenario)
             except BaseException:
                 self._held.close()
@@ -86,7 +86,7 @@ class Journal:
     def begin(self, facts: dict[str, Any], rows: int) -> None:
         """Mark the run as running, and keep the first `rows` of its metrics."""
         self._parameters = {"version": facts["versions"]["fedsim"], "parameters": facts["parameters"]}
-        with self._reporting():
+        with self._reporting_write_errors():
             self._recorder = Recorder(self._files.path, keep=rows)
             self._files.write_run(facts)
 
@@ -111,7 +111,7 @@ class Journal:
     def checkpoint(self, arrays: dict[str, NDArray], wall: float) -> None:
         """Save the whole state together with the length of the metrics."""
         assert self._recorder is not None
-        with self._reporting():
+        with self._reporting_write_errors():
             rows = {"rows": len(self._recorder), "metrics": self._recorder.seal}
             self._files.save_checkpoint(arrays, {**rows, "wall_seconds": wall, **self._inputs, **self._parameters})
 
@@ -125,7 +125,7 @@ class Journal:
             if begin is None or end is None:
                 continue
             if end > factor * abs(begin) > 0 and math.isfinite(end):
-                return [f"{name} grew from {begin:.3g} to {end:.3g}: the run diverges{self._scaling}"]
+                return [f"{name} grew from {begin:.3g} to {end:.3g}: the run diverges{self._scaling_hint}"]
         return []
 
     def note(self, facts: dict[str, Any]) -> None:
@@ -133,29 +133,33 @@ class Journal:
 
         A run that has already ended keeps its status: then, the other processes have exited normally.
         """
-        with self._writing:
+        with self._status_lock:
             if not self._ended:
                 self._files.write_run(facts)
 
     def end(self, facts: dict[str, Any]) -> None:
         """Close the metrics and write how the run ended."""
-        with self._reporting():
+        with self._reporting_write_errors():
             try:
                 if self._recorder is not None:
                     self._recorder.close()
                     facts = {**facts, **metrics_hash(self._files.path)}
             finally:
-                with self._writing:
-                    self._ended = True
-                    try:
-                        self._files.write_run(facts)
-                        if facts["status"] == "finished" and self._drops_checkpoints:
-                            self._files.remove_checkpoints()
-                    finally:
-                        self._held.close()  # Another process may now resume the run.
+                self._write_final_status(facts)
+
+    def _write_final_status(self, facts: dict[str, Any]) -> None:
+        """Write the last `run.json`, remove the default checkpoints of a finished run, and unlock the folder."""
+        with self._status_lock:
+            self._ended = True
+            try:
+                self._files.write_run(facts)
+                if facts["status"] == "finished" and self._drops_checkpoints:
+                    self._files.remove_checkpoints()
+            finally:
+                self._held.close()  # Another process may now resume the run.
 
     @contextmanager
-    def _reporting(self) -> Iterator[None]:
+    def _reporting_write_errors(self) -> Iterator[None]:
         """Report errors of the file system as a folder that cannot be written."""
         try:
             yield
@@ -172,7 +176,7 @@ def note_lost_writer(folder: Path, facts: Mapping[str, Any]) -> None:
             files.write_run({**before, **facts})
 
 
-def _made(root: Path) -> RunFolder:
+def _create_folder(root: Path) -> RunFolder:
     """Return the folder of a run, and create it if necessary."""
     try:
         return RunFolder(root)

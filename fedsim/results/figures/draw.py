@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -56,42 +57,44 @@ def draw_partition(result: Result | StudyResult, out: Path, width: Width | None 
     facts = result.runs[0].facts.get("problem", {}).get("partition")
     if not facts or len(facts["counts"]) > MANY:
         return None
-    # The columns are the node, its number of records, and that of each class.
-    table = np.array(facts["counts"], dtype=np.int64)
-    classes = facts["header"][2:]
-    paper = width is not None
-    if classes:
-        table = table[:, 2:]
-        labels = list(map(str, classes))
-    else:
-        table = table[:, 1:2]
-        labels = ["records"]
-    has_legend = 1 < len(labels) <= len(CLASS_COLOURS)
-    legend_labels = [as_label(label) for label in labels] if has_legend else []
+    counts, labels = _counts_by_class(facts)
+    for_paper = width is not None
     inches = 7.0 if width is None else inches_of("plot", width)
-    if legend_labels:
-        legend_columns, legend_height = legend_shape(legend_labels, inches, paper)
-    else:
-        legend_columns, legend_height = 1, 0.0
+    has_legend = 1 < len(labels) <= len(CLASS_COLOURS)
+    legend_columns, legend_height = legend_shape(labels, inches, for_paper) if has_legend else (1, 0.0)
+    height = min(2.6, 0.6 * inches) + legend_height
+    with panels(1, 1, (inches, height), for_paper) as (figure, axes):
+        axis = axes[0, 0]
+        _draw_stacked_bars(axis, counts, node_names=facts.get("names") or ())
+        if has_legend:
+            figure.legend(axis.containers, labels, loc="outside upper center", ncols=legend_columns, handlelength=1.0)
+        return save(figure, out, FORMATS)
+
+
+def _counts_by_class(partition: dict[str, Any]) -> tuple[NDArray[np.int64], list[str]]:
+    """Return the records `[nodes, classes]` and the labels of the classes. Without classes, there is one column."""
+    # The columns are the node, its number of records, and that of each class.
+    table = np.array(partition["counts"], dtype=np.int64)
+    classes = partition["header"][2:]
+    if not classes:
+        return table[:, 1:2], ["records"]
+    return table[:, 2:], [as_label(str(name)) for name in classes]
+
+
+def _draw_stacked_bars(axis: Axes, counts: NDArray[np.int64], node_names: Sequence[Any]) -> None:
+    """Draw a bar for each row of `counts [nodes, classes]`, with the names of the nodes below if they fit."""
     from matplotlib.ticker import MaxNLocator
 
-    with panels(1, 1, (inches, min(2.6, 0.6 * inches) + legend_height), paper) as (figure, axes):
-        axis = axes[0, 0]
-        bottom = np.zeros(len(table))
-        for index, counts in enumerate(table.T):
-            colour = CLASS_COLOURS[index % len(CLASS_COLOURS)]
-            axis.bar(np.arange(len(table)), counts, width=0.9, bottom=bottom, color=colour)
-            bottom += counts
-        axis.set(xlabel="node", ylabel="records", xlim=(-0.7, len(table) - 0.3))
-        axis.xaxis.set_major_locator(MaxNLocator(integer=True))
-        names = facts.get("names") or ()
-        if len(names) == len(table) <= NAMED:
-            axis.set_xticks(range(len(table)), [as_label(str(name)) for name in names], rotation=40, ha="right")
-        if legend_labels:
-            figure.legend(
-                axis.containers, legend_labels, loc="outside upper center", ncols=legend_columns, handlelength=1.0
-            )
-        return save(figure, out, FORMATS)
+    n_nodes = len(counts)
+    bottom = np.zeros(n_nodes)
+    for index, of_class in enumerate(counts.T):
+        colour = CLASS_COLOURS[index % len(CLASS_COLOURS)]
+        axis.bar(np.arange(n_nodes), of_class, width=0.9, bottom=bottom, color=colour)
+        bottom += of_class
+    axis.set(xlabel="node", ylabel="records", xlim=(-0.7, n_nodes - 0.3))
+    axis.xaxis.set_major_locator(MaxNLocator(integer=True))
+    if len(node_names) == n_nodes <= NAMED:
+        axis.set_xticks(range(n_nodes), [as_label(str(name)) for name in node_names], rotation=40, ha="right")
 
 
 def _graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: NDArray[np.float64]) -> None:

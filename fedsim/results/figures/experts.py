@@ -44,54 +44,72 @@ def draws(result: Result | StudyResult, metric: str) -> bool:
 
 def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Width | None = None) -> Drawing:
     """Plot the metric for the first run of every variant, with one panel for each."""
-    groups = {name: runs[0] for name, runs in variants(result).items()}
-    groups = {name: run for name, run in groups.items() if draws(run, metric)}
-    from matplotlib.ticker import MaxNLocator
-
-    if width is None:
-        inches = 3.3 * min(3, len(groups)) + 0.5
-    else:
-        inches = inches_of("plot", width)
-    columns = max(1, min(3, len(groups), int((inches - 0.4) / NARROWEST)))
-    rows = math.ceil(len(groups) / columns)
-    panel_height = max(1.3, 0.72 * (inches - 0.4) / columns)
-    size = (inches, panel_height * rows + 0.5)
+    groups = {name: runs for name, runs in variants(result).items() if draws(runs[0], metric)}
+    for_paper = width is not None
+    inches = 3.3 * min(3, len(groups)) + 0.5 if width is None else inches_of("plot", width)
+    rows, columns, height = _arrangement(len(groups), inches)
     shares_y = metric != "lagrangian"
-    with panels(rows, columns, size, width is not None, sharex=True, sharey=shares_y) as (figure, axes):
+    with panels(rows, columns, (inches, height), for_paper, sharex=True, sharey=shares_y) as (figure, axes):
         heat_map = None
-        for place, (axis, (name, run)) in enumerate(zip(axes.flat, groups.items(), strict=False)):
+        for axis, (name, runs) in zip(axes.flat, groups.items(), strict=False):
             axis.set_title(as_label(name))
-            if metric == "load":
-                heat_map = _heat(axis, run.metrics)
-            elif metric == "lagrangian":
-                _terms(axis, run.metrics)
-            elif metric == "regret":
-                _regret(axis, [r for r in result.runs if r.variant == name])
-            else:
-                _lines(axis, run.metrics, metric)
-            if place % columns:
-                axis.set_ylabel("")
-            if place + columns >= len(groups):  # There is no panel below this one.
-                axis.set_xlabel("round")
-                if metric != "regret":
-                    axis.xaxis.set_major_locator(MaxNLocator(5, integer=True))
-                axis.tick_params(which="both", labelbottom=True)
-        for axis in list(axes.flat)[len(groups) :]:
-            axis.set_visible(False)
+            heat_map = _draw_panel(axis, runs, metric)
+        _label_outer_panels(axes, len(groups), metric)
         if heat_map is not None:
             figure.colorbar(heat_map, ax=axes, label="load / mean load", extend="max")
         if metric in ("lagrangian", "regret"):
             handles, labels = axes[0][0].get_legend_handles_labels()
-            legend_columns, _ = legend_shape(labels, inches, width is not None)
+            legend_columns, _ = legend_shape(labels, inches, for_paper)
             figure.legend(handles, labels, loc="outside upper center", ncols=legend_columns)
         return save(figure, out or result.folder / "plots" / metric, FORMATS)
+
+
+def _arrangement(n_panels: int, inches: float) -> tuple[int, int, float]:
+    """Return the rows, the columns (at most three) and the height of a figure that is `inches` wide."""
+    room = inches - 0.4
+    columns = max(1, min(3, n_panels, int(room / NARROWEST)))
+    rows = math.ceil(n_panels / columns)
+    panel_height = max(1.3, 0.72 * room / columns)
+    return rows, columns, panel_height * rows + 0.5
+
+
+def _draw_panel(axis: Axes, runs: list[Result], metric: str) -> Any:
+    """Draw the panel of a variant. Return its heat map, which only loads have, or else None."""
+    if metric == "load":
+        return _draw_heat_map(axis, runs[0].metrics)
+    if metric == "lagrangian":
+        _draw_terms(axis, runs[0].metrics)
+    elif metric == "regret":
+        _draw_regret(axis, runs)
+    else:
+        _draw_family(axis, runs[0].metrics, metric)
+    return None
+
+
+def _label_outer_panels(axes: Any, n_panels: int, metric: str) -> None:
+    """Label only the left and the lowest panels in `axes [rows, columns]`, and hide the unused ones."""
+    from matplotlib.ticker import MaxNLocator
+
+    _, columns = axes.shape
+    for place, axis in enumerate(axes.flat[:n_panels]):
+        is_leftmost = place % columns == 0
+        is_lowest = place + columns >= n_panels
+        if not is_leftmost:
+            axis.set_ylabel("")
+        if is_lowest:
+            axis.set_xlabel("round")
+            if metric != "regret":
+                axis.xaxis.set_major_locator(MaxNLocator(5, integer=True))
+            axis.tick_params(which="both", labelbottom=True)
+    for axis in axes.flat[n_panels:]:
+        axis.set_visible(False)
 
 
 def _family(frame: pd.DataFrame, name: str) -> pd.DataFrame:
     return frame.loc[:, [str(c).startswith(f"{name}.") for c in frame]]
 
 
-def _heat(axis: Axes, frame: pd.DataFrame) -> Any:
+def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
     """Plot loads relative to their mean, with time on the horizontal axis and one row per expert. White is the mean."""
     from matplotlib.colors import TwoSlopeNorm
 
@@ -112,7 +130,7 @@ def _heat(axis: Axes, frame: pd.DataFrame) -> Any:
     return heat_map
 
 
-def _lines(axis: Axes, frame: pd.DataFrame, name: str) -> None:
+def _draw_family(axis: Axes, frame: pd.DataFrame, name: str) -> None:
     """Plot every column of a family, such as the bias of each expert, against the round."""
     family = _family(frame, name)
     shades = np.linspace(0.15, 0.9, max(2, family.shape[1]))
@@ -125,7 +143,7 @@ def _lines(axis: Axes, frame: pd.DataFrame, name: str) -> None:
     axis.grid(True, alpha=0.25, linewidth=0.6)
 
 
-def _regret(axis: Axes, runs: list[Result]) -> None:
+def _draw_regret(axis: Axes, runs: list[Result]) -> None:
     """Plot median and range of the regret over seeds, and its predicted growth after a tenth of the horizon."""
     steps = runs[0].column("round") + 1
     values = np.array([run.column("regret") for run in runs])
@@ -152,7 +170,7 @@ def predicted(law: dict[str, Any], steps: np.ndarray, start: float) -> np.ndarra
     return start + law["value"] * (grown - grown[0])
 
 
-def _terms(axis: Axes, frame: pd.DataFrame) -> None:
+def _draw_terms(axis: Axes, frame: pd.DataFrame) -> None:
     """Plot the terms of the Lagrangian on a logarithmic axis, without the start."""
     later = frame.iloc[1:]
     for place, (column, title) in enumerate(TERMS.items()):

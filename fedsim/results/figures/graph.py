@@ -92,45 +92,55 @@ def _draw(
     graphs: dict[str, tuple[Frames, str]], at: Sequence[float], width: Width | None, use: Callable[..., Drawing]
 ) -> Drawing:
     """Draw the panels, and pass the figure to `use`, with a function that shows other rounds in it."""
-    from matplotlib.cm import ScalarMappable
-    from matplotlib.colors import LogNorm
-
-    if len(at) == 1:
-        rows = 1
-        columns = len(graphs)
-    else:
-        rows = len(graphs)
-        columns = len(at)
-    if width is None:
-        inches = min(3.2 * columns + 0.9, 11.0)
-    else:
-        inches = inches_of("plot", width)
+    is_one_row = len(at) == 1
+    rows, columns = (1, len(graphs)) if is_one_row else (len(graphs), len(at))
+    inches = min(3.2 * columns + 0.9, 11.0) if width is None else inches_of("plot", width)
     panel_inches = (inches - 0.9) / columns
-    # Each row has the lowest and the highest logarithm of a variant's errors.
-    spans = np.array([frames.span() for frames, _ in graphs.values()])
-    scale = LogNorm(10 ** spans.min(), 10 ** max(spans.max(), spans.min() + 0.1))
-    with panels(rows, columns, (inches, rows * (panel_inches + 0.4)), width is not None) as (figure, axes):
-        # `grid` and `updates` are indexed by variant and then by clock, however the panels are arranged.
-        grid = axes.T if len(at) == 1 else axes
-        updates = [
-            [_panel(axis, name, *graphs[name], scale, panel_inches) for axis in row]
-            for name, row in zip(graphs, grid, strict=True)
+    all_frames = [frames for frames, _ in graphs.values()]
+    scale = _colour_scale(all_frames)
+    with panels(rows, columns, (inches, rows * (panel_inches + 0.4)), paper=width is not None) as (figure, axes):
+        axes_by_variant = axes.T if is_one_row else axes
+        updates_by_variant = [
+            [_panel(axis, name, *graphs[name], scale, panel_inches) for axis in its_axes]
+            for name, its_axes in zip(graphs, axes_by_variant, strict=True)
         ]
 
         def show(clocks: Sequence[float]) -> None:
             """Draw the graphs at these times, with a common scale for the edges of each column."""
             for column, clock in enumerate(clocks):
-                traffic = [frames.bytes[frames.at(clock)] for frames, _ in graphs.values()]
-                # If all edges carry about the same, none needs the largest width.
-                most = max(max(float(by_edge.max()), 2.2 * float(by_edge.mean())) for by_edge in traffic)
-                for row in updates:
-                    row[column](clock, most)
+                widest = _bytes_of_widest_edge(all_frames, clock)
+                for updates in updates_by_variant:
+                    updates[column](clock, widest)
 
         show(at)
-        label = " or ".join(dict.fromkeys(frames.label for frames, _ in graphs.values()))
-        bar = figure.colorbar(ScalarMappable(scale, COLOURS), ax=axes, shrink=0.8, aspect=25 * rows, label=label)
-        bar.outline.set_visible(False)
+        _add_colour_bar(figure, axes, scale, all_frames)
         return use(figure, show)
+
+
+def _colour_scale(all_frames: Sequence[Frames]) -> Any:
+    """Return a logarithmic scale that covers the errors of all variants."""
+    from matplotlib.colors import LogNorm
+
+    exponents = np.array([frames.span() for frames in all_frames])
+    lowest = exponents.min()
+    highest = max(exponents.max(), lowest + 0.1)
+    return LogNorm(10**lowest, 10**highest)
+
+
+def _bytes_of_widest_edge(all_frames: Sequence[Frames], clock: float) -> float:
+    """Return the traffic that is drawn with the largest width at this round or time."""
+    traffic = [frames.bytes[frames.at(clock)] for frames in all_frames]
+    # If all edges carry about the same, none needs the largest width.
+    return max(max(float(by_edge.max()), 2.2 * float(by_edge.mean())) for by_edge in traffic)
+
+
+def _add_colour_bar(figure: Any, axes: Any, scale: Any, all_frames: Sequence[Frames]) -> None:
+    """Explain the colours of the nodes with a bar beside `axes [rows, columns]`."""
+    from matplotlib.cm import ScalarMappable
+
+    label = " or ".join(dict.fromkeys(frames.label for frames in all_frames))
+    bar = figure.colorbar(ScalarMappable(scale, COLOURS), ax=axes, shrink=0.8, aspect=25 * len(axes), label=label)
+    bar.outline.set_visible(False)
 
 
 def _panel(

@@ -67,33 +67,47 @@ class Panel:
 
     def draw(self, axis: Axes) -> None:
         """Draw all lines, and choose the scales of the axes."""
-        from matplotlib.ticker import EngFormatter, MaxNLocator
-
         for name, runs in self.lines.items():
             draw_line(axis, observed(runs), self.metric, self.cost, label_of(name, runs), self.looks[name])
         for line in self.references():
             axis.plot(line.costs, line.values, line.style, color=line.colour, linewidth=1.0, label=line.label)
-        mark: dict[str, Any] = {"color": "0.35", "linewidth": 0.7, "linestyle": (0, (4, 2)), "zorder": 1}
-        if self.asked and self.asked.budget is not None and self.asked.cost == self.cost:
-            axis.axvline(self.asked.budget, **mark)
-        if self.asked and self.asked.target is not None and self.asked.metric == self.metric:
-            axis.axhline(self.asked.target, **mark)
+        if self.asked:
+            self._mark_question(axis, self.asked)
         if self.log_metric:
             axis.set_yscale("log")
         if self.log_cost:
-            # Clipped, the point at cost 0 would look like a long constant line.
-            axis.set_xscale("log", nonpositive="mask")
-            # Some methods exchange a message before the start. Its tiny cost would take most of the axis.
-            first_costs = [run.column(self.cost)[1:2] for runs in self.lines.values() for run in observed(runs)]
-            starts = [float(first[0]) for first in first_costs if first.any()]
-            if starts:
-                axis.set_xlim(left=min(starts) / 1.2)
-        else:
-            whole = column_of(self.cost).name in (*COUNTS, "round")
-            axis.xaxis.set_major_locator(MaxNLocator(4 if self.narrow else 6, steps=[1, 2, 2.5, 5, 10], integer=whole))
-        if self.largest >= (1e3 if self.narrow else 1e4):
-            axis.xaxis.set_major_formatter(EngFormatter(sep=""))  # 1k, 1M
+            self._use_logarithmic_costs(axis)
+        self._set_cost_ticks(axis)
         axis.grid(True, which="major", alpha=0.25, linewidth=0.6)
+
+    def _mark_question(self, axis: Axes, question: Question) -> None:
+        """Draw a dashed line at the budget or the target, if the panel has its axis."""
+        style: dict[str, Any] = {"color": "0.35", "linewidth": 0.7, "linestyle": (0, (4, 2)), "zorder": 1}
+        if question.budget is not None and question.cost == self.cost:
+            axis.axvline(question.budget, **style)
+        if question.target is not None and question.metric == self.metric:
+            axis.axhline(question.target, **style)
+
+    def _use_logarithmic_costs(self, axis: Axes) -> None:
+        """Make the axis of the cost logarithmic, and let it begin just before the first observation after the start."""
+        # Clipped, the point at cost 0 would look like a long constant line.
+        axis.set_xscale("log", nonpositive="mask")
+        # Some methods exchange a message before the start. Its tiny cost would take most of the axis.
+        costs = [run.column(self.cost) for runs in self.lines.values() for run in observed(runs)]
+        first_costs = [float(column[1]) for column in costs if len(column) > 1 and column[1] != 0]
+        if first_costs:
+            axis.set_xlim(left=min(first_costs) / 1.2)
+
+    def _set_cost_ticks(self, axis: Axes) -> None:
+        """Place few ticks on a linear axis of the cost, and write large costs as 1k or 1M."""
+        from matplotlib.ticker import EngFormatter, MaxNLocator
+
+        if not self.log_cost:
+            is_count = column_of(self.cost).name in (*COUNTS, "round")
+            most_intervals = 4 if self.narrow else 6
+            axis.xaxis.set_major_locator(MaxNLocator(most_intervals, steps=[1, 2, 2.5, 5, 10], integer=is_count))
+        if self.largest >= (1e3 if self.narrow else 1e4):
+            axis.xaxis.set_major_formatter(EngFormatter(sep=""))
 
     def references(self) -> list[Reference]:
         """Return the bounds of all variants that have one, and the floor if it was recorded next to the metric."""
@@ -132,8 +146,11 @@ def is_spread_out(runs: Sequence[Result], cost: str) -> bool:
 
 def label_of(name: str, runs: Sequence[Result]) -> str:
     """Return a variant's name. If none of its runs can be drawn as a line, their outcomes are added."""
-    gone = all(broke_off(run) or not run.observations for run in runs)
-    return as_label(f"{name} ({' and '.join(dict.fromkeys(run.outcome for run in runs))})" if gone else name)
+    has_line = any(not broke_off(run) and run.observations for run in runs)
+    if has_line:
+        return as_label(name)
+    outcomes = " and ".join(dict.fromkeys(run.outcome for run in runs))
+    return as_label(f"{name} ({outcomes})")
 
 
 def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label: str, look: Look) -> None:
@@ -155,14 +172,19 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
         visible_points = int((middle >= max(rounding_level(run, metric) for run in runs)).sum())
     else:
         visible_points = len(grid)
-    marker_spacing = 1 if visible_points <= FEW else visible_points // MARKS
-    # The first marker depends on the variant, so that markers alternate if lines coincide.
-    marks = (look.index * 3 % marker_spacing, marker_spacing)
+    marks = _marked_points(visible_points, look)
     style = "steps-post" if has_steps else "default"
     axis.plot(grid, middle, markevery=marks, label=label, drawstyle=style, **look.line)
     if len(complete) > 1:
         step: Any = "post" if has_steps else None
         axis.fill_between(grid, low, high, color=look.colour, alpha=0.18, linewidth=0, step=step)
+
+
+def _marked_points(n_points: int, look: Look) -> tuple[int, int]:
+    """Return the first point of a line that gets a marker, and the number of points from one marker to the next."""
+    spacing = 1 if n_points <= FEW else n_points // MARKS
+    # The first marker depends on the variant, so that markers alternate if lines coincide.
+    return look.index * 3 % spacing, spacing
 
 
 def visible_part(run: Result, metric: str, cost: str) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
