@@ -86,14 +86,8 @@ def describe(section: str, kind: str) -> str:
         InputError: there is no such kind.
     """
     if section == "cluster":
-        from fedsim.cluster.files import shipped
-
-        known = shipped()
-        if kind not in known:
-            raise InputError(f"cluster: {kind!r} is unknown{did_you_mean(kind, known)}; known: {', '.join(known)}")
-        return known[kind].read_text(encoding="utf-8").rstrip()
-    from fedsim.cli.keys import keys_of_section, text_of
-    from fedsim.scenario import apps
+        return _cluster_file(kind)
+    from fedsim.cli.keys import text_of
 
     if section == "topology":
         from fedsim.topology.generators import keys_of_kind, maker
@@ -101,17 +95,40 @@ def describe(section: str, kind: str) -> str:
         documented = maker(kind)
         keys_class = keys_of_kind(kind)
     else:
-        if section in PLAIN:
-            kinds = names_of()[section]
-            if kind not in kinds:
-                raise InputError(
-                    f"{section}.kind: {kind!r} is not known{did_you_mean(kind, kinds)}; known: {', '.join(kinds)}"
-                )
-        if (section, kind) == ("problem", apps.KIND):
-            component = apps.KEYS
-        else:
-            component = PLAIN.get(section, kind)
-        documented = keys_class = registry.find(section, component, Path.cwd())
+        documented = keys_class = _class_of(section, kind)
+    lines = _key_lines(keys_class)
+    text = text_of(documented) or kind
+    return "\n".join([text, "", "keys", *lines]) if lines else text
+
+
+def _cluster_file(name: str) -> str:
+    """Return the text of a shipped cluster, or raise an InputError if there is none of this name."""
+    from fedsim.cluster.files import shipped
+
+    known = shipped()
+    if name not in known:
+        raise InputError(f"cluster: {name!r} is unknown{did_you_mean(name, known)}; known: {', '.join(known)}")
+    return known[name].read_text(encoding="utf-8").rstrip()
+
+
+def _class_of(section: str, kind: str) -> type:
+    """Return the class that declares the keys of a kind, or raise an InputError if the section lacks this kind."""
+    from fedsim.scenario import apps
+
+    if (section, kind) == ("problem", apps.KIND):
+        return registry.find(section, apps.KEYS, Path.cwd())
+    if section not in PLAIN:
+        return registry.find(section, kind, Path.cwd())
+    kinds = names_of()[section]
+    if kind not in kinds:
+        raise InputError(f"{section}.kind: {kind!r} is not known{did_you_mean(kind, kinds)}; known: {', '.join(kinds)}")
+    return registry.find(section, PLAIN[section], Path.cwd())
+
+
+def _key_lines(keys_class: type) -> list[str]:
+    """Return a line with the values and the default of each key, followed by its indented meaning."""
+    from fedsim.cli.keys import keys_of_section
+
     lines = []
     for key in keys_of_section(keys_class):
         # `key.default` is a text, which is empty for a key without a default.
@@ -119,5 +136,4 @@ def describe(section: str, kind: str) -> str:
         lines.append(f"  {key.name}: {key.values}; {default}")
         if key.meaning:
             lines.append(fill(key.meaning, WIDTH, initial_indent=" " * 6, subsequent_indent=" " * 6))
-    text = text_of(documented) or kind
-    return "\n".join([text, "", "keys", *lines]) if lines else text
+    return lines

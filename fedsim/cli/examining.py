@@ -84,15 +84,15 @@ def certify(
         place = out or Path("worst.yaml")
         if len(questions) != 1:
             place = place.with_stem(f"{place.stem}-{answer.case.name}")
-        file = write(answer, place if out else _new(place))
+        file = write(answer, place if out else _unused_file(place))
         if as_json:
             print(to_json(answer.as_dict(file)))
-        else:
-            if len(questions) > 1:
-                print(answer.case.name)
-            print(answer.text(file))
-            if tune:
-                print(f"Best {tune}: {best.value(tune):.3g}")
+            continue
+        if len(questions) > 1:
+            print(answer.case.name)
+        print(answer.text(file))
+        if tune:
+            print(f"Best {tune}: {best.value(tune):.3g}")
     if plot:
         from fedsim.certify.pictures import draw
 
@@ -100,7 +100,7 @@ def certify(
             print(f"figure   {file}")
 
 
-def _new(file: Path) -> Path:
+def _unused_file(file: Path) -> Path:
     """Return the first of `worst.yaml`, `worst-2.yaml`, ... that does not exist yet."""
     numbered = (file.with_stem(f"{file.stem}-{number}") for number in count(2))
     return next(place for place in chain([file], numbered) if not place.exists())
@@ -189,16 +189,18 @@ def rates(
         print(to_json({**table.as_dict(), "file": str(file)}))
         return
     _print_rates(table)
-    from fedsim.results.figures.draw import draw_rates
-
-    drawn = {name: table.schemes[name].rates for name in dict.fromkeys(("uniform", table.best))}
-    if graph.n <= 2000:
-        pictures = draw_rates(graph, drawn, file.with_suffix(""))
-    else:
-        pictures = []
+    pictures = _draw_best_rates(table, file.with_suffix(""))
     print(f"\nrates    {file}   (use it: rates: {{file: {file.name}}})")
     for picture in pictures:
         print(f"figure   {picture}")
+
+
+def _draw_best_rates(table: RatesTable, out: Path) -> list[Path]:
+    """Draw the uniform and the best rates, and return the files. A graph of over 2,000 nodes gets no figure."""
+    from fedsim.results.figures.draw import draw_rates
+
+    drawn = {name: table.schemes[name].rates for name in dict.fromkeys(("uniform", table.best))}
+    return draw_rates(table.topology, drawn, out) if table.topology.n <= 2000 else []
 
 
 def _print_rates(table: RatesTable) -> None:

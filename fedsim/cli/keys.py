@@ -46,23 +46,25 @@ def keys_of_section(cls: type) -> list[Key]:
     types = get_type_hints(cls, include_extras=True)
     has_one_kind = len(get_args(types.get("kind"))) == 1
     arguments = [field for field in fields(cls) if field.init and not (field.name == "kind" and has_one_kind)]
-    meanings = {}
-    for base in filter(is_dataclass, reversed(cls.__mro__)):
-        meanings |= _meanings(base, [field.name for field in arguments])  # pyright: ignore[reportArgumentType]
+    meanings = _inherited_meanings(cls, [field.name for field in arguments])
     keys = []
     for field in arguments:
         meaning = meanings.get(field.name, "")
         # Some methods inherit a key that they do not support.
-        if not meaning.startswith("not available"):
-            keys.append(
-                Key(
-                    _name_in_scenarios(field.name, types[field.name]),
-                    default_of(field),
-                    values_of(types[field.name]),
-                    meaning,
-                )
-            )
+        if meaning.startswith("not available"):
+            continue
+        name = _name_in_scenarios(field.name, types[field.name])
+        keys.append(Key(name, default_of(field), values_of(types[field.name]), meaning))
     return sorted(keys, key=lambda key: bool(key.default))
+
+
+def _inherited_meanings(cls: type, names: list[str]) -> dict[str, str]:
+    """Return the descriptions of these attributes in a class and its bases. That of a subclass wins."""
+    meanings = {}
+    for base in reversed(cls.__mro__):
+        if is_dataclass(base):
+            meanings |= _meanings(base, names)
+    return meanings
 
 
 def _name_in_scenarios(name: str, type_: Any) -> str:
@@ -99,25 +101,28 @@ def values_of(type_: Any) -> str:
     type_ = getattr(type_, "__value__", type_)
     if members := _members(type_):
         return _alternatives(members)
-    origin = get_origin(type_)
-    parts = get_args(type_)
-    if origin is Annotated:
-        inner, *marks = parts
-        if registered := [mark.section for mark in marks if isinstance(mark, Registered)]:
-            return f"see `fedsim list {registered[0]}`"
-        return " ".join([values_of(inner), *_bounds(marks)])
-    if origin is Literal:
-        return " | ".join(map(str, parts))
-    if origin in (list, tuple, Sequence):
-        inner = values_of(parts[0])
-        if inner.startswith(("list", "nested")):
-            return f"nested {inner.removeprefix('nested ')}"
-        return f"list of {inner}"
-    if origin:
-        return "section" if origin is dict else "function"
+    if origin := get_origin(type_):
+        return _values_of_generic(origin, get_args(type_))
     if is_dataclass(type_) and isinstance(type_, type):
         return _alternatives([type_])
-    return WORDS.get(type_, getattr(type_, "__name__", str(type_)))
+    name = getattr(type_, "__name__", str(type_))
+    return WORDS.get(type_, name)
+
+
+def _values_of_generic(origin: Any, arguments: tuple[Any, ...]) -> str:
+    """Describe the values of the type `origin[arguments]`, such as `list[int]`."""
+    if origin is Annotated:
+        inner, *marks = arguments
+        if sections := [mark.section for mark in marks if isinstance(mark, Registered)]:
+            return f"see `fedsim list {sections[0]}`"
+        return " ".join([values_of(inner), *_bounds(marks)])
+    if origin is Literal:
+        return " | ".join(map(str, arguments))
+    if origin in (list, tuple, Sequence):
+        entries = values_of(arguments[0])
+        is_nested = entries.startswith(("list", "nested"))
+        return f"nested {entries.removeprefix('nested ')}" if is_nested else f"list of {entries}"
+    return "section" if origin is dict else "function"
 
 
 def _members(type_: Any) -> list[Any]:

@@ -36,15 +36,7 @@ def list_(
     """List the kinds that a scenario can use in each section."""
     from fedsim.cli.describe import describe, names_of
 
-    names = names_of()
-    if section in (None, "cluster"):
-        from fedsim.cluster.files import summaries
-
-        names["cluster"] = summaries()
-    if section in (None, "scenario"):
-        from fedsim.scenario.shipped import summaries as scenarios
-
-        names["scenario"] = scenarios(short=section is None)
+    names = names_of() | _shipped_files(section)
     if section is not None and section not in names:
         raise InputError(
             f"list: there is no section {section!r}{did_you_mean(section, names)}. Use one of {', '.join(names)}"
@@ -56,14 +48,33 @@ def list_(
     if as_json:
         print(to_json(chosen))
         return
-    for title, kinds in chosen.items():
-        print(f"{title}")
+    _print_kinds(chosen, section)
+
+
+def _print_kinds(sections: dict[str, dict[str, str]], section: str | None) -> None:
+    """Print a line for each kind. If the user has asked for the `section` of algorithms, add their traits."""
+    for title, kinds in sections.items():
+        print(title)
         for kind, summary in kinds.items():
             print(f"  {kind:<26}{summary}".rstrip())
     if section == "algorithm":
         from fedsim.cli.describe import TRAITS, as_columns, traits_of
 
         print(f"\n{TRAITS}\n{as_columns(traits_of())}")
+
+
+def _shipped_files(section: str | None) -> dict[str, dict[str, str]]:
+    """Return the summaries of shipped clusters and scenarios, but only those that `section` needs. None means all."""
+    shipped = {}
+    if section in (None, "cluster"):
+        from fedsim.cluster.files import summaries
+
+        shipped["cluster"] = summaries()
+    if section in (None, "scenario"):
+        from fedsim.scenario.shipped import summaries as scenarios
+
+        shipped["scenario"] = scenarios(short=section is None)
+    return shipped
 
 
 def schema() -> None:

@@ -68,12 +68,7 @@ def main() -> None:
     from fedsim.errors import FedsimError, Stopped, printable
     from fedsim.system.wrapping import wrapped
 
-    if sys.platform == "win32" and isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(encoding="utf-8")  # By default, printing an ε to a file or pipe fails.
-    # Imported objects are never freed. Garbage collection would scan them repeatedly and at the end, which takes a
-    # third of a short run.
-    gc.set_threshold(20_000, 10, 10)
-    atexit.register(gc.freeze)
+    _prepare_interpreter()
     try:
         code = app(standalone_mode=False)
         if code == INTERRUPTED:
@@ -83,22 +78,41 @@ def main() -> None:
     except (FedsimError, Stopped) as error:
         leave_job(None if isinstance(error, Stopped) else error)
         if leads():
-            print(wrapped(printable(f"fedsim: {error}{left_behind(error)}"), sys.stderr), file=sys.stderr)
+            message = printable(f"fedsim: {error}{left_behind(error)}")
+            print(wrapped(message, sys.stderr), file=sys.stderr)
         sys.exit(error.exit_code)
     except KeyboardInterrupt as error:
         leave_job(error)
         print(f"fedsim: interrupted{left_behind(error)}", file=sys.stderr)
         sys.exit(1)
     except Exception as error:
-        if isinstance(error, OSError) and error.errno in UNWRITABLE:  # The disk has no space for figures, say.
-            leave_job(error)
-            print(printable(f"fedsim: {unwritable(error.filename or 'output', error)}"), file=sys.stderr)
-            sys.exit(1)
-        if hasattr(error, "exit_code") and hasattr(error, "show"):  # An error of typer: the command line is wrong.
-            error.show()  # type: ignore[attr-defined]
-            sys.exit(2)
+        _exit_if_explainable(error)
         leave_job(error)
         raise error.with_traceback(_after_typer(error.__traceback__)) from error.__cause__
+
+
+def _prepare_interpreter() -> None:
+    """Let the output take any character, and make garbage collection rare."""
+    if sys.platform == "win32" and isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")  # By default, printing an ε to a file or pipe fails.
+    # Imported objects are never freed. Garbage collection would scan them repeatedly and at the end, which takes a
+    # third of a short run.
+    gc.set_threshold(20_000, 10, 10)
+    atexit.register(gc.freeze)
+
+
+def _exit_if_explainable(error: Exception) -> None:
+    """Exit with a message and no traceback if a file cannot be written, or if the command line is wrong."""
+    from fedsim.errors import printable
+
+    if isinstance(error, OSError) and error.errno in UNWRITABLE:
+        leave_job(error)
+        print(printable(f"fedsim: {unwritable(error.filename or 'output', error)}"), file=sys.stderr)
+        sys.exit(1)
+    is_from_typer = hasattr(error, "exit_code") and hasattr(error, "show")
+    if is_from_typer:
+        error.show()  # type: ignore[attr-defined]
+        sys.exit(2)
 
 
 def _after_typer(trace: TracebackType | None) -> TracebackType | None:

@@ -36,12 +36,7 @@ def export(
     from fedsim.results.result import load_run
 
     run = load_run(folder)
-    if best and node is not None:
-        raise InputError("--best selects the mean model of all nodes. Remove --node")
-    if node is None:
-        model = run.model("best" if best else "mean")
-    else:
-        model = run.model(int(node) if node.removeprefix("-").isdecimal() else node)
+    model = run.model(_which_model(node, best))
     if isinstance(model, torch.nn.Module):
         tensors = model.state_dict()
     else:
@@ -49,12 +44,27 @@ def export(
     with writing(file), file.open("wb") as opened:
         torch.save(tensors, opened)
     print(f"{len(tensors)} tensors, {sum(t.numel() for t in tensors.values()):,} numbers: {file}")
-    are_only_numbered = run.classes == [str(number) for number in range(len(run.classes))]
-    if not are_only_numbered:
-        names = file.with_name(f"{file.name}.classes.json")
-        with writing(names):
-            names.write_text(json.dumps(run.classes, ensure_ascii=False), encoding="utf-8")
-        print(f"{len(run.classes)} classes: {names}")
+    _export_class_names(run.classes, file.with_name(f"{file.name}.classes.json"))
+
+
+def _which_model(node: str | None, best: bool) -> int | str:
+    """Return the model that the options `--node` and `--best` select: `mean`, `best`, or a node's number or name."""
+    if node is None:
+        return "best" if best else "mean"
+    if best:
+        raise InputError("--best selects the mean model of all nodes. Remove --node")
+    is_number = node.removeprefix("-").isdecimal()
+    return int(node) if is_number else node
+
+
+def _export_class_names(classes: list[str], file: Path) -> None:
+    """Write the names of the classes as JSON and say so, unless they are only their numbers."""
+    are_only_numbered = classes == [str(number) for number in range(len(classes))]
+    if are_only_numbered:
+        return
+    with writing(file):
+        file.write_text(json.dumps(classes, ensure_ascii=False), encoding="utf-8")
+    print(f"{len(classes)} classes: {file}")
 
 
 def plot(
@@ -195,12 +205,18 @@ def compare(
         from fedsim.cli.terminal import print_comparison
 
         print_comparison(frame)
-    elif out is None:
-        print(text)
     else:
-        with writing(out):
-            out.write_text(f"{text}\n", encoding="utf-8")
-        print(out)
+        _print_or_write(text, out)
+
+
+def _print_or_write(text: str, out: Path | None) -> None:
+    """Print a text, or write it to the file `out` and print its path."""
+    if out is None:
+        print(text)
+        return
+    with writing(out):
+        out.write_text(f"{text}\n", encoding="utf-8")
+    print(out)
 
 
 def report(

@@ -26,41 +26,48 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
     from fedsim.parallel.collectives import connected
 
     files = _write_files(result) if pictures else []
-    size = connected().size
-    if size > 1 and "algorithm" in result.facts:
-        print(f"{result.facts['algorithm']} on {size} processes, digest {result.digest}")
-    is_sweep = "sweep" in result.facts
-    is_study = is_sweep or len(result.runs) > 1
-    if not sys.stdout.isatty():
+    n_processes = connected().size
+    if n_processes > 1 and "algorithm" in result.facts:
+        print(f"{result.facts['algorithm']} on {n_processes} processes, digest {result.digest}")
+    if sys.stdout.isatty():
+        _print_for_terminal(result, files)
+    else:
         _print_for_pipe(result, files)
-        return
+
+
+def _print_for_terminal(result: Any, files: list[Path]) -> None:
+    """Print the notes and files, after the last values of a single run or before the answer of a study."""
     from fedsim.cli import terminal
     from fedsim.results.comparison.curves import tie_note
     from fedsim.study.sweep import counts
 
+    is_sweep = "sweep" in result.facts
+    is_study = is_sweep or len(result.runs) > 1
     if not is_study:
         terminal.print_last(result)
     choices = result.facts.get("select", {}).get("choices", ())
-    _print_notes(result, filter(None, map(tie_note, choices)))
+    _print_notes(result, further=filter(None, map(tie_note, choices)))
     if is_sweep:
         print(counts(result))
-    print(f"results  {result.folder}")
+    _print_main_files(result.folder, files)
+    if is_study:
+        terminal.print_answer(result)
+
+
+def _print_main_files(folder: Path, files: list[Path]) -> None:
+    """Print the folder, one file of each kind, and the command for a report if none was written."""
+    print(f"results  {folder}")
     # Figures come in several formats, so only the first file of each label is shown.
     one_of_each_kind = {LABELS.get(file.suffix, "figure"): file for file in reversed(files)}
     for label, file in one_of_each_kind.items():
         print(f"{label:<8} {file}")
     if not any(file.suffix == ".html" for file in files):
-        print(f"report   fedsim report {shell_word(result.folder)}")
-    if is_study:
-        terminal.print_answer(result)
+        print(f"report   fedsim report {shell_word(folder)}")
 
 
 def _write_files(result: Any) -> list[Path]:
     """Draw the figures, write the page of a study with baselines and the table of any study, and return the files."""
-    # These import matplotlib and pandas.
-    from fedsim.results.compare import compare
-    from fedsim.results.comparison.tables import written
-    from fedsim.results.plots import preview
+    from fedsim.results.plots import preview  # This imports matplotlib.
 
     files = preview(result)
     if "baselines" in result.facts:
@@ -68,16 +75,25 @@ def _write_files(result: Any) -> list[Path]:
 
         files.append(write(result.folder))
     if files and len(result.runs) > 1:
-        file = result.folder / "plots" / "costs.tex"
-        try:
-            text = written(compare(result), "latex")
-        except InputError as error:
-            print(labelled("note", f"there is no table: {error}", sys.stdout))
-            return files
-        with writing(file):
-            file.write_text(f"{text}\n", encoding="utf-8")
-        files.append(file)
+        files += _write_table(result)
     return files
+
+
+def _write_table(result: Any) -> list[Path]:
+    """Write the LaTeX table of a study and return its file, or print why there is none and return no file."""
+    # These import pandas.
+    from fedsim.results.compare import compare
+    from fedsim.results.comparison.tables import written
+
+    try:
+        text = written(compare(result), "latex")
+    except InputError as error:
+        print(labelled("note", f"there is no table: {error}", sys.stdout))
+        return []
+    file = result.folder / "plots" / "costs.tex"
+    with writing(file):
+        file.write_text(f"{text}\n", encoding="utf-8")
+    return [file]
 
 
 def _print_notes(result: Any, further: Iterable[str] = ()) -> None:
@@ -136,21 +152,27 @@ def _print_comparison(result: Any) -> str:
 def _print_cells(result: Any) -> None:
     """Print the numbers of the runs of a sweep, and the selected cell of each variant."""
     from fedsim.results.comparison.curves import tie_note
-    from fedsim.scenario.grid import UNSETTLED, written
     from fedsim.study.sweep import counts
 
     print(counts(result))
-    for choice in result.facts.get("select", {}).get("choices", ()):
-        cell = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
-        if not choice["edges"]:
-            edge = ""
-        elif choice["edges"] == [UNSETTLED]:
-            edge = f"; {UNSETTLED}"
-        else:
-            edge = f"; at the edge of its grid: {', '.join(choice['edges'])}"
-        judged = choice.get("judged", result.facts["select"]["metric"])
-        smaller = ", before the step size was reduced" if "tuned" in choice else ""
-        print(f"picked for {choice['variant']}: {cell or 'no keys'} ({judged}: {choice['value']:.6g}{smaller}{edge})")
-        if tie_note(choice):
-            print(tie_note(choice))
+    select = result.facts.get("select", {})
+    for choice in select.get("choices", ()):
+        print(_choice_line(choice, select["metric"]))
+        if note := tie_note(choice):
+            print(note)
     print()
+
+
+def _choice_line(choice: dict[str, Any], metric: str) -> str:
+    """Return a line with the selected cell of a variant, its value, and the limits of this selection."""
+    from fedsim.scenario.grid import UNSETTLED, written
+
+    cell = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
+    remarks = f"{choice.get('judged', metric)}: {choice['value']:.6g}"
+    if "tuned" in choice:
+        remarks += ", before the step size was reduced"
+    if choice["edges"] == [UNSETTLED]:
+        remarks += f"; {UNSETTLED}"
+    elif choice["edges"]:
+        remarks += f"; at the edge of its grid: {', '.join(choice['edges'])}"
+    return f"picked for {choice['variant']}: {cell or 'no keys'} ({remarks})"

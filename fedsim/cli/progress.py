@@ -30,39 +30,40 @@ def shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
         with compilation_explained(None if silent else write_to_stderr):
             yield None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, TextColumn, TimeRemainingColumn
-    from rich.progress import Progress as Bar
+    display = _RunDisplay()
+    with display.bar, before_debugging(display.bar.stop), compilation_explained(display.explain_compilation):
+        yield display.draw
 
-    columns = (
-        TextColumn("{task.description}", markup=False),
-        BarColumn(),
-        TimeRemainingColumn(),
-        TextColumn("{task.fields[facts]}", markup=False),
-    )
-    with Bar(*columns, console=Console(stderr=True), transient=True) as bar, before_debugging(bar.stop):
-        tasks: dict[str, Any] = {}
-        compiling: list[Any] = []
 
-        def explain(message: str) -> None:
-            write_to_stderr(message)  # It appears above the bar.
-            compiling.append(bar.add_task("compiling", total=None, facts=""))
+class _RunDisplay:
+    """A bar for each run, and one while numerical code is compiled."""
 
-        def draw(name: str, now: float, horizon: float, row: dict[str, Any]) -> None:
-            while compiling:
-                bar.remove_task(compiling.pop())
-            total = None if math.isinf(horizon) else horizon
-            if name not in tasks:
-                tasks[name] = bar.add_task(name, total=total, facts="")
-            # Only the rows of a sweep have the entry `failed`.
-            if "failed" in row:
-                facts = _cells(now, horizon, row)
-            else:
-                facts = _facts(now, row)
-            bar.update(tasks[name], completed=now, total=total, facts=facts)
+    def __init__(self) -> None:
+        from rich.console import Console
+        from rich.progress import BarColumn, TextColumn, TimeRemainingColumn
+        from rich.progress import Progress as Bar
 
-        with compilation_explained(explain):
-            yield draw
+        name = TextColumn("{task.description}", markup=False)
+        facts = TextColumn("{task.fields[facts]}", markup=False)
+        self.bar = Bar(name, BarColumn(), TimeRemainingColumn(), facts, console=Console(stderr=True), transient=True)
+        self._task_of_run: dict[str, Any] = {}
+        self._compilation_tasks: list[Any] = []
+
+    def explain_compilation(self, message: str) -> None:
+        """Print a message above the bars, and show a bar for the compilation until a run makes progress."""
+        write_to_stderr(message)
+        self._compilation_tasks.append(self.bar.add_task("compiling", total=None, facts=""))
+
+    def draw(self, name: str, now: float, horizon: float, row: dict[str, Any]) -> None:
+        """Move the bar of this name to `now`, and show the latest observation `row` beside it."""
+        while self._compilation_tasks:
+            self.bar.remove_task(self._compilation_tasks.pop())
+        total = None if math.isinf(horizon) else horizon
+        if name not in self._task_of_run:
+            self._task_of_run[name] = self.bar.add_task(name, total=total, facts="")
+        is_sweep = "failed" in row
+        facts = _cells(now, horizon, row) if is_sweep else _facts(now, row)
+        self.bar.update(self._task_of_run[name], completed=now, total=total, facts=facts)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
 from typing import Annotated
@@ -136,10 +137,7 @@ def sweep(
     """Run all variants for every point of a grid or a search, in parallel. Runs that have already finished are kept."""
     from fedsim.cli.progress import cells_shown
 
-    if on not in ("local", "slurm"):
-        raise InputError(f"--on: got {on}. Use local or slurm; for other executors, call fedsim.sweep in Python")
-    if on == "local" and (slurm or jobs):
-        raise InputError(f"{'--slurm' if slurm else '--jobs'}: this option is for a cluster. Add --on slurm")
+    _check_executor_options(on, slurm, jobs)
     # The progress appears before the imports, which take seconds.
     shown = cells_shown(not (no_progress or as_json or cells), silent=as_json)
     with summarised(as_json and cell is None), shown as progress:
@@ -154,8 +152,7 @@ def sweep(
         overrides = parsed(texts) | {f"sweep.{key}": axis for key, axis in axes.items()}
         if cells:
             numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
-            lines = [f"{stage} {first}-{last}" for stage, (first, last) in numbered.items()]
-            print(to_json(numbered) if as_json else "\n".join(lines))
+            print(to_json(numbered) if as_json else _cell_ranges(numbered))
             return
         executor = None
         if on == "slurm":
@@ -178,6 +175,29 @@ def sweep(
         print(to_json(sweeping.cell_facts(result, cell)) if as_json else sweeping.cell_line(result, cell))
 
 
+def _check_executor_options(on: str, slurm: list[str] | None, jobs: int | None) -> None:
+    """Raise an InputError if `--on` is unknown, or if a local sweep has options of Slurm."""
+    if on not in ("local", "slurm"):
+        raise InputError(f"--on: got {on}. Use local or slurm; for other executors, call fedsim.sweep in Python")
+    if on == "local" and (slurm or jobs):
+        raise InputError(f"{'--slurm' if slurm else '--jobs'}: this option is for a cluster. Add --on slurm")
+
+
+def _cell_ranges(numbered: Mapping[str, Sequence[int]]) -> str:
+    """Return a line for each stage of a sweep, with the numbers of its first and its last cell."""
+    return "\n".join(f"{stage} {first}-{last}" for stage, (first, last) in numbered.items())
+
+
+def _user_agrees_to_trust(folder: Path) -> bool:
+    """Ask for consent if a folder is not safe to resume. Return False without asking if it is safe."""
+    from fedsim.results.ownership import traps
+
+    danger = traps(folder, plays=True)
+    if not danger:
+        return False
+    return typer.confirm(f"{printable(danger)}\nDo you trust this folder, and want to continue?", err=True)
+
+
 def resume(
     folder: Annotated[Path, typer.Argument(help="The folder of an interrupted run or study.")],
     horizon: Annotated[
@@ -194,14 +214,10 @@ def resume(
     """Resume a run or a study from its last checkpoint. The result equals that of an uninterrupted run."""
     import fedsim.study.run
     from fedsim.cli.progress import shown
-    from fedsim.results.ownership import traps
     from fedsim.runtime.user_hooks import hooks
 
     if not trust and sys.stdin.isatty():
-        named_code = traps(folder, plays=True)
-        trust = bool(named_code) and typer.confirm(
-            f"{printable(named_code)}\nDo you trust this folder, and want to continue?", err=True
-        )
+        trust = _user_agrees_to_trust(folder)
     with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
         result = fedsim.study.run.resume(folder, progress=progress, trust=trust, overrides=horizon or ())
     print_result(result, as_json, pictures=not no_plot)

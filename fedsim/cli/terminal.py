@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from fedsim.errors import printable
-from fedsim.results.comparison.section import split_columns
+from fedsim.results.comparison.section import Section, split_columns
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -127,22 +127,26 @@ def _table_of_columns(heads: Sequence[str], rows: Sequence[Sequence[Cell]], colu
 
 def _with_selection(said: Answer, heads: list[str], rows: Rows, width: int) -> Table:
     """Return the table of a single panel, with the selected cell of each variant if the study was tuned."""
-    from fedsim.results.comparison.tables import texts
-
+    cells = _fitting_cells(rows, room=width - NAME - 2 * GAP * len(heads))
     choices = said.result.facts.get("select", {}).get("choices", ())
+    if not choices:
+        return table(heads, cells)
     selected = {choice["variant"]: cell_text(choice["cell"]) for choice in choices}
     lines = said.views[0].lines
-    numbers: list[list[Cell]] = [[" ".join(texts(spread)).strip() for spread in row] for _, row in rows]
-    needed_width = sum(max(map(len, column)) for column in zip(*numbers, strict=True))
-    if needed_width > width - NAME - 2 * GAP * len(heads):
-        # The quartiles move below the median.
-        numbers = [[texts(spread) for spread in row] for _, row in rows]
-    cells = [[name, *of_variant] for (name, _), of_variant in zip(rows, numbers, strict=True)]
-    if not selected:
-        return table(heads, cells)
     for row, (name, _) in zip(cells, rows, strict=True):
         row.insert(1, selected[lines[name][0].variant])
     return table([heads[0], "selected", *heads[1:]], cells, texts=2)
+
+
+def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:
+    """Return the cells of the rows. Quartiles move below their median if the numbers need over `room` characters."""
+    from fedsim.results.comparison.tables import texts
+
+    one_line = [[" ".join(texts(spread)).strip() for spread in spreads] for _, spreads in rows]
+    needed_width = sum(max(map(len, column)) for column in zip(*one_line, strict=True))
+    if needed_width > room:
+        return [[name, *map(texts, spreads)] for name, spreads in rows]
+    return [[name, *numbers] for (name, _), numbers in zip(rows, one_line, strict=True)]
 
 
 def print_last(result: Result) -> None:
@@ -165,19 +169,23 @@ def print_comparison(frame: pd.DataFrame) -> None:
     console = Console(highlight=False)
     for section in (*final_values(frame), *tables(frame)):
         _say(console, [section.title or frame.attrs["question"]], "bold")
-        rows = [[row[0], *(_apart(text) for text in row[1:])] for row in section.rows]
-        heads = section.heads
-        longest_name = max(len(row[0]) for row in (heads, *rows))
-        widths = [min(longest_name, NAME)]
-        for column in range(1, len(heads)):
-            lines = [line for row in rows for line in row[column]]
-            widths.append(GAP + max(map(len, [heads[column], *lines])))
-        for columns in split_columns(widths, console.width):
-            console.print(_table_of_columns(heads, rows, columns), "")
+        rows = [[name, *map(_on_two_lines, values)] for name, *values in section.rows]
+        for columns in split_columns(_column_widths(section), console.width):
+            console.print(_table_of_columns(section.heads, rows, columns), "")
     _say(console, frame.attrs.get("notes", []), "dim")
 
 
-def _apart(text: str) -> tuple[str, str]:
+def _column_widths(section: Section) -> list[int]:
+    """Return the characters that each column needs, if values take two lines and long names are wrapped."""
+    names, *value_columns = zip(section.heads, *section.rows, strict=True)
+    widths = [min(max(map(len, names)), NAME)]
+    for head, *values in value_columns:
+        lines = [line for value in values for line in _on_two_lines(value)]
+        widths.append(GAP + max(map(len, [head, *lines])))
+    return widths
+
+
+def _on_two_lines(text: str) -> tuple[str, str]:
     """Return a median and its quartiles, or a reason and its details, for two lines."""
     place = max(text.find(" ["), text.find(" ("))
     if place < 0:

@@ -69,11 +69,11 @@ class Gossip:
         # `[m, 2]`: the rank of both ends of each edge.
         self._owner = layout.owner(layout.topology.position[ends])
         # A row is closed while it waits for an answer. The offers of others and its own due edges then wait in queues.
-        self._closed = np.zeros(layout.rows, bool)
-        self._offers: list[deque[Frame]] = [deque() for _ in range(layout.rows)]
-        self._due: list[deque[int]] = [deque() for _ in range(layout.rows)]
+        self._awaits_answer = np.zeros(layout.rows, bool)
+        self._waiting_offers: list[deque[Frame]] = [deque() for _ in range(layout.rows)]
+        self._due_edges: list[deque[int]] = [deque() for _ in range(layout.rows)]
         # For each edge, the number of its next offer, and its completed exchanges, which count at its first end.
-        self._number = np.zeros(len(ends), np.int64)
+        self._next_offer_number = np.zeros(len(ends), np.int64)
         self.done = np.zeros(len(ends), np.int64)
         self.finite = True
         self.given_up = False
@@ -99,15 +99,9 @@ class Gossip:
                 self._tick(int(ticks.edge[next_tick]))
                 next_tick += 1
             t = now()
-            # After its time is up, a rank tells its peers once that it has no open exchange. It still answers
-            # their offers until all of them have said the same.
             if not is_quiet and t >= until:
-                for queue in self._due:
-                    queue.clear()  # no new offers
-                if not self._closed.any() and not any(self._offers):
-                    is_quiet = True
-                    for rank in self._mesh.peers:
-                        self._mesh.send(rank, Frame(mesh.QUIET, 0, 0, 0, np.empty(0)))
+                is_quiet = self._try_to_become_quiet()
+            # A quiet rank still answers the offers of its peers until all of them are quiet, too.
             if is_quiet and quiet_peers >= set(self._mesh.peers):
                 return
             if t >= until:
@@ -119,44 +113,54 @@ class Gossip:
                 if frame.kind == mesh.QUIET:
                     quiet_peers.add(rank)
                 elif frame.kind == mesh.OFFER:
-                    self._offered(frame)
+                    self._receive_offer(frame)
                 else:
-                    self._answered(frame)
+                    self._receive_answer(frame)
+
+    def _try_to_become_quiet(self) -> bool:
+        """Drop the offers that are due. If no exchange is open any more, tell the peers and return True."""
+        for queue in self._due_edges:
+            queue.clear()
+        if self._awaits_answer.any() or any(self._waiting_offers):
+            return False
+        for rank in self._mesh.peers:
+            self._mesh.send(rank, Frame(mesh.QUIET, edge=0, number=0, depth=0, m=np.empty(0)))
+        return True
 
     def _tick(self, edge: int) -> None:
         """Let the starting node of an edge make an offer, now or as soon as it has got its pending answer."""
         row = int(self._row[self._ends[edge, self._side[edge]]])
-        if self._closed[row]:
-            self._due[row].append(edge)
+        if self._awaits_answer[row]:
+            self._due_edges[row].append(edge)
         else:
-            self._offer(row, edge)
+            self._send_offer(row, edge)
 
-    def _offer(self, row: int, edge: int) -> None:
+    def _send_offer(self, row: int, edge: int) -> None:
         """Send a row's message to the other end of an edge, and close the row until the answer arrives."""
-        self._closed[row] = True
-        number = int(self._number[edge])
-        self._number[edge] += 1
+        self._awaits_answer[row] = True
+        number = int(self._next_offer_number[edge])
+        self._next_offer_number[edge] += 1
         with self._lock:
             t = self._now()
-            m = self._own(row, edge)
+            m = self._outgoing_buffer(row, edge)
             depth = self._moves.tell(row, t, m)
             self._log.add(int(self._nodes[row]), OFFER, t, edge, number)
         frame = Frame(mesh.OFFER, edge, number, depth, m)
         if self._row[self._ends[edge, 1 - self._side[edge]]] >= 0:
-            self._offered(frame)
+            self._receive_offer(frame)
         else:
             self._mesh.send(int(self._owner[edge, 1 - self._side[edge]]), frame)
 
-    def _own(self, row: int, edge: int) -> NDArray:
+    def _outgoing_buffer(self, row: int, edge: int) -> NDArray:
         """Return the buffer for the messages that a row sends over an edge."""
         slot = self._mesh.slots.get(edge)
         return self._moves.message(row) if slot is None else slot[0]
 
-    def _offered(self, frame: Frame) -> None:
+    def _receive_offer(self, frame: Frame) -> None:
         """Accept an offer that has arrived, or queue it while its receiver waits for an answer."""
         row = int(self._row[self._ends[frame.edge, 1 - self._side[frame.edge]]])
-        if self._closed[row]:
-            self._offers[row].append(frame)
+        if self._awaits_answer[row]:
+            self._waiting_offers[row].append(frame)
         else:
             self._accept(row, frame)
 
@@ -166,7 +170,7 @@ class Gossip:
         is_first = bool(self._side[frame.edge] == 1)  # whether this end is the edge's first
         with self._lock:
             t = self._now()
-            m = self._own(row, edge)
+            m = self._outgoing_buffer(row, edge)
             depth = self._moves.tell(row, t, m)
             self.finite &= self._moves.end(row, t, edge, is_first, m, frame.m, frame.depth)
             self._log.add(int(self._nodes[row]), ACCEPT, t, edge, frame.number)
@@ -174,23 +178,25 @@ class Gossip:
             self.done[edge] += 1
         answer = Frame(mesh.ANSWER, edge, frame.number, depth, m)
         if self._row[self._ends[edge, self._side[edge]]] >= 0:
-            self._answered(answer)
+            self._receive_answer(answer)
         else:
             self._mesh.send(int(self._owner[edge, self._side[edge]]), answer)
 
-    def _answered(self, frame: Frame) -> None:
+    def _receive_answer(self, frame: Frame) -> None:
         """Complete an exchange that a node has offered, and let the node continue with waiting offers."""
         edge = frame.edge
         is_first = bool(self._side[frame.edge] == 0)
         row = int(self._row[self._ends[edge, self._side[edge]]])
         with self._lock:
             t = self._now()
-            self.finite &= self._moves.end(row, t, edge, is_first, self._own(row, edge), frame.m, frame.depth)
+            self.finite &= self._moves.end(
+                row, t, edge, is_first, self._outgoing_buffer(row, edge), frame.m, frame.depth
+            )
             self._log.add(int(self._nodes[row]), ANSWER, t, edge, frame.number)
         if is_first:
             self.done[edge] += 1
-        self._closed[row] = False
-        while self._offers[row] and not self._closed[row]:
-            self._accept(row, self._offers[row].popleft())
-        if self._due[row] and not self._closed[row]:
-            self._offer(row, self._due[row].popleft())
+        self._awaits_answer[row] = False
+        while self._waiting_offers[row] and not self._awaits_answer[row]:
+            self._accept(row, self._waiting_offers[row].popleft())
+        if self._due_edges[row] and not self._awaits_answer[row]:
+            self._send_offer(row, self._due_edges[row].popleft())

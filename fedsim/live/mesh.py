@@ -9,7 +9,7 @@ import selectors
 import socket
 import struct
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -39,6 +39,23 @@ class Frame(NamedTuple):
     m: NDArray
 
 
+def _selector_for(connections: Iterable[socket.socket]) -> selectors.BaseSelector:
+    """Return the most punctual selector that can watch these connections."""
+    # epoll only waits for whole milliseconds, so an exchange that is due earlier would be late.
+    # `select` is more precise, but only supports file numbers below 1024.
+    if all(connection.fileno() < 1024 for connection in connections):
+        return selectors.SelectSelector()
+    return selectors.DefaultSelector()
+
+
+def _configure(connection: socket.socket) -> None:
+    """Make a connection non-blocking. Within a host, limit its buffers so that they fit into a cache."""
+    if near(connection):
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER)
+    connection.setblocking(False)
+
+
 class Mesh:
     """Connections of this rank.
 
@@ -58,21 +75,12 @@ class Mesh:
                 f"rank {transport.rank} and rank {missing[0]} cannot reach each other by TCP, which a live run needs."
                 " Open the ports between their hosts"
             )
-        # `select` only supports file numbers below 1024.
-        are_numbers_small = all(connection.fileno() < 1024 for connection in self._connections.values())
-        # epoll only waits for whole milliseconds, so an exchange that is due earlier would be late.
-        if are_numbers_small:
-            self._selector = selectors.SelectSelector()
-        else:
-            self._selector = selectors.DefaultSelector()
+        self._selector = _selector_for(self._connections.values())
         # For each rank, a buffer for one frame, and the number of bytes that it holds.
         self._inbox = {rank: (np.empty(self._size, np.uint8), 0) for rank in self._connections}
         self._ready: deque[tuple[int, Frame]] = deque()
         for rank, connection in self._connections.items():
-            if near(connection):
-                for which in (socket.SO_SNDBUF, socket.SO_RCVBUF):
-                    connection.setsockopt(socket.SOL_SOCKET, which, BUFFER)
-            connection.setblocking(False)
+            _configure(connection)
             self._selector.register(connection, selectors.EVENT_READ, rank)
 
     @property
@@ -96,7 +104,7 @@ class Mesh:
             RunError: the peer has exited, or an error of `arrived` occurs.
         """
         head = FRAME.pack(frame.kind, frame.edge, frame.number, frame.depth)
-        if self._bare(frame.kind, frame.edge):
+        if self._is_header_only(frame.kind, frame.edge):
             unsent = [memoryview(head)]
         else:
             unsent = [memoryview(head), frame.m.data.cast("B")]
@@ -162,7 +170,7 @@ class Mesh:
             kind, edge, number, depth = FRAME.unpack_from(buffer.data)
             if kind not in (OFFER, ANSWER, QUIET):
                 raise RunError(f"rank {rank} sent bytes that are not a message of a live run")
-            size = FRAME.size if self._bare(kind, edge) else self._size
+            size = FRAME.size if self._is_header_only(kind, edge) else self._size
             if filled < size:
                 return
             # The frame keeps the buffer, so the remaining bytes move to a new one.
@@ -177,7 +185,7 @@ class Mesh:
             yield Frame(kind, edge, number, depth, m)
             buffer, filled = self._inbox[rank]
 
-    def _bare(self, kind: bytes, edge: int) -> bool:
+    def _is_header_only(self, kind: bytes, edge: int) -> bool:
         """Whether the connection only carries the header of a message."""
         return kind == QUIET or edge in self.slots
 

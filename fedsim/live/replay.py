@@ -102,37 +102,54 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     Raises:
         RunError: an entry waits for a message that no entry sends, so a part of the trace is missing.
     """
+    order = _causal_order(trace, n_nodes=len(row), n_edges=len(ends))
+    table = _move_table(trace, order, row, ends)
+    _play_table(table, moves, gradients, n_rows=len(row))
+    completes = (table.kind == ACCEPT) | (table.kind == ANSWER)
+    # Each exchange counts at the first node of its edge.
+    return np.bincount(table.edge[table.first & completes], minlength=len(ends))
+
+
+def _causal_order(trace: Trace, n_nodes: int, n_edges: int) -> Ints:
+    """Return an order of the entries in which messages are sent before they are received, or raise a RunError."""
     # `by_node` sorts the entries by node, and `begins [n + 1]` delimits those of each node.
     by_node = np.argsort(trace.node, kind="stable")
-    begins = np.searchsorted(trace.node[by_node], np.arange(len(row) + 1))
-    order = _messages_first(trace.kind, trace.edge, trace.number, by_node, begins, len(ends))
+    begins = np.searchsorted(trace.node[by_node], np.arange(n_nodes + 1))
+    order = _messages_first(trace.kind, trace.edge, trace.number, by_node, begins, n_edges)
     if missing := len(by_node) - len(order):
         raise RunError(f"the trace is incomplete: {missing} entries wait for messages that no entry sends")
+    return order
+
+
+def _move_table(trace: Trace, order: Ints, row: Ints, ends: Ints) -> MoveTable:
+    """Return the entries of a trace in this order, given the `row [n]` of each node and the `ends [m, 2]` of edges."""
     node = trace.node[order]
-    kind = trace.kind[order]
-    time = trace.time[order]
+    kind = trace.kind[order].astype(np.int64)
     # Gradients have no edge. They get edge 0, so that they can be used as indices.
     edge = np.maximum(trace.edge[order], 0).astype(np.int64)
     is_first = ends[edge, 0] == node
     other_end = np.where(is_first, ends[edge, 1], ends[edge, 0])
     starter = np.where(kind == ACCEPT, other_end, node)
-    table = MoveTable(time, kind.astype(np.int64), row[node], edge, row[starter], is_first)
+    return MoveTable(time=trace.time[order], kind=kind, row=row[node], edge=edge, place=row[starter], first=is_first)
+
+
+def _play_table(table: MoveTable, moves: Moves, gradients: RowGradients, n_rows: int) -> None:
+    """Replay all moves in the compiled loop, which pauses whenever it needs a gradient from Python."""
     dim = len(moves.room.x)
-    underway = Underway.empty(len(row), len(row), dim, moves.state.v.dtype)
+    underway = Underway.empty(rows=n_rows, places=n_rows, dim=dim, dtype=moves.state.v.dtype)
     # This is a view. Until a row's gradient is known, it holds the point at which the gradient is to be computed.
     points = underway.gradients.reshape(-1, dim)
+    n_moves = len(table.time)
     move = 0
-    while move < len(time):
+    while move < n_moves:
         move, is_finite = play_on(moves.state, moves.table, moves.room, underway, table, move)
         if not is_finite:
             move += 1  # The recorded run also continued until its next observation.
-        elif move < len(time):
+        elif move < n_moves:
             # The live run computed this gradient alone, and several at once may differ in their last bits.
-            i = int(table.row[move])
-            points[i] = gradient_of(gradients, i, points[i].copy(), moves)
-            underway.known[i] = True
-    completes = (kind == ACCEPT) | (kind == ANSWER)
-    return np.bincount(edge[is_first & completes], minlength=len(ends))  # Each exchange counts at its first node.
+            row = int(table.row[move])
+            points[row] = gradient_of(gradients, row, points[row].copy(), moves)
+            underway.known[row] = True
 
 
 @njit(cache=True)

@@ -55,7 +55,7 @@ class LiveEvents(Events):
                 "(DynamicsAlgorithm) and primal gradients"
             )
         self._unit = unit or 0.0
-        self._given = unit is not None
+        self._is_unit_given = unit is not None
         self._pace = pace
         self.stretched = 1.0
         self._lock = threading.Lock()
@@ -74,7 +74,7 @@ class LiveEvents(Events):
         messages = np.zeros(layout.rows * self._problem.dim, self.state.v.dtype)
         self.moves = Moves(*self._arrays(), messages)
         self._connect()
-        self._settle()
+        self._choose_unit()
 
     def _own_edges(self) -> NDArray[np.int64]:
         return np.flatnonzero(self._row[self._ends[np.arange(len(self._ends)), self._side]] >= 0)
@@ -83,17 +83,22 @@ class LiveEvents(Events):
         """Connect to the ranks of the neighbours, if this has not happened yet, and prepare the exchanges."""
         layout = self._layout
         if self._mesh is None:
-            owner = layout.owner(layout.topology.position[self._ends])
-            is_ours = (owner == layout.rank).any(axis=1)
-            crossing = np.flatnonzero(is_ours & (owner[:, 0] != owner[:, 1]))
-            # One of the two owners is this rank, so the rest of their sum is the other one.
-            other_rank = owner[crossing].sum(axis=1) - layout.rank
-            edges = {int(rank): crossing[other_rank == rank].tolist() for rank in np.unique(other_rank)}
+            edges = self._edges_by_peer()
             self._mesh = Mesh(layout.transport, list(edges), self._problem.dim, self.state.v.dtype)
             self._mesh.share(layout.transport, edges)
         self._gossip = Gossip(layout, self._row, self._ends, self._side, self.moves, self._log, self._mesh, self._lock)
 
-    def _settle(self) -> None:
+    def _edges_by_peer(self) -> dict[int, list[int]]:
+        """Return for each other rank the edges between its nodes and those of this rank."""
+        layout = self._layout
+        owners = layout.owner(layout.topology.position[self._ends])  # `[m, 2]`
+        is_ours = (owners == layout.rank).any(axis=1)
+        crossing = np.flatnonzero(is_ours & (owners[:, 0] != owners[:, 1]))
+        # One of the two owners is this rank, so the rest of their sum is the other one.
+        peers = owners[crossing].sum(axis=1) - layout.rank
+        return {int(peer): crossing[peers == peer].tolist() for peer in np.unique(peers)}
+
+    def _choose_unit(self) -> None:
         """Measure a gradient and an exchange on copies of the state, and choose the unit of time."""
         gradient = self._gradient_seconds() if self._node_clocks else 0.0
         exchange = self._exchange_seconds()
@@ -104,7 +109,7 @@ class LiveEvents(Events):
         unit_of_gradients = float(computing.mean()) or 1e-3
         # With a shorter unit, gossip would take more than the share `BUSY` of the time of some rank.
         shortest_unit = float(gossiping.max()) / BUSY
-        if not self._given:
+        if not self._is_unit_given:
             self._unit = max(unit_of_gradients, shortest_unit)
         self.stretched = self._unit / unit_of_gradients
 
@@ -119,11 +124,15 @@ class LiveEvents(Events):
             best = min(best, time.perf_counter() - clock)
         return max(best, self._pace.seconds)
 
-    def _exchange_seconds(self) -> float:
-        """Return the duration of an exchange: two updates of a copy of the state, and the transfer."""
+    def _copy_of_moves(self) -> Moves:
+        """Return moves on a copy of the state, with which a measurement cannot change the run."""
         v, last, gradients, depth = self.moves.state
         state = kernel.State(v.copy(), last.copy(), gradients.copy(), depth.copy())
-        copy = Moves(state, self.moves.table, kernel.scratch(self.state.v), self.moves.messages.copy())
+        return Moves(state, self.moves.table, kernel.scratch(self.state.v), self.moves.messages.copy())
+
+    def _exchange_seconds(self) -> float:
+        """Return the duration of an exchange: two updates of a copy of the state, and the transfer."""
+        copy = self._copy_of_moves()
         theirs = np.zeros(self._problem.dim, self.state.v.dtype)
         transport = self._layout.transport
         # Compile the functions now, so that the measurement does not include it.
@@ -136,7 +145,7 @@ class LiveEvents(Events):
         for _ in range(6):
             clock = time.perf_counter()
             copy.tell(0, 0.0, copy.message(0))
-            copy.end(0, 0.0, 0, True, copy.message(0), theirs, 0)
+            copy.end(row=0, t=0.0, edge=0, first=True, own=copy.message(0), theirs=theirs, depth=0)
             update_seconds.append(time.perf_counter() - clock)
             transport.barrier()
             clock = time.perf_counter()
@@ -202,19 +211,21 @@ class LiveEvents(Events):
         elapsed = until - self._now
         self._now = until
         done = self._gossip.done
-        self._gossip.done = np.zeros_like(self._gossip.done)
+        self._gossip.done = np.zeros_like(done)
         self._charge(done)
-        n_exchanges, n_finite_ranks = np.sum(
-            self._layout.transport.gather(np.array([done.sum(), self._gossip.finite])), axis=0
-        )
-        expected_exchanges = self._rates.sum() * elapsed
+        by_rank = self._layout.transport.gather(np.array([done.sum(), self._gossip.finite]))
+        n_exchanges, n_finite_ranks = np.sum(by_rank, axis=0)
         if n_finite_ranks < self._layout.size:
             raise Diverged(f"at time {until:g}, a value is not finite")
-        # If gossip has fallen behind its rates, an automatic unit grows by the shortfall, at most fourfold.
-        if not self._given and expected_exchanges > ENOUGH and n_exchanges < SUSTAINED * expected_exchanges:
-            factor = min(expected_exchanges / max(n_exchanges, 1.0), 4.0)
-            self._unit = self._unit * factor
-            self.stretched = self.stretched * factor
+        if not self._is_unit_given:
+            self._stretch_unit_if_behind(n_exchanges, n_planned=self._rates.sum() * elapsed)
+
+    def _stretch_unit_if_behind(self, n_exchanges: float, n_planned: float) -> None:
+        """If gossip has fallen behind its rates, let the unit of time grow by the shortfall, at most fourfold."""
+        if n_planned > ENOUGH and n_exchanges < SUSTAINED * n_planned:
+            factor = min(n_planned / max(n_exchanges, 1.0), 4.0)
+            self._unit *= factor
+            self.stretched *= factor
 
     def _charge(self, done: NDArray[np.int64]) -> None:
         self._count_exchanges(np.repeat(np.arange(len(done)), done))
@@ -239,32 +250,36 @@ class LiveEvents(Events):
         """Return the unit of time and the achieved rates. All ranks call this."""
         assert self._mesh is not None
         # One message holds the exchanges of each edge, followed by the number of edges in shared memory.
-        total = np.sum(self._layout.transport.gather(np.append(self._done, len(self._mesh.slots))), axis=0)
-        done = total[:-1]
-        shared_ends = total[-1]
-        has_rate = self._rates > 0
-        achieved = done[has_rate] / np.maximum(self._rates[has_rate] * max(self._now, 1e-9), 1e-300)
+        message = np.append(self._done, len(self._mesh.slots))
+        total = np.sum(self._layout.transport.gather(message), axis=0)
+        exchanges, shared_ends = total[:-1], total[-1]
+        live = {
+            "unit_seconds": self._unit,
+            "stretched": self.stretched,
+            "ranks": self._layout.size,
+            "parts": self._part,
+            "shared_edges": int(shared_ends) // 2,
+            **self._achieved_rates(exchanges),
+        }
+        return {"player": "live", "live": live}
+
+    def _achieved_rates(self, exchanges: NDArray[np.int64]) -> dict[str, Any]:
+        """Compare the `exchanges [m]` over each edge with its rate: in total, for the worst edge, and edge by edge."""
+        edges = np.flatnonzero(self._rates > 0)
+        rates = self._rates[edges]
+        duration = max(self._now, 1e-9)
+        share_by_edge = exchanges[edges] / np.maximum(rates * duration, 1e-300)
         return {
-            "player": "live",
-            "live": {
-                "unit_seconds": self._unit,
-                "stretched": self.stretched,
-                "ranks": self._layout.size,
-                "parts": self._part,
-                "shared_edges": int(shared_ends) // 2,
-                "achieved": float(done[has_rate].sum() / (self._rates[has_rate].sum() * max(self._now, 1e-9))),
-                "worst_edge": float(achieved.min(initial=1.0)),
-                "edges": [
-                    [*map(int, self._ends[e]), float(self._rates[e]), int(done[e])] for e in np.flatnonzero(has_rate)
-                ][:1000],
-            },
+            "achieved": float(exchanges[edges].sum() / (rates.sum() * duration)),
+            "worst_edge": float(share_by_edge.min(initial=1.0)),
+            "edges": [[*map(int, self._ends[e]), float(self._rates[e]), int(exchanges[e])] for e in edges[:1000]],
         }
 
     def replay(self, trace: Trace, now: float) -> None:
         """Replay a recorded trace in this process instead of using clocks, and count its cost."""
-        for name in ("node", "edge"):
-            largest = int(getattr(trace, name).max(initial=-1))
-            if largest >= (self._layout.n if name == "node" else len(self._ends)):
+        for name, numbers, count in (("node", trace.node, self._layout.n), ("edge", trace.edge, len(self._ends))):
+            largest = int(numbers.max(initial=-1))
+            if largest >= count:
                 raise Unsupported(f"the trace mentions {name} {largest}, which this scenario does not have")
         exchanges = replay(trace, self.moves, self._gradients, self._row, self._ends)
         self._now = now

@@ -39,41 +39,44 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
     Args:
         edges: the edges to each rank on this host, in ascending order.
     """
+    message_bytes = dim * dtype.itemsize
     # Each message starts at a new cache line.
-    width = math.ceil(dim * dtype.itemsize / LINE) * LINE
+    width = math.ceil(message_bytes / LINE) * LINE
     # The file of a pair has one line for its mark, and then two messages for each edge, the lower rank's first.
     sizes = {rank: LINE + 2 * width * len(of_pair) for rank, of_pair in edges.items()}
-    wanted = {rank for rank in edges if dim * dtype.itemsize > SHORT and sizes[rank] <= ROOM}
-    memory = {}
-    files = {}
-    try:
-        # In each pair, the lower rank creates the file.
-        for rank in sorted(rank for rank in wanted if rank > transport.rank):
-            with contextlib.suppress(OSError):
-                files[rank], memory[rank] = _make(sizes[rank])
-        offers = transport.gather_objects({rank: (files[rank], memory[rank][:MARK]) for rank in memory})
-        # The higher rank opens it. A pair only uses the memory if both ranks report that they have it.
-        for rank in sorted(rank for rank in wanted if transport.rank in offers[rank]):
-            with contextlib.suppress(OSError, ValueError):
-                file, mark = offers[rank][transport.rank]
-                memory[rank] = _take(file, mark, sizes[rank])
-        opened = transport.gather_objects(list(memory))
-    finally:
-        for file in files.values():
-            # Processes that have opened the file can still use it.
-            file.unlink()
+    wanted_sizes = {rank: size for rank, size in sizes.items() if message_bytes > SHORT and size <= ROOM}
     slots: Slots = {}
-    for rank in memory:
-        if transport.rank not in opened[rank]:
-            continue
-        buffers = [np.frombuffer(memory[rank], dtype, dim, LINE + width * k) for k in range(2 * len(edges[rank]))]
-        for k, edge in enumerate(edges[rank]):
-            of_lower, of_higher = buffers[2 * k : 2 * k + 2]
+    for rank, memory in _memory_by_peer(transport, wanted_sizes).items():
+        for place, edge in enumerate(edges[rank]):
+            offset = LINE + 2 * width * place
+            of_lower = np.frombuffer(memory, dtype, dim, offset)
+            of_higher = np.frombuffer(memory, dtype, dim, offset + width)
             slots[edge] = (of_higher, of_lower) if rank < transport.rank else (of_lower, of_higher)
     return slots
 
 
-def _make(size: int) -> tuple[Path, mmap.mmap]:
+def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mmap.mmap]:
+    """Return shared memory of these sizes for the ranks with which both sides could map it. All ranks call this."""
+    memory = {}
+    files = {}
+    try:
+        # In each pair, the lower rank creates the file, and the higher rank opens it.
+        for rank in sorted(rank for rank in sizes if rank > transport.rank):
+            with contextlib.suppress(OSError):
+                files[rank], memory[rank] = _create_file(sizes[rank])
+        offers = transport.gather_objects({rank: (files[rank], memory[rank][:MARK]) for rank in memory})
+        for rank in sorted(rank for rank in sizes if transport.rank in offers[rank]):
+            with contextlib.suppress(OSError, ValueError):
+                file, mark = offers[rank][transport.rank]
+                memory[rank] = _open_file(file, mark, sizes[rank])
+        mapped_by_rank = transport.gather_objects(list(memory))
+    finally:
+        for file in files.values():
+            file.unlink()  # Processes that have opened the file can still use it.
+    return {rank: shared for rank, shared in memory.items() if transport.rank in mapped_by_rank[rank]}
+
+
+def _create_file(size: int) -> tuple[Path, mmap.mmap]:
     """Create a file and reserve its memory, so that a full folder causes an error now and not later."""
     descriptor, name = tempfile.mkstemp(prefix="fedsim-", dir=FOLDER)
     try:
@@ -88,7 +91,7 @@ def _make(size: int) -> tuple[Path, mmap.mmap]:
     return Path(name), shared
 
 
-def _take(file: Path, mark: bytes, size: int) -> mmap.mmap:
+def _open_file(file: Path, mark: bytes, size: int) -> mmap.mmap:
     """Open another rank's file. Raise OSError or ValueError if it is missing or a different one."""
     descriptor = os.open(file, os.O_RDWR | os.O_NOFOLLOW)
     try:

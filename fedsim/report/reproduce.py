@@ -37,42 +37,49 @@ class Again:
 def again(result: Result | StudyResult) -> Again:
     """Return commands, notes and scenarios for a folder of a run or a study."""
     runs = result.runs
-    commands = [] if isinstance(result, Result) else _whole(result)
-    # Reading all scenarios of a large study takes seconds, and few of them contain this word.
-    suspects = [run for run in runs if (run.folder / SCENARIO).exists() and "live" in run.scenario]
-    live = [run for run in suspects if run.settings.get("schedule", {}).get("kind") == "live"]
+    commands = [] if isinstance(result, Result) else _study_commands(result)
+    live = [run for run in runs if _is_live(run)]
     virtual = [run for run in runs if run not in live]
     if virtual:
-        commands += [
-            ("Each run separately, in one process", _lines(result, virtual, "fedsim run")),
-            (
-                "With four MPI processes, which gives the same digests",
-                _lines(result, virtual, "mpirun -n 4 fedsim run"),
-            ),
-        ]
+        in_one_process = _run_commands(result, virtual, "fedsim run")
+        with_mpi = _run_commands(result, virtual, "mpirun -n 4 fedsim run")
+        commands.append(("Each run separately, in one process", in_one_process))
+        commands.append(("With four MPI processes, which gives the same digests", with_mpi))
     if live:
         replays = [f"fedsim replay {_quoted(run.folder)}" for run in live]
         commands.append(
             ("Live runs depend on real time. Their recorded traces reproduce the results bit for bit", replays)
         )
-    written = [run for run in runs[:SHOWN] if (run.folder / SCENARIO).exists()]
-    files = [(str(run.folder.relative_to(result.folder) / SCENARIO), run.scenario) for run in written]
-    return Again(commands, _notes(runs), [*_source(result), *files])
+    return Again(commands, _notes(runs), files=[*_source(result), *_scenarios_of_runs(result)])
 
 
-def _whole(study: StudyResult) -> list[tuple[str, list[str]]]:
+def _is_live(run: Result) -> bool:
+    """Return whether the saved scenario of a run uses real clocks."""
+    # Parsing all scenarios of a large study takes seconds, and few of them contain this word.
+    if not (run.folder / SCENARIO).exists() or "live" not in run.scenario:
+        return False
+    return run.settings.get("schedule", {}).get("kind") == "live"
+
+
+def _scenarios_of_runs(result: Result | StudyResult) -> list[tuple[str, str]]:
+    """Return the relative path and the text of the saved scenarios of the first `SHOWN` runs."""
+    saved = [run for run in result.runs[:SHOWN] if (run.folder / SCENARIO).exists()]
+    return [(str(run.folder.relative_to(result.folder) / SCENARIO), run.scenario) for run in saved]
+
+
+def _study_commands(study: StudyResult) -> list[tuple[str, list[str]]]:
     """Return the command that repeats a whole study, if `study.json` contains its scenario."""
     source = study.facts.get("source")
     if not source:
         return []
     words = ["fedsim", "sweep" if "sweep" in study.facts else "run", "study.yaml"]
-    words += [f"{key}={_value(v)}" for key, v in source["overrides"].items()]
+    words += [f"{key}={_override_text(v)}" for key, v in source["overrides"].items()]
     words += ["--short"] if source["short"] else []
     line = " ".join(shell_word(word) for word in [*words, "--folder", "again"])
     return [("The whole study, tuning included (study.yaml is printed below)", [line])]
 
 
-def _value(value: Any) -> str:
+def _override_text(value: Any) -> str:
     if isinstance(value, str):
         return value
     return yaml.safe_dump(value, default_flow_style=True, width=10**6).split("\n")[0]
@@ -90,7 +97,7 @@ def _source(result: Result | StudyResult) -> list[tuple[str, str]]:
     return [("study.yaml", yaml.safe_dump(content, sort_keys=False, allow_unicode=True))]
 
 
-def _lines(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:
+def _run_commands(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:
     """Return a shell command for each run, or one loop over all folders if there are many runs."""
     if len(runs) > EACH:
         root = _quoted(result.folder)

@@ -18,17 +18,27 @@ SECTIONS_OF_EACH = ("name", "claim", "seed", "data_seed", "keep", "checkpoint", 
 
 def standing(runs: list[Result]) -> tuple[str, bool]:
     """Return a sentence about the status of the runs, and whether all of them finished."""
-    states = [run.outcome for run in runs]
-    if not states:
-        return "No run has started yet.", False
-    if set(states) == {"finished", "pruned"}:
-        return f"All {len(runs)} runs have ended: {outcomes(runs)}.", True
-    if set(states) == {"finished"}:
-        return ("The run finished." if len(runs) == 1 else f"{len(runs)} of {len(runs)} runs finished."), True
+    states = {run.outcome for run in runs}
+    have_finished = states in ({"finished"}, {"finished", "pruned"})
+    if not runs:
+        sentence = "No run has started yet."
+    elif not have_finished:
+        sentence = _unfinished_sentence(runs)
+    elif "pruned" in states:
+        sentence = f"All {len(runs)} runs have ended: {outcomes(runs)}."
+    elif len(runs) == 1:
+        sentence = "The run finished."
+    else:
+        sentence = f"{len(runs)} of {len(runs)} runs finished."
+    return sentence, have_finished
+
+
+def _unfinished_sentence(runs: list[Result]) -> str:
+    """Say that some runs did not finish, and what the page shows of them."""
     if len(runs) == 1:
-        return f"The run did not finish ({states[0]}). This page shows its observations until then.", False
-    each = f"Not all of {len(runs)} runs finished: {outcomes(runs)}."
-    return f"{each} This page also shows the observations of the others.", False
+        return f"The run did not finish ({runs[0].outcome}). This page shows its observations until then."
+    counts = f"Not all of {len(runs)} runs finished: {outcomes(runs)}."
+    return f"{counts} This page also shows the observations of the others."
 
 
 def subject(runs: list[Result]) -> str:
@@ -94,7 +104,7 @@ def listed(runs: list[Result]) -> Table:
 def costs(result: Result | StudyResult) -> Table | None:
     """Return the total costs of each variant: medians and quartiles over its runs."""
     # The totals of each run by variant, without the runs that have none.
-    groups = {name: [*filter(None, map(_spent, runs))] for name, runs in variants(result).items()}
+    groups = {name: [*filter(None, map(_total_costs, runs))] for name, runs in variants(result).items()}
     totals = [of_run for runs in groups.values() for of_run in runs]
     names = list(dict.fromkeys(cost for of_run in totals for cost, amount in of_run.items() if amount))
     if not names:
@@ -113,7 +123,7 @@ def costs(result: Result | StudyResult) -> Table | None:
     return Table("Totals of each variant", ["variant", "runs", *names], rows, notes)
 
 
-def _spent(run: Result) -> dict[str, float]:
+def _total_costs(run: Result) -> dict[str, float]:
     """Return the total costs of a run by name."""
     totals = {name: float(amount) for name, amount in run.facts.get("totals", {}).items()}
     names = ["wall_seconds"]
@@ -147,10 +157,10 @@ def constants(result: Result | StudyResult) -> list[Table]:
     for names in groups.values():
         title = common_title if len(names) == len(first_runs) else few(names, 4)
         columns.append((title, first_runs[names[0]].constants))
-    return [_constants(columns[k : k + COLUMNS]) for k in range(0, len(columns), COLUMNS)]
+    return [_constants_table(columns[k : k + COLUMNS]) for k in range(0, len(columns), COLUMNS)]
 
 
-def _constants(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
+def _constants_table(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
     """Return a table with a row for each constant, given the title and the constants of each column."""
     titles = [title for title, _ in columns]
     by_column = [{(c["name"], c["formula"]): text_of(c["value"]) for c in constants} for _, constants in columns]
@@ -163,17 +173,28 @@ def _constants(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
 
 def settings(runs: dict[str, Result]) -> list[Table]:
     """Return a table of the settings that all variants share, and one of those in which they differ."""
-    flat = {name: _flat(run.settings) for name, run in runs.items()}
-    keys = list(dict.fromkeys(key for of_variant in flat.values() for key in of_variant))
-    shared_keys = [key for key in keys if len({repr(of_variant.get(key)) for of_variant in flat.values()}) == 1]
-    first = next(iter(flat.values()), {})
-    shared_rows = [[key, text_of(first[key])] for key in shared_keys if first.get(key) is not None]
-    tables = [Table("Settings of all runs" if len(flat) > 1 else "Settings", ["key", "value"], shared_rows, prose=True)]
-    differing_keys = [key for key in keys if key not in shared_keys]
+    by_variant = {name: _flat(run.settings) for name, run in runs.items()}
+    shared, differing_keys = _shared_and_differing(list(by_variant.values()))
+    shared_rows = [[key, text_of(value)] for key, value in shared.items() if value is not None]
+    caption = "Settings of all runs" if len(runs) > 1 else "Settings"
+    tables = [Table(caption, ["key", "value"], shared_rows, prose=True)]
     if differing_keys:
-        rows = [[name, *(text_of(of_variant.get(key)) for key in differing_keys)] for name, of_variant in flat.items()]
+        rows = [[name, *(text_of(flat.get(key)) for key in differing_keys)] for name, flat in by_variant.items()]
         tables.append(Table("Differences between the variants", ["variant", *differing_keys], rows))
     return tables
+
+
+def _shared_and_differing(all_settings: list[dict[str, Any]]) -> tuple[dict[str, Any], list[str]]:
+    """Return the settings that are equal everywhere, and the keys of the others. A missing key counts as None."""
+    shared = {}
+    differing_keys = []
+    for key in dict.fromkeys(key for flat in all_settings for key in flat):
+        values = [flat.get(key) for flat in all_settings]
+        if len(set(map(repr, values))) == 1:
+            shared[key] = values[0]
+        else:
+            differing_keys.append(key)
+    return shared, differing_keys
 
 
 def _flat(settings: dict[str, Any]) -> dict[str, Any]:

@@ -32,35 +32,49 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
     if not select:
         return None, []
     picked = select.get("choices", [])
+    tie_notes = filter(None, map(tie_note, picked))
+    lines = [_criterion_line(select), *_effort_lines(study), *edge_notes(study), *tie_notes]
+    if not picked:
+        return None, [*lines, "No cell has been selected yet, because the tuning has not finished."]
+    columns = ["variant", "cell", "value on tuning seeds", "cells", "failed runs", "at the edge"]
+    rows = [_choice_row(choice, select["metric"]) for choice in picked]
+    return Table("Selected cells", columns, rows), lines
+
+
+def _criterion_line(select: dict[str, Any]) -> str:
+    """Say by which value and on which seeds the cells were selected."""
     seeds = ", ".join(map(str, select["seeds"]))
     question = Question.stored(select)
     criterion = f"the {'highest' if question.sign < 0 else 'lowest'} {label_of(question)}"
-    lines = [
+    return (
         f"For each variant, the cell with {criterion} (median over seeds) was selected. Only the tuning seeds {seeds}"
         " were used; the results above come from other seeds."
+    )
+
+
+def _effort_lines(study: StudyResult) -> list[str]:
+    """Return a line if the variants of a tuned study may have had different numbers of cells."""
+    select = study.facts["select"]
+    is_open_search = study.facts.get("sweep", {}).get("open")
+    if is_open_search:
+        return [f"Every search had at most {select['trials']} cells, and ended earlier if it had converged."]
+    cell_counts = {choice["cells"] for choice in select.get("choices", [])}
+    if len(cell_counts) > 1 or select.get("unequal"):
+        return [f"Variants had different numbers of cells. Reason: {select.get('unequal') or 'not given'}"]
+    return []
+
+
+def _choice_row(choice: dict[str, Any], metric: str) -> list[str]:
+    """Return the row of a variant in the table of selected cells."""
+    dagger = EDGE if choice["edges"] else ""
+    return [
+        choice["variant"] + dagger,
+        text_of(choice["cell"]),
+        f"{choice.get('judged', metric)}: {text_of(float(choice['value']))}",
+        str(choice["cells"]),
+        str(choice["failed"]),
+        "; ".join(choice["edges"]) or "no",
     ]
-    counts = {choice["cells"] for choice in picked}
-    if study.facts.get("sweep", {}).get("open"):
-        lines.append(f"Every search had at most {select['trials']} cells, and ended earlier if it had converged.")
-    elif len(counts) > 1 or select.get("unequal"):
-        lines.append(f"Variants had different numbers of cells. Reason: {select.get('unequal') or 'not given'}")
-    lines += edge_notes(study)
-    lines += filter(None, map(tie_note, picked))
-    if not picked:
-        return None, [*lines, "No cell has been selected yet, because the tuning has not finished."]
-    rows = [
-        [
-            entry["variant"] + (EDGE if entry["edges"] else ""),
-            text_of(entry["cell"]),
-            f"{entry.get('judged', select['metric'])}: {text_of(float(entry['value']))}",
-            str(entry["cells"]),
-            str(entry["failed"]),
-            "; ".join(entry["edges"]) or "no",
-        ]
-        for entry in picked
-    ]
-    columns = ["variant", "cell", "value on tuning seeds", "cells", "failed runs", "at the edge"]
-    return Table("Selected cells", columns, rows), lines
 
 
 def left_out(result: Result | StudyResult) -> Table | None:
@@ -94,8 +108,10 @@ def cell_runs(swept: StudyResult) -> dict[str, list[list[Result]]]:
     """Return the runs of each cell, by variant."""
     variants: dict[str, dict[str, list[Result]]] = {}
     for run in swept.runs:
-        variants.setdefault(_variant_of(run), {}).setdefault(repr(run.facts.get("cell")), []).append(run)
-    return {variant: [*cells.values()] for variant, cells in variants.items()}
+        cells = variants.setdefault(_variant_of(run), {})
+        cell_key = repr(run.facts.get("cell"))
+        cells.setdefault(cell_key, []).append(run)
+    return {variant: list(cells.values()) for variant, cells in variants.items()}
 
 
 def best_so_far(tuning: StudyResult, select: dict[str, Any]) -> StudyResult:

@@ -11,20 +11,42 @@ import sys
 import threading
 import zlib
 from contextlib import suppress
+from functools import partial
 from html import escape
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedsim.errors import FedsimError, InputError
 from fedsim.report.page import details_of, live_data, no_data, page_of
-from fedsim.results.answer import answer
+from fedsim.results.answer import Answer, answer
 from fedsim.results.folder import FRAMES, RUN
 from fedsim.results.recorder import PARQUET, STREAM
 from fedsim.results.result import ENDED, STUDY, Folder, Result, load, with_runs
 
 PAUSE = 2.0  # seconds between two updates
 HOST = "127.0.0.1"
+
+
+NO_RESULTS = ()  # the state of a folder that has neither a run nor a study
+
+
+class _CachedRun(NamedTuple):
+    """A run that was read, with the name, time and size of each of its files and its status at that moment."""
+
+    result: Result
+    files: list[tuple[str, int, int]]
+    status: str
+
+
+def _file_stamps(folder: Path) -> list[tuple[str, int, int]]:
+    """Return the name, the time of the last change and the size of each file of a run that the page reads."""
+    stamps = []
+    for name in (RUN, STREAM, PARQUET, FRAMES):
+        with suppress(FileNotFoundError):
+            stat = (folder / name).stat()
+            stamps.append((name, stat.st_mtime_ns, stat.st_size))
+    return stamps
 
 
 class Watch:
@@ -38,7 +60,7 @@ class Watch:
     def __init__(self, folder: Folder) -> None:
         self.folder = Path(folder)
         self.url = ""
-        self._runs: dict[Path, tuple[Any, Result]] = {}  # runs that were read, with the state of their files
+        self._runs: dict[Path, _CachedRun] = {}
         self._state: Any = None  # of all files
         self._statuses: list[str] | None = None  # of all runs, when the details were written
         self._data: dict[str, Any] = {}
@@ -64,42 +86,41 @@ class Watch:
     def _update(self) -> None:
         """Compute the data again if files have changed. Runs whose files are unchanged are not read again."""
         if not any((self.folder / name).exists() for name in (RUN, STUDY)):
-            # The state `()` marks that the page already shows a folder without results.
-            if self._state != ():
-                self._data = no_data(self.folder)
-                self._state = ()
-                self._statuses = None
+            self._show_no_results()
             return
-        result = with_runs(load(self.folder), self._kept)
+        result = with_runs(load(self.folder), self._cached_run)
         runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
-        # The state has the facts of the result, and for each run the state of its files and its status; see `_kept`.
-        state = (result.facts, [self._runs[run.folder][0] for run in runs])
+        cached = [self._runs[run.folder] for run in runs]
+        state = (result.facts, [(run.files, run.status) for run in cached])
         statuses = [run.status for run in runs]
-        if state != self._state:
-            outcome = answer(result)
-            # The details take longer than the rest. They are written again when a run starts or ends.
-            is_known = statuses == self._statuses
-            has_ended = all(status in ENDED for status in statuses)
-            if is_known and not has_ended:
-                details = self._data["html"]["rest"]
-            else:
-                details = details_of(outcome, has_ended)
-            self._data = live_data(outcome, details)
-            self._state = state
-            self._statuses = statuses
+        if state == self._state:
+            return
+        outcome = answer(result)
+        self._data = live_data(outcome, self._details(outcome, statuses))
+        self._state = state
+        self._statuses = statuses
 
-    def _kept(self, run: Result) -> Result:
+    def _show_no_results(self) -> None:
+        """Let the page say that the folder has no results, unless it already does."""
+        if self._state != NO_RESULTS:
+            self._data = no_data(self.folder)
+            self._state = NO_RESULTS
+            self._statuses = None
+
+    def _details(self, outcome: Answer, statuses: list[str]) -> str:
+        """Return the HTML of the details. It is slow to write, so it is reused until a run starts or ends."""
+        has_ended = all(status in ENDED for status in statuses)
+        if statuses == self._statuses and not has_ended:
+            return self._data["html"]["rest"]
+        return details_of(outcome, with_figures=has_ended)
+
+    def _cached_run(self, run: Result) -> Result:
         """Return the cached result of a run if its files are unchanged, and otherwise cache and return `run`."""
-        file_state: list[Any] = []
-        for name in (RUN, STREAM, PARQUET, FRAMES):
-            with suppress(FileNotFoundError):
-                stat = (run.folder / name).stat()
-                file_state += [name, stat.st_mtime_ns, stat.st_size]
-        # A cached state lists the names, times and sizes of the files, followed by the status of the run.
-        old_state, cached = self._runs.get(run.folder, ([], run))
-        current = cached if old_state[:-1] == file_state else run
+        files = _file_stamps(run.folder)
+        cached = self._runs.get(run.folder)
+        current = cached.result if cached and cached.files == files else run
         # A run whose process was killed changes its status, but no file.
-        self._runs[run.folder] = [*file_state, current.status], current
+        self._runs[run.folder] = _CachedRun(current, files, current.status)
         return current
 
     def data(self) -> dict[str, Any]:
@@ -121,34 +142,9 @@ class Watch:
             InputError: the port cannot be used.
         """
         token = secrets.token_urlsafe(16)
-        watch = self
-        self.data()
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_GET(self) -> None:
-                # Another host name means that a foreign site has pointed its name at this machine.
-                is_local = (self.headers["Host"] or "").partition(":")[0] in (HOST, "localhost")
-                secret, slash, name = self.path.removeprefix("/").partition("/")
-                has_token = secrets.compare_digest(secret.encode(), token.encode())
-                if not (is_local and has_token and slash and name in ("", "data")):
-                    return self.send_error(404)
-                text = json.dumps(watch.data()) if name else page_of(watch.data(), "server")
-                body = text.encode()
-                version = f'"{zlib.crc32(body)}"'
-                is_known = self.headers["If-None-Match"] == version
-                self.send_response(304 if is_known else 200)
-                self.send_header("Content-Type", f"{'application/json' if name else 'text/html'}; charset=utf-8")
-                for header in (("ETag", version), ("Cache-Control", "no-store"), ("Referrer-Policy", "no-referrer")):
-                    self.send_header(*header)
-                self.end_headers()
-                with suppress(ConnectionError):
-                    self.wfile.write(b"" if is_known else body)
-
-            def log_message(self, format: str, *args: Any) -> None:
-                """Write no log, which would contain the token."""
-
+        self.data()  # A damaged folder raises its error here, and not in the server's thread.
         try:
-            self._server = ThreadingHTTPServer((HOST, port), Handler)
+            self._server = ThreadingHTTPServer((HOST, port), partial(_Handler, self, token))
         except (OSError, OverflowError) as error:
             raise InputError(f"--port {port}: this port cannot be used ({error}). Choose another one") from None
         self.url = f"http://{HOST}:{self._server.server_port}/{token}/"
@@ -158,24 +154,71 @@ class Watch:
         """Show the page in the notebook. A thread passes new data to it through a second, invisible output."""
         from IPython.display import Javascript, display
 
-        name = f"fedsim-{secrets.token_hex(8)}"
+        frame_id = f"fedsim-{secrets.token_hex(8)}"
         data = self.data()
-        frame = f'<iframe id="{name}" sandbox="allow-scripts" style="width: 100%; height: 1150px; border: 0"'
+        frame = f'<iframe id="{frame_id}" sandbox="allow-scripts" style="width: 100%; height: 1150px; border: 0"'
         display({"text/html": f'{frame} srcdoc="{escape(page_of(data, "notebook"))}"></iframe>'}, raw=True)
-        handle = display(Javascript(""), display_id=True)
+        script_output = display(Javascript(""), display_id=True)
 
         def follow(shown: dict[str, Any]) -> None:
-            while handle and not shown["hasEnded"] and not self._closed.wait(PAUSE):
-                if (now := self.data()) is not shown:
-                    shown = now
-                    target = f'document.getElementById("{name}")'
-                    # A saved notebook runs this script before the page has loaded, so it also waits for that.
-                    send = f'() => {target}?.contentWindow.postMessage({json.dumps(now)}, "*")'
-                    handle.update(
-                        Javascript(f'{{const send = {send}; send(); {target}?.addEventListener("load", send)}}')
-                    )
+            while script_output and not shown["hasEnded"] and not self._closed.wait(PAUSE):
+                latest = self.data()
+                if latest is not shown:
+                    shown = latest
+                    script_output.update(Javascript(_sending_script(frame_id, latest)))
 
         threading.Thread(target=follow, args=(data,), daemon=True).start()
+
+
+def _sending_script(frame_id: str, data: dict[str, Any]) -> str:
+    """Return JavaScript that passes new data to the page in an iframe."""
+    frame = f'document.getElementById("{frame_id}")'
+    send = f'() => {frame}?.contentWindow.postMessage({json.dumps(data)}, "*")'
+    # A saved notebook runs this script before the page has loaded, so it also waits for that.
+    return f'{{const send = {send}; send(); {frame}?.addEventListener("load", send)}}'
+
+
+class _Handler(BaseHTTPRequestHandler):
+    """Answers a request for the page at `/TOKEN/`, or for its data at `/TOKEN/data`."""
+
+    def __init__(self, page: Watch, token: str, *request: Any) -> None:
+        self._page = page
+        self._token = token
+        super().__init__(*request)  # This already handles the request.
+
+    def do_GET(self) -> None:
+        """Send the page or its data. Any other request gets the error 404."""
+        secret, slash, name = self.path.removeprefix("/").partition("/")
+        if not self._is_allowed(secret) or not slash or name not in ("", "data"):
+            self.send_error(404)
+        elif name == "data":
+            self._send(json.dumps(self._page.data()), "application/json")
+        else:
+            self._send(page_of(self._page.data(), "server"), "text/html")
+
+    def _is_allowed(self, secret: str) -> bool:
+        """Return whether the request is addressed to this machine and has the token."""
+        # Another host name means that a foreign site has pointed its name at this machine.
+        host = (self.headers["Host"] or "").partition(":")[0]
+        has_token = secrets.compare_digest(secret.encode(), self._token.encode())
+        return has_token and host in (HOST, "localhost")
+
+    def _send(self, text: str, content_type: str) -> None:
+        """Send a text, or only the status 304 if the browser already has it."""
+        body = text.encode()
+        version = f'"{zlib.crc32(body)}"'
+        is_known = self.headers["If-None-Match"] == version
+        self.send_response(304 if is_known else 200)
+        self.send_header("Content-Type", f"{content_type}; charset=utf-8")
+        self.send_header("ETag", version)
+        self.send_header("Cache-Control", "no-store")
+        self.send_header("Referrer-Policy", "no-referrer")
+        self.end_headers()
+        with suppress(ConnectionError):
+            self.wfile.write(b"" if is_known else body)
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Write no log, which would contain the token."""
 
 
 def watch(folder: Folder, port: int | None = None) -> Watch:

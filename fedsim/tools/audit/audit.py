@@ -117,7 +117,7 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
     ledger = Ledger(header["delta"], header["relation"], header["exposure"])
     ledger.write(entries)
     verdict = audit(p, trials, seed, rounds=1 + max((entry.round for entry in entries), default=-1))
-    ledger_error = _of_ledger(p, ledger, result.facts["privacy"]["epsilon"])
+    ledger_error = _ledger_error(p, ledger, result.facts["privacy"]["epsilon"])
     verdict = replace(verdict, claimed=ledger.epsilon(), broken=verdict.broken or ledger_error)
     if verdict.certified > verdict.claimed and not verdict.broken:
         verdict = replace(verdict, broken="certified epsilon above the ledger's")
@@ -125,7 +125,7 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
     return verdict
 
 
-def _of_ledger(p: Prepared, ledger: Ledger, reported: float) -> str | None:
+def _ledger_error(p: Prepared, ledger: Ledger, reported: float) -> str | None:
     """Return the first error in the ledger, or None."""
     from fedsim.runtime.run_features import guard_of
 
@@ -165,53 +165,57 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
     if privacy is None or not rounds:
         raise InputError("audit: the run released nothing under a privacy section, so there is no guarantee to test")
     z = multipliers(privacy, _plan(p))
-    if privacy.unit == "user":
-        groups = ("all",)
-    else:
-        groups = ("first", "last")
-    attacks = [_attacked(p, z, group, trials // len(groups), seed, rounds) for group in groups]
+    protects_workers = privacy.unit == "user"
+    groups = ("all",) if protects_workers else ("first", "last")
+    attacks = [_attack(p, z, group, trials // len(groups), seed, rounds) for group in groups]
+    own_reach = {} if protects_workers else reach_of_own_records(p, z, rounds, seed)
+    return _verdict(attacks, own_reach, privacy, seed)
+
+
+def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
+    """Return the worst measurements of the attacks, with everything in them that contradicts the claim."""
     claimed = attacks[0].ledger.epsilon()
-    error = ERROR / len(groups)
+    error = ERROR / len(attacks)
     certified = max(certified_epsilon(attack.statistic, attack.upper, privacy.delta, error) for attack in attacks)
-    mu = max((_distance(attack, "plain") for attack in attacks), key=lambda distance: distance.measured)
-    shift = max((_distance(attack, "sampled") for attack in attacks), key=lambda distance: distance.measured)
+    mu = _largest_distance(attacks, "plain")
+    shift = _largest_distance(attacks, "sampled")
     reach = {kind: max(attack.reach[kind] for attack in attacks) for kind in attacks[0].reach}
-    if privacy.unit == "user":
-        of_records = {}
-    else:
-        of_records = reach_of_own_records(p, z, rounds, seed)
-    # Pool the noise of all attacks, and list everything that contradicts the claim.
     noises = Noises()
     for attack in attacks:
         noises += attack.noises
+
     findings = [
-        *_too_long(reach, "record", 1e-6),
-        *_too_long(of_records, "record of the data", OWN_SLACK),
-        *_too_quiet(noises),
-        *_together(noises),
-        *_too_cheap(attacks[0].ledger, privacy, seed),
+        *_sensitivity_findings(reach, "record", slack=1e-6),
+        *_sensitivity_findings(own_reach, "record of the data", OWN_SLACK),
+        *_noise_size_findings(noises),
+        *_correlation_findings(noises),
+        *_accounting_findings(attacks[0].ledger, privacy, seed),
     ]
     if certified > claimed:
         findings.append(f"epsilon is at least {certified:.4g}, more than the claimed {claimed:.4g}")
-    findings += [*_too_far("mu", mu), *_too_far("the shift of sampled releases", shift)]
+    findings += [*_distance_findings("mu", mu), *_distance_findings("the shift of sampled releases", shift)]
     return Verdict(
-        claimed,
-        certified,
-        mu.claimed,
-        mu.measured,
-        shift.claimed,
-        shift.measured,
-        sum(len(attack.upper) for attack in attacks),
-        privacy.delta,
-        "; ".join(findings) or None,
-        reach,
-        of_records,
-        {kind: size for kind, (size, _) in noises.deviations().items()},
-        {of: value for of, (value, _) in noises.correlations().items()},
+        claimed=claimed,
+        certified=certified,
+        mu_claimed=mu.claimed,
+        mu_measured=mu.measured,
+        shift_claimed=shift.claimed,
+        shift_measured=shift.measured,
+        trials=sum(len(attack.upper) for attack in attacks),
+        delta=privacy.delta,
+        broken="; ".join(findings) or None,
+        reach=reach,
+        own_reach=own_reach,
+        noise={kind: size for kind, (size, _) in noises.deviations().items()},
+        correlation={of: value for of, (value, _) in noises.correlations().items()},
     )
 
 
-def _too_long(reach: dict[str, float], what: str, slack: float) -> list[str]:
+def _largest_distance(attacks: list[_Attack], kind: str) -> _Distance:
+    return max((_distance(attack, kind) for attack in attacks), key=lambda distance: distance.measured)
+
+
+def _sensitivity_findings(reach: dict[str, float], what: str, slack: float) -> list[str]:
     """Return a finding for each kind of release that one record changes by more than its sensitivity."""
     # With `not`, NaN is a finding, too.
     return [
@@ -221,17 +225,11 @@ def _too_long(reach: dict[str, float], what: str, slack: float) -> list[str]:
     ]
 
 
-def _too_cheap(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
+def _accounting_findings(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
     """Compare the accountant's epsilon with simulated losses, and with the privacy guarantee."""
     if privacy.epsilon is not None and ledger.epsilon() > privacy.epsilon * (1 + 1e-6):
         return [f"the schedule uses epsilon {ledger.epsilon():.4g}, but privacy.epsilon is {privacy.epsilon:g}"]
-    most_exposed = int(np.argmax(ledger.exposure))
-    entries = [entry for entry in ledger.entries if entry.worker in (None, most_exposed)]
-    releases = [(entry.z, entry.rate) for entry in entries if entry.rate < 1]
-    # Several independent Gaussian releases are equivalent to a single one.
-    precision = sum(entry.z**-2 for entry in entries if entry.rate == 1)
-    if precision:
-        releases.append((precision**-0.5, 1.0))
+    releases = _releases_of_most_exposed(ledger)
     at_large_delta = Ledger(DELTA, ledger.relation, ledger.exposure.tolist())
     at_large_delta.write(ledger.entries)
     accounted = at_large_delta.epsilon()
@@ -244,7 +242,19 @@ def _too_cheap(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
     return [f"the accountant is wrong: for epsilon {accounted:.4g} it claims delta {DELTA:g}, but delta is {delta:.3g}"]
 
 
-def _too_quiet(noises: Noises) -> list[str]:
+def _releases_of_most_exposed(ledger: Ledger) -> list[tuple[float, float]]:
+    """Return the noise multiplier and the sampling rate of the releases that concern the most exposed worker."""
+    most_exposed = int(np.argmax(ledger.exposure))
+    entries = [entry for entry in ledger.entries if entry.worker in (None, most_exposed)]
+    releases = [(entry.z, entry.rate) for entry in entries if entry.rate < 1]
+    # Without sampling, several independent Gaussian releases are equivalent to a single one.
+    precision = sum(entry.z**-2 for entry in entries if entry.rate == 1)
+    if precision:
+        releases.append((precision**-0.5, 1.0))
+    return releases
+
+
+def _noise_size_findings(noises: Noises) -> list[str]:
     """Return a finding for each kind of release whose noise is too small by over 1 % and five standard errors."""
     return [
         f"the noise of a {kind} is {size:.3g} times what is claimed"
@@ -253,7 +263,7 @@ def _too_quiet(noises: Noises) -> list[str]:
     ]
 
 
-def _together(noises: Noises) -> list[str]:
+def _correlation_findings(noises: Noises) -> list[str]:
     """Return a finding for each correlation of noises that exceeds 0.05 and six standard errors."""
     return [
         f"the noises of different {of} are correlated ({value:.3g} instead of 0)"
@@ -275,7 +285,7 @@ class _Distance:
     error: float
 
 
-def _distance(found: _Found, kind: str) -> _Distance:
+def _distance(found: _Attack, kind: str) -> _Distance:
     """Measure how far apart canaries of the two sides are, in releases without sampling (`plain`) or with it."""
     tally = found.tallies[kind]
     upper = found.upper
@@ -287,6 +297,11 @@ def _distance(found: _Found, kind: str) -> _Distance:
     upper = upper[is_released]
     if kind == "plain":
         return _Distance(float(mu.mean()), separation(statistic, upper), 2 / math.sqrt(len(upper)))
+    return _sampled_distance(statistic, mu, upper)
+
+
+def _sampled_distance(statistic: NDArray[np.float64], mu: NDArray[np.float64], upper: NDArray[np.bool_]) -> _Distance:
+    """Return the distance in sampled releases, given each canary's statistic, its claimed shift `mu` and its side."""
     # Each canary was heard in another number of releases, so all are scaled to the mean one.
     moved = statistic / mu * mu.mean()
     # With sampling, the statistics of the lower side give the size of the noise.
@@ -296,7 +311,7 @@ def _distance(found: _Found, kind: str) -> _Distance:
     return _Distance(float(mu.mean()), float(shift), error + shift / math.sqrt(2 * (~upper).sum()))
 
 
-def _too_far(name: str, distance: _Distance) -> list[str]:
+def _distance_findings(name: str, distance: _Distance) -> list[str]:
     """Return a finding if a measured distance exceeds the claimed one by more than its slack."""
     slack = max(LEAST_SLACK * distance.claimed, 4 * distance.error)
     if not distance.measured > distance.claimed + slack:
@@ -306,7 +321,7 @@ def _too_far(name: str, distance: _Distance) -> list[str]:
 
 
 @dataclass(frozen=True)
-class _Found:
+class _Attack:
     """Observations of a group of canaries: log-likelihood ratios in standard deviations, tallies, and sides."""
 
     statistic: NDArray[np.float64]
@@ -317,7 +332,7 @@ class _Found:
     noises: Noises
 
 
-def _attacked(p: Prepared, z: dict[str, float], group: str, trials: int, seed: int, rounds: int) -> _Found:
+def _attack(p: Prepared, z: dict[str, float], group: str, trials: int, seed: int, rounds: int) -> _Attack:
     """Attack with about `trials` canaries of one group, and measure how far they change releases without noise."""
     plays: list[Play] = []
     noises = Noises()
@@ -333,4 +348,4 @@ def _attacked(p: Prepared, z: dict[str, float], group: str, trials: int, seed: i
     total = weighted / np.sqrt(np.where(square > 0, square, 1.0))
     upper = np.concatenate([play.upper for play in plays])
     reach = Play(p, z, group, seed, rounds, silent=True).reach
-    return _Found(total, tallies, upper, plays[0].ledger, reach, noises)
+    return _Attack(total, tallies, upper, plays[0].ledger, reach, noises)
