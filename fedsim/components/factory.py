@@ -26,7 +26,7 @@ from functools import cache, lru_cache, partial
 from inspect import signature
 from numbers import Real
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, NamedTuple, get_args, get_type_hints
 
 from pydantic.fields import FieldInfo
 
@@ -71,20 +71,20 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     kind = as_data(values.pop("kind", None))
     if _is_object(section, kind, base) and not values:
         return registry.find(section, str(kind), base)
-    # An alias is another kind with some keys already set.
-    alias_description = registry.in_full(section, str(kind))
-    if alias_description:
-        keys = registry.ALIASES[section][str(kind)].keys
-        repeated = [key for key in keys if key in values]
-        if repeated:
-            raise refusal(
-                [
-                    ((*at, key), f"{kind} is {alias_description}, which already sets this key. Remove {key}")
-                    for key in repeated
-                ]
-            )
-        values |= keys
+    values |= _keys_of_alias(section, str(kind), values, at)
     return make(chosen(section, kind, base, at), values, base, at)
+
+
+def _keys_of_alias(section: str, kind: str, given: Collection[str], at: Key) -> dict[str, Any]:
+    """Return the keys that a kind sets if it is an alias. Raise an InputError if the user has `given` one of them."""
+    description = registry.in_full(section, kind)
+    if not description:
+        return {}
+    keys = registry.ALIASES[section][kind].keys
+    reason = f"{kind} is {description}, which already sets this key"
+    if repeated := [key for key in keys if key in given]:
+        raise refusal([((*at, key), f"{reason}. Remove {key}") for key in repeated])
+    return keys
 
 
 def _is_object(section: str, kind: Any, base: Path) -> bool:
@@ -114,6 +114,11 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
     has_base = any(cls.__module__.startswith("fedsim.") for cls in type(value).__mro__)
     if not registry.comes_with_fedsim(value) and (has_base or callable(value)):
         return {"kind": registry.name_of(value, mark(value))}
+    return _as_section(value, mark)
+
+
+def _as_section(value: Any, mark: Callable[[Any], str]) -> dict[str, Any]:
+    """Return the kind and the keys of a dataclass as plain data, without optional keys that are not set."""
     keys = {}
     if kind := vars(type(value)).get("kind"):
         keys["kind"] = kind
@@ -174,7 +179,7 @@ def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()
     from pydantic import ValidationError
 
     # The values are wrapped in a list, because the adapter validates a tuple with one item.
-    as_json = json.dumps([_whole(as_data(values))], default=str)
+    as_json = json.dumps([_with_whole_numbers(as_data(values))], default=str)
     try:  # For JSON, pydantic has a strict mode, which does not accept texts or truth values as numbers.
         component = adapter(cls).validate_json(as_json, context={"base": base})[0]
     except ValidationError as error:
@@ -195,25 +200,32 @@ def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
     if not is_dataclass(made):
         return {}
     values = {argument.name: getattr(made, argument.name, None) for argument in fields(made)}
-    built = {}
+    return _completed_components(values, at) | _built_descriptions(made, values, at)
+
+
+def _completed_components(values: Mapping[str, Any], at: Key) -> dict[str, Any]:
+    """Return copies of those components among the values that contain descriptions, with these descriptions built."""
+    completed = {}
     for name, value in values.items():
         is_component = is_dataclass(value) and not isinstance(value, type)
-        if not is_component:
-            continue
-        inner = described_in(value, (*at, name))
-        if inner:
+        if is_component and (built_parts := described_in(value, (*at, name))):
             # Components are frozen, so the built parts are set in a copy.
-            built[name] = copy(value)
-            for key, component in inner.items():
-                object.__setattr__(built[name], key, component)
+            completed[name] = copy(value)
+            for key, part in built_parts.items():
+                object.__setattr__(completed[name], key, part)
+    return completed
+
+
+def _built_descriptions(owner: Any, values: Mapping[str, Any], at: Key) -> dict[str, Any]:
+    """Build those of an object's values that are dictionaries or lists, although their fields take components."""
     described = {name: value for name, value in values.items() if isinstance(value, dict) or _is_list_of_numbers(value)}
-    hints = _hints_of(made, described)
+    hints = _hints_of(owner, described)
     to_build = {name: value for name, value in described.items() if _takes_components(hints.get(name))}
     if not to_build:
-        return built
+        return {}
     # A class with only these fields lets `make` check and build them.
     keys = make_dataclass("Keys", [(name, hints[name]) for name in to_build], frozen=True)
-    return built | vars(make(keys, to_build, at=at))
+    return vars(make(keys, to_build, at=at))
 
 
 def _is_list_of_numbers(value: Any) -> bool:
@@ -251,32 +263,37 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
     cls = type(component)
     if not is_dataclass(cls):
         raise refusal([(at, f"{cls.__name__} has no keys that a sweep can change. Sweep over a list of objects")])
-    names = {key: argument.name for key, argument in zip(_keys(cls), _arguments(cls), strict=True)}
-    hints = _annotations(cls)
+    field_of_key = {key: argument.name for key, argument in zip(_keys(cls), _arguments(cls), strict=True)}
     values = {}
     for key in dict.fromkeys(dotted.partition(".")[0] for dotted in changes):
-        if key not in names:
-            raise refusal([((*at, key), f"unknown key{did_you_mean(key, names)}; known: {', '.join(names)}")])
-        name = names[key]
-        inner = {}
-        for dotted, inner_value in changes.items():
-            if dotted.startswith(f"{key}."):
-                inner[dotted.removeprefix(f"{key}.")] = inner_value
-        # A class with only this field lets `make` check and build its value.
-        checked = make_dataclass("Keys", [(name, hints[name])], frozen=True)
-        value = getattr(component, name)
-        if key in changes:
-            value = vars(make(checked, {key: changes[key]}, base, at))[name]
-        # Inner keys build a new component if there is none or if they set its kind. Otherwise, they change the old one.
-        if inner and (value is None or "kind" in inner):
-            value = vars(make(checked, {key: inner}, base, at))[name]
-        elif inner:
-            value = with_keys(value, inner, base, (*at, key))
-        values[name] = value
+        if key not in field_of_key:
+            message = f"unknown key{did_you_mean(key, field_of_key)}; known: {', '.join(field_of_key)}"
+            raise refusal([((*at, key), message)])
+        name = field_of_key[key]
+        values[name] = _changed_field(component, name, key, changes, base, at)
     try:
         return replace(component, **values)
     except ValueError as error:
         raise refusal([(at, str(error))]) from error
+
+
+def _changed_field(component: Any, name: str, key: str, changes: Mapping[str, Any], base: Path, at: Key) -> Any:
+    """Return the field `name` of a component after the changes of its `key`, and of the dotted keys inside it."""
+    # A class with only this field lets `make` check and build its value.
+    holder = make_dataclass("Keys", [(name, _annotations(type(component))[name])], frozen=True)
+
+    def built(description: Any) -> Any:
+        return getattr(make(holder, {key: description}, base, at), name)
+
+    value = built(changes[key]) if key in changes else getattr(component, name)
+    prefix = f"{key}."
+    inner_changes = {dotted.removeprefix(prefix): new for dotted, new in changes.items() if dotted.startswith(prefix)}
+    if not inner_changes:
+        return value
+    needs_new_component = value is None or "kind" in inner_changes
+    if needs_new_component:
+        return built(inner_changes)
+    return with_keys(value, inner_changes, base, (*at, key))
 
 
 @cache
@@ -309,12 +326,12 @@ def keys_of(
     return make_dataclass("Keys", keys, bases=(base,), frozen=True, kw_only=True)
 
 
-def _whole(value: Any) -> Any:
+def _with_whole_numbers(value: Any) -> Any:
     """Convert whole floats to integers, which are valid for both types. `1e3` can then be used as a size."""
     if isinstance(value, Mapping):
-        return {key: _whole(inner) for key, inner in value.items()}
+        return {key: _with_whole_numbers(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple | range):
-        return [_whole(inner) for inner in value]
+        return [_with_whole_numbers(inner) for inner in value]
     if isinstance(value, float):
         if value.is_integer() and abs(value) < 2**53:
             return int(value)
@@ -322,7 +339,7 @@ def _whole(value: Any) -> Any:
     # Values of NumPy and torch become those of Python.
     if not hasattr(value, "tolist"):
         return value
-    return _whole(value.tolist())
+    return _with_whole_numbers(value.tolist())
 
 
 @cache
@@ -354,36 +371,60 @@ def _mistakes(error: ValidationError, cls: type, given: Any, at: Key) -> list[Mi
 
 def _closest(items: list[dict[str, Any]], given: Any) -> list[dict[str, Any]]:
     """Return the relevant errors. If several types are allowed, these are the errors for the most similar type."""
-    # For each location of a union and each of its types: whether the value is of another type, and the wrong keys.
+    attempts = [_attempt_of(item, given) for item in items]
+    # For each union and each of its types, the distance of the value: its worst mismatch, and its wrong keys.
     distances: dict[tuple[Any, ...], dict[Any, tuple[int, int]]] = {}
-    tried_types = []
-    for item in items:
-        error_type = item["type"]
-        loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
-        # Follow the location through the input. The first part that is no key names a type of a union.
-        depth = 0
-        inner = given
-        while depth < len(loc) and _holds(inner, loc[depth]):
-            inner = inner[loc[depth]]
-            depth += 1
-        if depth == len(loc):
-            tried_types.append(None)
-            continue
-        union, member = loc[:depth], loc[depth]
-        tried_types.append((union, member))
-        # The value has this type (0), is another plain value (1), or has another structure (2).
-        mismatch = 0
-        if len(loc) == depth + 1 and error_type.endswith(("_type", "literal_error")):
-            mismatch = 2 if error_type in NESTED or isinstance(inner, dict | list) else 1
-        worst_mismatch, wrong_keys = distances.setdefault(union, {}).get(member, (0, 0))
-        if error_type in ("missing", "unexpected_keyword_argument"):
-            wrong_keys += 1
-        distances[union][member] = max(worst_mismatch, mismatch), wrong_keys
+    for attempt in filter(None, attempts):
+        by_member = distances.setdefault(attempt.union, {})
+        mismatch, wrong_keys = by_member.get(attempt.member, (0, 0))
+        by_member[attempt.member] = max(mismatch, attempt.mismatch), wrong_keys + attempt.is_wrong_key
 
-    def is_closest(union: tuple[Any, ...], member: Any) -> bool:
-        return distances[union][member] == min(distances[union].values())
+    def is_closest(attempt: _Attempt) -> bool:
+        by_member = distances[attempt.union]
+        return by_member[attempt.member] == min(by_member.values())
 
-    return [item for item, tried in zip(items, tried_types, strict=True) if tried is None or is_closest(*tried)]
+    return [item for item, attempt in zip(items, attempts, strict=True) if attempt is None or is_closest(attempt)]
+
+
+class _Attempt(NamedTuple):
+    """An error of pydantic for one of the types of a union.
+
+    Attributes:
+        union: the location of the union.
+        member: the type that was tried.
+        mismatch: 0 if the value has this type, 1 if it is another plain value, and 2 if it has another structure.
+        is_wrong_key: whether the error is a missing or an unknown key.
+    """
+
+    union: tuple[Any, ...]
+    member: Any
+    mismatch: int
+    is_wrong_key: bool
+
+
+def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
+    """Return which type of which union an error of pydantic concerns, or None if it lies in no union."""
+    error_type = item["type"]
+    loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
+    depth, value = _follow(given, loc)
+    if depth == len(loc):
+        return None
+    # The first part of the location that is no key of the input names a type of a union.
+    has_other_type = len(loc) == depth + 1 and error_type.endswith(("_type", "literal_error"))
+    mismatch = 0
+    if has_other_type:
+        mismatch = 2 if error_type in NESTED or isinstance(value, dict | list) else 1
+    is_wrong_key = error_type in ("missing", "unexpected_keyword_argument")
+    return _Attempt(union=loc[:depth], member=loc[depth], mismatch=mismatch, is_wrong_key=is_wrong_key)
+
+
+def _follow(value: Any, loc: Sequence[str | int]) -> tuple[int, Any]:
+    """Follow a location into a nested value as far as it exists. Return the number of steps, and the value there."""
+    depth = 0
+    while depth < len(loc) and _holds(value, loc[depth]):
+        value = value[loc[depth]]
+        depth += 1
+    return depth, value
 
 
 def _holds(given: Any, part: str | int) -> bool:
@@ -412,7 +453,7 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
     if error_type == "missing":
         return (), MISSING
     if error_type == "unexpected_keyword_argument":
-        return (), _of_unknown_key(path[-1], loc, cls)
+        return (), _unknown_key_message(path[-1], loc, cls)
     if error_type.startswith("union_tag"):
         known = [kind for section_class in _dataclasses_at(cls, loc) for kind in kinds_of(section_class)]
         if error_type == "union_tag_not_found":
@@ -422,10 +463,10 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
     if error_type in ("dataclass_type", "model_attributes_type"):
         example = _example_section(value, path, [*_dataclasses_at(cls, loc)])
         return (), f"got {quoted(value)}. Write a section with keys{example}"
-    return (), _of_wrong_value(item)
+    return (), _wrong_value_message(item)
 
 
-def _of_unknown_key(key: str, loc: tuple[Any, ...], cls: type) -> str:
+def _unknown_key_message(key: str, loc: tuple[Any, ...], cls: type) -> str:
     """Return the message for a key that a section does not have, with a reason or the keys that it has."""
     if len(loc) == 1 and key in getattr(cls, "lacks", ()):
         return f"{getattr(cls, 'kind', cls.__name__)} has no such option, because {cls.lacks[key]}. Remove it"
@@ -444,7 +485,7 @@ def _example_section(given: Any, path: Key, classes: list[type]) -> str:
     return ""
 
 
-def _of_wrong_value(item: dict[str, Any]) -> str:
+def _wrong_value_message(item: dict[str, Any]) -> str:
     """Return the message for a value of a wrong type, or outside its range."""
     given = item["input"]
     value = json.dumps(given) if isinstance(given, bool) else quoted(given)

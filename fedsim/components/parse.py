@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -115,39 +115,49 @@ def _refuse_long(text: str, name: str, most: Mapping[str, int]) -> None:
 
     The parser in C reads a million values in a few seconds. Making Python objects of them takes a minute.
     """
-    section = ""
-    is_key = True
-    nodes_per_entry = 1
-    depth = n_values = n_entries = 0
-    try:
-        for event in yaml.parse(text, Loader=yaml.CLoader):
-            if isinstance(event, yaml.CollectionEndEvent):
-                depth -= 1
-            if not isinstance(event, yaml.NodeEvent):
-                continue
-            n_values += 1
-            # At depth 1, the names of sections alternate with their contents. Their entries are at depth 2.
-            if depth == 1 and is_key:
-                section = event.value if isinstance(event, yaml.ScalarEvent) else ""
-                n_entries = 0
-            elif depth == 1:
-                nodes_per_entry = 2 if isinstance(event, yaml.MappingStartEvent) else 1
-            elif depth == 2:
-                n_entries += 1
-            # A node at depth 1 switches between name and content. After any other node, the next one there is a name.
-            is_key = depth != 1 or not is_key
-            if isinstance(event, yaml.CollectionStartEvent):
-                depth += 1
+    with suppress(yaml.YAMLError):  # It is reported with better words when the file is read.
+        for n_values, (event, section, n_entries) in enumerate(_values_in(text), 1):
             limit = most.get(section, MOST)
-            if n_entries > limit * nodes_per_entry:
+            if n_entries > limit:
                 problem = f"more than {limit:,} entries. Use several scenarios"
             elif n_values > MOST:
                 problem = f"more than {MOST:,} values in this file. Put long lists into other files (.npy, .csv)"
             else:
                 continue
             raise InputError(f"{name}:{event.start_mark.line + 1}: {section}: {problem}")
-    except yaml.YAMLError:
-        pass  # It is reported with better words when the file is read.
+
+
+def _values_in(text: str) -> Iterator[tuple[Any, str, float]]:
+    """Yield the event of each key and value in a YAML text, its section, and the entries of that section so far."""
+    section = ""
+    expects_name = True
+    entries_per_node = 1.0
+    n_entries = 0.0
+    for event, depth in _nodes_in(text):
+        # At depth 1, the names of sections alternate with their contents. Their entries are at depth 2.
+        if depth == 1 and expects_name:
+            section = event.value if isinstance(event, yaml.ScalarEvent) else ""
+            n_entries = 0.0
+        elif depth == 1:
+            # An entry of a mapping consists of a key and a value.
+            entries_per_node = 0.5 if isinstance(event, yaml.MappingStartEvent) else 1.0
+        elif depth == 2:
+            n_entries += entries_per_node
+        was_name = depth == 1 and expects_name
+        expects_name = not was_name
+        yield event, section, n_entries
+
+
+def _nodes_in(text: str) -> Iterator[tuple[Any, int]]:
+    """Yield the event that starts each node of a YAML text, with the number of collections around it."""
+    depth = 0
+    for event in yaml.parse(text, Loader=yaml.CLoader):
+        if isinstance(event, yaml.NodeEvent):
+            yield event, depth
+        if isinstance(event, yaml.CollectionStartEvent):
+            depth += 1
+        elif isinstance(event, yaml.CollectionEndEvent):
+            depth -= 1
 
 
 def read_value(text: str) -> Any:
@@ -158,23 +168,30 @@ def read_value(text: str) -> Any:
 def _read(text: str, name: str, lines: Lines) -> Any:
     """Parse a text. Aliases are expanded first, so that exponential growth is detected."""
     try:
-        loader = _Loader(text)
-        try:
-            root = loader.get_single_node()
-            if root is None:
-                return None
-            _walk(root, (), lines, name, ())
-            return loader.construct_document(root)
-        finally:
-            loader.dispose()
+        return _construct(text, name, lines)
     except InputError:
         raise
     except yaml.YAMLError as error:
-        raise InputError(f"{name}:{_line_of_error(error, text)}: not readable as YAML: {_words(error)}") from None
+        raise InputError(
+            f"{name}:{_line_of_error(error, text)}: not readable as YAML: {_error_message(error)}"
+        ) from None
     except RecursionError:
         raise InputError(f"{name}: nested too deeply") from None
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError) as error:  # The value has a wrong tag.
         raise InputError(f"{name}: not readable as YAML: {error}") from None
+
+
+def _construct(text: str, name: str, lines: Lines) -> Any:
+    """Return the value of a YAML text, or None if it is empty. Its nodes are first counted and entered in `lines`."""
+    loader = _Loader(text)
+    try:
+        root = loader.get_single_node()
+        if root is None:
+            return None
+        _record_lines(root, path=(), lines=lines, name=name, inside=())
+        return loader.construct_document(root)
+    finally:
+        loader.dispose()
 
 
 def _text(file: Path) -> str:
@@ -199,7 +216,7 @@ def _line_of_error(error: yaml.YAMLError, text: str) -> int:
     return 1
 
 
-def _words(error: yaml.YAMLError) -> str:
+def _error_message(error: yaml.YAMLError) -> str:
     """Return the error message of PyYAML on one line."""
     if isinstance(error, yaml.reader.ReaderError):
         if not isinstance(error.character, str):
@@ -215,7 +232,7 @@ def _words(error: yaml.YAMLError) -> str:
     return message
 
 
-def _walk(node: yaml.Node, path: tuple[str, ...], lines: Lines, name: str, inside: tuple[int, ...]) -> None:
+def _record_lines(node: yaml.Node, path: tuple[str, ...], lines: Lines, name: str, inside: tuple[int, ...]) -> None:
     """Record the line of every key. `inside` contains the ids of the enclosing nodes."""
     if id(node) in inside:
         raise InputError(
@@ -232,7 +249,7 @@ def _walk(node: yaml.Node, path: tuple[str, ...], lines: Lines, name: str, insid
                 lines.again.append((place, key.start_mark.line + 1))
             else:
                 lines.of[place] = key.start_mark.line + 1
-            _walk(value, place, lines, name, (*inside, id(node)))
+            _record_lines(value, place, lines, name, (*inside, id(node)))
     elif isinstance(node, yaml.SequenceNode):
         for index, value in enumerate(node.value):
-            _walk(value, (*path, str(index)), lines, name, (*inside, id(node)))
+            _record_lines(value, (*path, str(index)), lines, name, (*inside, id(node)))

@@ -164,29 +164,46 @@ def _search_path(base: Path) -> list[str]:
 def _forget_outdated(module: str, base: Path) -> None:
     """Remove outdated modules from `sys.modules`, together with those that import them."""
     files = files_of(module, base)
+    outdated = (_outdated_of_fedsim(base) | _outdated_of_script(files)) - {"__main__"}
+    if not outdated:
+        return
+    importers = {name for name in files if not outdated.isdisjoint(_reached([name], base))}
+    for name in outdated | importers:
+        _forget_module(name)
+
+
+def _outdated_of_fedsim(base: Path) -> set[str]:
+    """Return the user's modules that fedsim has imported, and that have changed or whose name means another file."""
     specs: dict[str, ModuleSpec | None] = {}
     outdated = set()
-    # A module that fedsim has imported is outdated if it has changed, or if its name now means another file.
     for name, (file, file_hash) in list(_imported.items()):
         spec = None if name.startswith(OF_FILE) else _spec(name, base, specs)
         is_elsewhere = spec is not None and spec.origin is not None and Path(spec.origin).resolve() != file
         if is_elsewhere or not _has_hash(file, file_hash):
             outdated.add(name)
-    # A module that the script has imported is compared with its hash at the first sight.
-    for name in (files.keys() & sys.modules.keys()) - _imported.keys():
-        if _of_script.setdefault(name, hash_of(files[name])) != hash_of(files[name]):
+    return outdated
+
+
+def _outdated_of_script(files: Mapping[str, Path]) -> set[str]:
+    """Return those of these modules that the script has imported, and that have changed since fedsim first saw them."""
+    imported_by_script = (files.keys() & sys.modules.keys()) - _imported.keys()
+    outdated = set()
+    for name in imported_by_script:
+        current_hash = hash_of(files[name])
+        first_hash = _of_script.setdefault(name, current_hash)
+        if current_hash != first_hash:
             outdated.add(name)
-    outdated -= {"__main__"}
-    # Modules that import an outdated one, directly or indirectly, are outdated too.
-    if outdated:
-        outdated |= {name for name in files if not outdated.isdisjoint(_reached([name], base))}
-    for name in outdated:
-        for table in (sys.modules, _imported, _of_script):
-            table.pop(name, None)
-        # `from package import module` would still find the old attribute.
-        package, _, child = name.rpartition(".")
-        if package in sys.modules:
-            vars(sys.modules[package]).pop(child, None)
+    return outdated
+
+
+def _forget_module(name: str) -> None:
+    """Remove all traces of a module, so that the next import runs its file again."""
+    for table in (sys.modules, _imported, _of_script):
+        table.pop(name, None)
+    # `from package import module` would still find the old attribute.
+    package, _, child = name.rpartition(".")
+    if package in sys.modules:
+        vars(sys.modules[package]).pop(child, None)
 
 
 def _has_hash(file: Path, known: str) -> bool:
@@ -254,29 +271,44 @@ def _reached(names: Iterable[str], base: Path) -> dict[str, Path]:
 
 
 def _spec(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
-    """Return where Python would find a module of the user, or None for all other names."""
-    if name in known:
-        return known[name]
-    package, _, child = name.rpartition(".")
-    spec = None
+    """Return where Python would find a module of the user, or None for all other names. `known` is a cache."""
+    if name not in known:
+        spec = _locate(name, base, known)
+        known[name] = spec if spec and _belongs_to_user(name, spec) else None
+    return known[name]
+
+
+def _locate(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
+    """Return where Python would find a module, without running any code. `known` caches the specs of packages."""
     if name in sys.modules and name not in _imported:
-        attributes = getattr(sys.modules[name], "__dict__", {})
-        spec = ModuleSpec(name, None, origin=attributes.get("__file__"))
-        spec.submodule_search_locations = attributes.get("__path__")
-    elif package:
+        return _spec_of_loaded(name)
+    package, _, child = name.rpartition(".")
+    if package:
         parent = _spec(package, base, known)
         # With the full name, a package without `__init__.py` would need its parent in `sys.modules`.
-        spec = parent and _found_in(child, list(parent.submodule_search_locations or ()))
-    elif name.isidentifier():
-        spec = _found_in(name, _search_path(base))
-        with suppress(ImportError, ValueError):  # Editable installations have their own finders.
-            spec = spec or importlib.util.find_spec(name)
-    known[name] = None
-    if spec:
-        places = [spec.origin, *(spec.submodule_search_locations or ())]
-        if any(_is_own(name, place) for place in places if isinstance(place, str)):
-            known[name] = spec
-    return known[name]
+        return _found_in(child, list(parent.submodule_search_locations or ())) if parent else None
+    if not name.isidentifier():
+        return None
+    if spec := _found_in(name, _search_path(base)):
+        return spec
+    try:
+        return importlib.util.find_spec(name)  # Editable installations have their own finders.
+    except (ImportError, ValueError):
+        return None
+
+
+def _spec_of_loaded(name: str) -> ModuleSpec:
+    """Return a spec with the file and the folders of a module that is already imported."""
+    attributes = getattr(sys.modules[name], "__dict__", {})
+    spec = ModuleSpec(name, None, origin=attributes.get("__file__"))
+    spec.submodule_search_locations = attributes.get("__path__")
+    return spec
+
+
+def _belongs_to_user(name: str, spec: ModuleSpec) -> bool:
+    """Return whether the file or a folder of a module lies outside of fedsim, Python and the installed packages."""
+    places = [spec.origin, *(spec.submodule_search_locations or ())]
+    return any(_is_own(name, place) for place in places if isinstance(place, str))
 
 
 def _found_in(name: str, folders: list[str]) -> ModuleSpec | None:

@@ -79,7 +79,6 @@ def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
     content = read_toml(file, "problem.app")
     flower = content.get("tool", {}).get("flwr", {})
     app = flower.get("app", {})
-    federations = flower.get("federations", {})
     components = app.get("components", {})
     missing = [name for name in COMPONENTS if ":" not in str(components.get(name))]
     if missing:
@@ -89,10 +88,13 @@ def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
         )
     config = _changed(flat(app.get("config", {})), flat(changes))
     name = content.get("project", {}).get("name", path.resolve().name)
+    return AppFolder(path.resolve(), name, components, config, _default_clients(flower.get("federations", {})))
+
+
+def _default_clients(federations: Mapping[str, Any]) -> int | None:
+    """Return the number of clients of the default federation, or None if it does not give a whole number."""
     clients = flat(federations).get(f"{federations.get('default')}.options.num-supernodes")
-    if type(clients) is not int:
-        clients = None
-    return AppFolder(path.resolve(), name, components, config, clients)
+    return clients if type(clients) is int else None
 
 
 def read_toml(file: Path, key: str) -> dict[str, Any]:
@@ -109,23 +111,23 @@ def _changed(config: dict[str, Any], changes: Mapping[str, Any]) -> dict[str, An
     """Return the configuration with changes. Like Flower, it accepts values of other types than the defaults."""
     for key, value in changes.items():
         if key not in config:
-            if config:
-                known = f"It has {few(sorted(config))}"
-            else:
-                known = "It has no configuration"
+            known = f"It has {few(sorted(config))}" if config else "It has no configuration"
             raise InputError(f"problem.config.{key}: the app has no such key{did_you_mean(key, config)}. {known}")
-        default_type = type(config[key])
-        if default_type is float and type(value) is int:
-            converted = float(value)
-        else:
-            converted = value
-        expected = WORDS.get(default_type, default_type.__name__)
-        if type(converted) not in (*WORDS, default_type):
-            raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {expected}")
-        if type(converted) is not default_type and {default_type, type(converted)} != {int, float}:
-            warnings.warn(f"problem.config.{key}: got {quoted(value)}, but the default is {expected}", stacklevel=2)
-        config[key] = converted
+        config[key] = _checked_value(key, value, default_type=type(config[key]))
     return config
+
+
+def _checked_value(key: str, value: Any, default_type: type) -> Any:
+    """Return a new value of the configuration. Refuse a type that Flower lacks, and warn of an unexpected one."""
+    if default_type is float and type(value) is int:
+        return float(value)
+    if type(value) is default_type or (default_type is int and type(value) is float):
+        return value
+    expected = WORDS.get(default_type, default_type.__name__)
+    if type(value) not in WORDS:
+        raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {expected}")
+    warnings.warn(f"problem.config.{key}: got {quoted(value)}, but the default is {expected}", stacklevel=3)
+    return value
 
 
 def flat(section: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

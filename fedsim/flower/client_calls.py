@@ -114,31 +114,39 @@ class FirstCalls:
             openers: see `Caller.replies`.
             silent: clients and kinds of messages that have no reply.
         """
-        # The openers are the run's first calls of each kind. Leave out those that got no reply.
         answering = [opener for opener in openers if (opener.client, opener.kind) not in silent]
-        # Keep the first opener of each kind.
         first_of_kind = {opener.kind: opener for opener in reversed(answering)}
-        openers = list(reversed(first_of_kind.values()))
-        # Repeat the openers that this process has not made, except for the call itself. The first three fields
-        # identify a call: its client, its kind, and the number of the client's earlier messages.
-        repeated = [
-            opener for opener in openers if opener[:3] != call[:3] and (opener.client, opener.kind) not in self._made
-        ]
+        to_repeat = self._take_openers(list(reversed(first_of_kind.values())), call)
+        to_repeat += self._take_rehearsals(call, first_of_kind, silent)
+        return [past_call._replace(repeated=True) for past_call in to_repeat]
+
+    def _take_openers(self, openers: Sequence[Call], call: Call) -> list[Call]:
+        """Return the openers that this process has not made, except for the next `call` itself. Mark all as made."""
+        unmade = [opener for opener in openers if (opener.client, opener.kind) not in self._made]
         self._made |= {(opener.client, opener.kind) for opener in openers}
-        # The client's own first message of each kind is rehearsed, if it came earlier and this process has not seen it.
+        next_call = (call.client, call.kind, call.earlier)
+        return [opener for opener in unmade if (opener.client, opener.kind, opener.earlier) != next_call]
+
+    def _take_rehearsals(
+        self, call: Call, first_of_kind: Mapping[str, Call], silent: Container[tuple[int, str]]
+    ) -> list[Call]:
+        """Return rehearsals of the client's first calls of each kind that this process missed. Mark all as made."""
+        rehearsals = []
         for kind, earlier in call.firsts.items():
             is_new = (call.client, kind) not in self._made and (call.client, kind) not in silent
-            if earlier < call.earlier and kind in first_of_kind and is_new:
-                # Before a client's very first message, its state is empty. Otherwise the current state stands in,
-                # because earlier ones are not saved.
-                if earlier:
-                    state = call.state
-                else:
-                    state = internals.packed(internals.RecordDict())
-                changes = {"client": call.client, "earlier": earlier, "state": state, "rehearsal": True}
-                repeated.append(first_of_kind[kind]._replace(**changes))
+            is_past = earlier < call.earlier
+            if is_new and is_past and kind in first_of_kind:
+                rehearsals.append(_rehearsal(first_of_kind[kind], call, earlier))
             self._made.add((call.client, kind))
-        return [past_call._replace(repeated=True) for past_call in repeated]
+        return rehearsals
+
+
+def _rehearsal(opener: Call, call: Call, earlier: int) -> Call:
+    """Return the message of `opener` as a rehearsal for the client of `call`, after `earlier` other messages."""
+    # Before a client's very first message, its state is empty. Otherwise the current state stands in, because earlier
+    # ones are not saved.
+    state = call.state if earlier else internals.packed(internals.RecordDict())
+    return opener._replace(client=call.client, earlier=earlier, state=state, rehearsal=True)
 
 
 class _Rehearsed(BaseException):
@@ -183,23 +191,17 @@ class ClientCalls(Caller):
 
     def reply(self, call: Call) -> tuple[Reply, str]:
         """Return the reply to a call, and the traceback of a client that has failed."""
-        with self._component.active(), writing_to_copies() if call.repeated else nullcontext():
-            begun = time.perf_counter()
-            return self._reply(call)._replace(seconds=time.perf_counter() - begun), self._trace
+        file_protection = writing_to_copies() if call.repeated else nullcontext()
+        with self._component.active(), file_protection:
+            start_time = time.perf_counter()
+            reply = self._reply(call)
+            return reply._replace(seconds=time.perf_counter() - start_time), self._trace
 
     def _reply(self, call: Call) -> Reply:
         """Run the ClientApp on one message. If it fails, the reply contains the error."""
         message = internals.decoded(call.message)
         node = FIRST + call.client
-        node_config: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._clients}
-        for key, value in self._app.node_config.items():
-            if isinstance(value, str):
-                node_config[key] = value.replace("{node}", str(call.client))
-            else:
-                node_config[key] = value
-        context = internals.Context(
-            internals.RUN, node, node_config, internals.unpacked(call.state), dict(self._app.config)
-        )
+        context = self._context_of(call)
         self._steps = 0
         self._trace = ""
         state = call.state
@@ -226,6 +228,14 @@ class ClientCalls(Caller):
             size = len(internals.packed(reply.content))
             samples = internals.examples_in(reply.content)
         return Reply(internals.encoded(reply), state, size, self._steps, samples, error)
+
+    def _context_of(self, call: Call) -> Any:
+        """Return Flower's context for a call, with the client's state and the configuration of the node and the run."""
+        node_config: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._clients}
+        for key, value in self._app.node_config.items():
+            node_config[key] = value.replace("{node}", str(call.client)) if isinstance(value, str) else value
+        state = internals.unpacked(call.state)
+        return internals.Context(internals.RUN, FIRST + call.client, node_config, state, dict(self._app.config))
 
     def close(self) -> None:
         """Stop counting steps of optimisers."""

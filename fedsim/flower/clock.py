@@ -42,35 +42,39 @@ class AppClock:
 
     def late_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.bool_]:
         """Return which replies come after the timeout, `[messages]`. The app continues without them."""
-        clients = np.array([call.client for call in exchange.calls], np.int64)
-        # The clocks get the clients in ascending order. `is_late` returns to the order of the messages.
-        order = np.argsort(clients)
-        sorted_clients = clients[order]
-        empty = np.zeros(0, np.int64)
-        costs = np.array([(reply.steps, reply.samples, reply.size) for reply in replies], np.int64)
-        steps, samples, sizes = costs[order].T.copy()
         server_time_before = self._clocks.server
         # An exchange that follows another one of the same request begins at the same time as that one.
         if not exchange.follows:
             self._begun = server_time_before
-        start_time = self._clocks.server = self._begun
-        # Simulate the download, the clients' training and the upload.
-        self._clocks.play(Step(ROUND, empty, empty, empty))
-        self._clocks.play(Step(DOWN, sorted_clients, empty, np.array(exchange.sizes, np.int64)[order]))
-        has_work = samples > 0 if self._by_samples else steps > 0
-        self.idle |= exchange.trains and not has_work.any()
-        if has_work.any():
-            self._clocks.play(
-                Step(COMPUTE, sorted_clients[has_work], np.maximum(steps, 1)[has_work], samples[has_work])
-            )
-        self._clocks.play(Step(UP, sorted_clients, empty, sizes))
+        self._clocks.server = self._begun
+        arrivals = self._simulate(exchange, replies)
+
         # If a reply is late, the server stops waiting at the timeout. Its clock never runs backwards.
         limit = math.inf if exchange.timeout is None else exchange.timeout
-        is_late = np.empty(len(sorted_clients), bool)
-        is_late[order] = self._clocks.now[sorted_clients] - start_time > limit
+        is_late = arrivals - self._begun > limit
         if is_late.any():
-            self._clocks.server = start_time + limit
+            self._clocks.server = self._begun + limit
             self.late += int(is_late.sum())
         self._clocks.server = max(self._clocks.server, server_time_before)
-        self.has_waited |= exchange.is_polled and bool(np.ptp(self._clocks.now[sorted_clients]))
+        self.has_waited |= exchange.is_polled and bool(np.ptp(arrivals))
         return is_late
+
+    def _simulate(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.float64]:
+        """Move the clocks through download, training and upload. Return the time of each reply, `[messages]`."""
+        clients = np.array([call.client for call in exchange.calls], np.int64)
+        # The clocks need the clients in ascending order.
+        order = np.argsort(clients)
+        ascending = clients[order]
+        download_bytes = np.array(exchange.sizes, np.int64)[order]
+        costs = np.array([(reply.steps, reply.samples, reply.size) for reply in replies], np.int64)
+        steps, samples, upload_bytes = costs[order].T.copy()
+        has_work = samples > 0 if self._by_samples else steps > 0
+        self.idle |= exchange.trains and not has_work.any()
+
+        empty = np.zeros(0, np.int64)
+        self._clocks.play(Step(ROUND, empty, empty, empty))
+        self._clocks.play(Step(DOWN, ascending, empty, download_bytes))
+        if has_work.any():
+            self._clocks.play(Step(COMPUTE, ascending[has_work], np.maximum(steps, 1)[has_work], samples[has_work]))
+        self._clocks.play(Step(UP, ascending, empty, upload_bytes))
+        return self._clocks.now[clients]

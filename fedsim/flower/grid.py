@@ -51,6 +51,21 @@ class Exchange:
     is_polled: bool = False
 
 
+def _waves(messages: Sequence[Any]) -> list[list[Any]]:
+    """Return a list with the first message of each client, one with the second message of each, and so on.
+
+    A client answers its messages one after another, since each may change its state. Different clients work at the
+    same time.
+    """
+    waves: dict[int, list[Any]] = {}
+    n_earlier: Counter[int] = Counter()
+    for message in messages:
+        node = message.metadata.dst_node_id
+        waves.setdefault(n_earlier[node], []).append(message)
+        n_earlier[node] += 1
+    return list(waves.values())
+
+
 class SimulatedGrid(internals.Grid):
     """Sends messages to simulated clients. Replies come at once, in the order of the messages.
 
@@ -71,20 +86,20 @@ class SimulatedGrid(internals.Grid):
         self._answer = answer
         self._nodes = {FIRST + client: client for client in range(clients)}
         self._states = [internals.packed(internals.RecordDict())] * clients
-        self._received = [0] * clients
+        self._n_received = [0] * clients
         self._firsts: list[dict[str, int]] = [{} for _ in range(clients)]
         self._hash = hashlib.sha256()
-        self._exchanges = 0
+        self._n_exchanges = 0
         self._round = 0
         self._label = ""
         self._replies: dict[str, Any] = {}
         self._server = threading.current_thread()
-        self._asked = 0
-        self._last = 0.0
-        self._gathered = threading.Condition()
-        self._expected = 0
+        self._n_node_queries = 0
+        self._last_query_time = 0.0
+        self._batch_condition = threading.Condition()
+        self._batch_size = 0
         self._batch = []
-        self._of_batch = {}
+        self._batch_replies = {}
         self.public = hashlib.sha256()
         self.averages: dict[str, float] = {}
         self.answered: dict[str, bool] = {}
@@ -105,10 +120,10 @@ class SimulatedGrid(internals.Grid):
         """Return the nodes. An app that keeps asking without sending a message waits for more, which is an error."""
         now = time.monotonic()
         # The older strategies also ask regularly from a thread of their own.
-        if threading.current_thread() is self._server and now - self._last > PAUSE:
-            self._asked = self._asked + 1
-            self._last = now
-        if self._asked > PATIENCE:
+        if threading.current_thread() is self._server and now - self._last_query_time > PAUSE:
+            self._n_node_queries = self._n_node_queries + 1
+            self._last_query_time = now
+        if self._n_node_queries > PATIENCE:
             internals.refuse_too_few(None, len(self._nodes))
         return list(self._nodes)
 
@@ -123,95 +138,112 @@ class SimulatedGrid(internals.Grid):
 
     def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> list[Any]:
         sent = list(messages)
-        # `gather` sets `_expected` if several threads of an older strategy each send one message.
-        if self._expected:
-            return self._in_company(sent)
+        # `gather` sets `_batch_size` if several threads of an older strategy each send one message.
+        if self._batch_size:
+            return self._send_in_batch(sent)
         return self._exchange(sent, timeout)
 
     def gather(self, count: int) -> None:
         """Treat the next `count` messages, each from a separate thread, as one exchange."""
-        self._expected = count
+        self._batch_size = count
         self._batch = []
-        self._of_batch = {}
+        self._batch_replies = {}
 
-    def _in_company(self, messages: list[Any]) -> list[Any]:
+    def _send_in_batch(self, messages: list[Any]) -> list[Any]:
         """Wait for the messages of all threads of the server, send them together, and return the replies to these."""
-        with self._gathered:
+        with self._batch_condition:
             self._batch += messages
-            # The last thread to arrive sends the whole batch, and wakes the others.
-            if len(self._batch) == self._expected:
-                batch = sorted(self._batch, key=lambda message: message.metadata.dst_node_id)
-                try:
-                    replies = self._exchange(batch, batch[0].metadata.ttl)
-                    self._of_batch = {reply.metadata.src_node_id: reply for reply in replies}
-                finally:
-                    self._expected = 0
-                    self._gathered.notify_all()
+            is_last_thread = len(self._batch) == self._batch_size
+            if is_last_thread:
+                self._flush_batch()
             else:
-                self._gathered.wait_for(lambda: not self._expected)
+                self._batch_condition.wait_for(lambda: not self._batch_size)
         nodes = [message.metadata.dst_node_id for message in messages]
-        return [self._of_batch[node] for node in nodes if node in self._of_batch]
+        return [self._batch_replies[node] for node in nodes if node in self._batch_replies]
+
+    def _flush_batch(self) -> None:
+        """Send the gathered messages in the order of their nodes, and wake the threads that wait for the replies."""
+        batch = sorted(self._batch, key=lambda message: message.metadata.dst_node_id)
+        try:
+            replies = self._exchange(batch, timeout=batch[0].metadata.ttl)
+            self._batch_replies = {reply.metadata.src_node_id: reply for reply in replies}
+        finally:
+            self._batch_size = 0
+            self._batch_condition.notify_all()
 
     def _exchange(self, messages: list[Any], timeout: float | None, is_polled: bool = False) -> list[Any]:
         """Send messages to clients, and return their replies in the same order."""
         if not messages:
             return []
-        self._asked = 0
+        self._n_node_queries = 0
         self._count_round(messages[0])
-        # A client answers its messages one after another, since each may change its state. Different clients work at
-        # the same time. So there is a wave with the first message of each client, one with the second, and so on.
-        waves: dict[int, list[Any]] = {}
-        counts_by_node: Counter[int] = Counter()
-        for message in messages:
-            waves.setdefault(counts_by_node[message.metadata.dst_node_id], []).append(message)
-            counts_by_node[message.metadata.dst_node_id] += 1
         replies = {}
-        for number, wave in waves.items():
-            replies |= self._wave(wave, timeout, follows=number > 0, is_polled=is_polled)
+        for number, wave in enumerate(_waves(messages)):
+            replies |= self._send_wave(wave, timeout, follows=number > 0, is_polled=is_polled)
         identifiers = [message.metadata.message_id for message in messages]
         return [replies[identifier] for identifier in identifiers if identifier in replies]
 
-    def _wave(self, messages: list[Any], timeout: float | None, follows: bool, is_polled: bool) -> dict[str, Any]:
+    def _send_wave(self, messages: list[Any], timeout: float | None, follows: bool, is_polled: bool) -> dict[str, Any]:
         """Send messages to different clients, and return the replies that come in time, by the id of the message."""
+        calls, sizes = self._prepare_calls(messages)
+        message_type = messages[0].metadata.message_type
+        exchange = Exchange(
+            round=self._round,
+            label=int(self._label) if self._label.isdigit() else self._round,
+            calls=calls,
+            sizes=sizes,
+            trains=message_type.startswith("train"),
+            timeout=timeout,
+            asked=self._hash.hexdigest(),
+            strategies=self._strategies,
+            follows=follows,
+            is_polled=is_polled,
+        )
+        self._n_exchanges += 1
+        replies = self._accept_replies(messages, calls, self._answer(exchange))
+        self._update_averages(message_type, replies.values())
+        return replies
+
+    def _prepare_calls(self, messages: list[Any]) -> tuple[list[Call], list[int]]:
+        """Address, hash and count the messages. Return their calls, and the bytes of their contents."""
         calls = []
         sizes = []
         for number, message in enumerate(messages):
-            internals.address(message, f"{self._exchanges}.{number}")
+            internals.address(message, f"{self._n_exchanges}.{number}")
             client = self._client(message)
-            content = internals.packed(message.content)
-            self._note(f"{client} {message.metadata.message_type}", message, content)
             kind = message.metadata.message_type
-            earlier = self._received[client]
-            self._firsts[client].setdefault(kind, earlier)
+            content = internals.packed(message.content)
+            self._add_to_hashes(f"{client} {kind}", message, content)
+            earlier = self._n_received[client]
             firsts = self._firsts[client]
+            firsts.setdefault(kind, earlier)
             calls.append(Call(client, kind, earlier, firsts, internals.encoded(message), self._states[client]))
             sizes.append(len(content))
-            self._received[client] += 1
-        label = int(self._label) if self._label.isdigit() else self._round
-        trains = messages[0].metadata.message_type.startswith("train")
-        request_hash = self._hash.hexdigest()
-        exchange = Exchange(
-            self._round, label, calls, sizes, trains, timeout, request_hash, self._strategies, follows, is_polled
-        )
-        self._exchanges += 1
-        # Store each client's new state, and add every reply to the hash of the run.
-        replies = {}
-        for call, message, reply in zip(calls, messages, self._answer(exchange), strict=True):
+            self._n_received[client] += 1
+        return calls, sizes
+
+    def _accept_replies(self, messages: list[Any], calls: Sequence[Call], replies: Sequence[Reply]) -> dict[str, Any]:
+        """Store each client's new state and hash its reply. Return the punctual replies by the id of their message."""
+        punctual = {}
+        for call, message, reply in zip(calls, messages, replies, strict=True):
             self._states[call.client] = reply.state
-            received = internals.decoded(reply.message)
+            decoded = internals.decoded(reply.message)
             kind = call.kind.partition(".")[0]
-            self.answered[kind] = self.answered.get(kind, False) or received.has_content()
+            self.answered[kind] = self.answered.get(kind, False) or decoded.has_content()
             if reply.late:
-                self._note("late", message, b"")
+                self._add_to_hashes("late", message, b"")
                 continue
-            replies[message.metadata.message_id] = received
-            content = received.content if received.has_content() else None
-            self._note(reply.error, message, internals.packed(content) if content is not None else b"")
-        kind = messages[0].metadata.message_type.partition(".")[0]
+            punctual[message.metadata.message_id] = decoded
+            content = internals.packed(decoded.content) if decoded.has_content() else b""
+            self._add_to_hashes(reply.error, message, content)
+        return punctual
+
+    def _update_averages(self, message_type: str, replies: Iterable[Any]) -> None:
+        """Average the metrics in the replies to a training or an evaluation."""
+        kind = message_type.partition(".")[0]
         if kind in ("train", "evaluate"):
-            averages = internals.averaged_metrics([reply for reply in replies.values() if reply.has_content()])
+            averages = internals.averaged_metrics([reply for reply in replies if reply.has_content()])
             self.averages |= {f"{kind}.{name}": value for name, value in averages.items()}
-        return replies
 
     def _client(self, message: Any) -> int:
         node = message.metadata.dst_node_id
@@ -219,7 +251,7 @@ class SimulatedGrid(internals.Grid):
             raise ValueError(f"there is no node {node}. grid.get_node_ids() returns the nodes")
         return self._nodes[node]
 
-    def _note(self, facts: str, message: Any, content: bytes) -> None:
+    def _add_to_hashes(self, facts: str, message: Any, content: bytes) -> None:
         """Add a message, or a reply to it, to the hashes."""
         self._hash.update(f"{facts} {len(content)} ".encode() + content)
         if internals.SECRET not in message.content.config_records:

@@ -163,12 +163,10 @@ def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
 
 def refuse_too_few(needed: int | None, clients: int) -> None:
     """Raise an error if the app would wait for clients that do not exist. None: their number is unknown."""
-    if needed is None or needed > clients:
-        if needed is None:
-            what = "more clients"
-        else:
-            what = f"{needed} clients"
-        raise InputError(f"topology.n: got {clients}, but the app waits for {what}. Use more clients (--clients)")
+    if needed is not None and needed <= clients:
+        return
+    awaited = "more clients" if needed is None else f"{needed} clients"
+    raise InputError(f"topology.n: got {clients}, but the app waits for {awaited}. Use more clients (--clients)")
 
 
 @contextmanager
@@ -192,17 +190,25 @@ def collected_results(results: list[Any]) -> Iterator[None]:
 
 def metrics_of(result: Any, k: int) -> dict[str, Any]:
     """Return the metrics of round k in a `Result` or a `History`, by column name."""
-    row: dict[str, Any] = {}
     if isinstance(result, _first("flwr.serverapp.strategy:Result")):
-        # A `Result` has metrics by round and then by name. A `History` has lists of (round, value) by name.
-        by_round = result.train_metrics_clientapp, result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
-        for name, part in zip(PARTS, by_round, strict=True):
-            row |= {f"{name}.{key}": value for key, value in dict(part.get(k) or {}).items()}
-        return row
-    for name, losses in zip(PARTS[1:], (result.losses_distributed, result.losses_centralized), strict=True):
-        row |= {f"{name}.loss": value for number, value in losses if number == k}
-    by_key = result.metrics_distributed_fit, result.metrics_distributed, result.metrics_centralized
-    for name, part in zip(PARTS, by_key, strict=True):
-        for key, values in part.items():
-            row |= {f"{name}.{key}": value for number, value in values if number == k}
+        return _metrics_in_result(result, k)
+    return _metrics_in_history(result, k)
+
+
+def _metrics_in_result(result: Any, k: int) -> dict[str, Any]:
+    """Return the metrics of round k in Flower's `Result`, which has them by round and then by name."""
+    parts = result.train_metrics_clientapp, result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
+    row = {}
+    for prefix, by_round in zip(PARTS, parts, strict=True):
+        metrics = dict(by_round.get(k) or {})
+        row |= {f"{prefix}.{name}": value for name, value in metrics.items()}
     return row
+
+
+def _metrics_in_history(history: Any, k: int) -> dict[str, Any]:
+    """Return the metrics of round k in Flower's `History`, which has lists of (round, value) by name."""
+    curves = [("evaluate.loss", history.losses_distributed), ("server.loss", history.losses_centralized)]
+    parts = history.metrics_distributed_fit, history.metrics_distributed, history.metrics_centralized
+    for prefix, by_name in zip(PARTS, parts, strict=True):
+        curves += [(f"{prefix}.{name}", curve) for name, curve in by_name.items()]
+    return {column: value for column, curve in curves for number, value in curve if number == k}

@@ -43,24 +43,33 @@ class Ranks(Caller):
         if size == 1:
             return self._local.replies(calls, openers)
         calls_by_rank = [[call for call in calls if call.client % size == rank] for rank in range(size)]
-        pickled_calls = {rank: pickled(calls_by_rank[rank]) for rank in range(1, size)}
-        # The other ranks remember the openers, so these are only sent if they have changed.
-        has_changed = [*map(id, openers)] != [*map(id, self._openers)]
-        self._openers = list(openers)
-        self.tell(_Share([0, *map(len, pickled_calls.values())], self._openers if has_changed else None))
-        self._transport.exchange(pickled_calls, {})
-        root_answer = self._replies_or_error(calls_by_rank[0], openers)
-        # The other ranks first send the lengths of their pickled answers, and then the answers.
-        lengths = self._transport.gather_objects(0)
-        pickled_answers = {rank: np.empty(lengths[rank], np.uint8) for rank in range(1, size)}
-        self._transport.exchange({}, pickled_answers)
-        answers = [root_answer, *(pickle.loads(part.data) for part in pickled_answers.values())]
+        self._send_calls(calls_by_rank, openers)
+        own_answer = self._replies_or_error(calls_by_rank[0], openers)
+        answers = [own_answer, *self._receive_answers()]
+        # Each rank has answered its calls in their order.
+        remaining_by_rank = []
         for answer in answers:
             if isinstance(answer, FedsimError):
                 raise answer
-        # Each rank has answered its calls in their order.
-        remaining_answers = [*map(iter, answers)]
-        return [next(remaining_answers[call.client % size]) for call in calls]
+            remaining_by_rank.append(iter(answer))
+        return [next(remaining_by_rank[call.client % size]) for call in calls]
+
+    def _send_calls(self, calls_by_rank: Sequence[Sequence[Call]], openers: Sequence[Call]) -> None:
+        """Announce and send their calls to the other ranks."""
+        pickled_calls = {rank: pickled(calls_by_rank[rank]) for rank in range(1, self._transport.size)}
+        # The other ranks remember the openers, so these are only sent if they have changed.
+        have_changed = [*map(id, openers)] != [*map(id, self._openers)]
+        self._openers = list(openers)
+        lengths = [0, *map(len, pickled_calls.values())]
+        self.tell(_Share(lengths, openers=self._openers if have_changed else None))
+        self._transport.exchange(pickled_calls, {})
+
+    def _receive_answers(self) -> list[list[tuple[Reply, str]] | FedsimError]:
+        """Return the replies or the error of each other rank. The ranks first send the lengths of their answers."""
+        lengths = self._transport.gather_objects(0)
+        buffers = {rank: np.empty(lengths[rank], np.uint8) for rank in range(1, self._transport.size)}
+        self._transport.exchange({}, buffers)
+        return [pickle.loads(buffer.data) for buffer in buffers.values()]
 
     def tell(self, content: object) -> None:
         """Send an object from rank 0 to all other ranks."""

@@ -42,6 +42,22 @@ ENDED = "the app has ended"
 SECONDS = 10.0  # to wait for the end of a server whose run has ended
 
 
+def _clock_notes(clock: AppClock) -> list[str]:
+    """Return notes on the ways in which the simulated time does not reflect what the app does."""
+    notes = []
+    if clock.idle:
+        notes.append(
+            "the clients took no step of a torch optimiser, so their training takes no simulated time. To count the "
+            "examples that they report, set cluster.compute.sample_seconds instead of gradient_seconds"
+        )
+    if clock.has_waited:
+        notes.append(
+            "the app polls for replies with pull_messages, but fedsim delivers those of one push_messages together,"
+            " when the last one has arrived. An asynchronous server therefore runs synchronously"
+        )
+    return notes
+
+
 class AppRunner(Runner):
     """Runs the rounds of an app.
 
@@ -76,12 +92,12 @@ class AppRunner(Runner):
         self._clock = clock
         self._exchanges: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
         self._replies: SimpleQueue[Sequence[Reply] | None] = SimpleQueue()
-        self._next: Exchange | None = None
-        self._round = self._label = self._strategies = self._resumed = 0
+        self._postponed_exchange: Exchange | None = None
+        self._round = self._label = self._strategies = self._resumed_round = 0
         self._futility = ""  # why the run has achieved nothing so far, if this is so
-        self._overdue = ""  # note on a client that took longer than the app's timeout
+        self._overdue_note = ""  # note on a client that took longer than the app's timeout
         self._results: list[Any] = []
-        self._names: dict[str, None] = {}
+        self._metric_names: dict[str, None] = {}
         self._metrics: dict[str, float | None] = {}
         self._openers: dict[str, Call] = {}  # the first call of the run for each kind of message
         self._failures: Counter[tuple[int, str]] = Counter()
@@ -103,7 +119,7 @@ class AppRunner(Runner):
         self.counts = Counts()
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
-        self._resumed = int(saved["round"])
+        self._resumed_round = int(saved["round"])
 
     def save(self) -> dict[str, np.ndarray]:
         """Return the number of the round. Everything else follows from the replies in the run's folder."""
@@ -113,38 +129,41 @@ class AppRunner(Runner):
         self, folder: Path, again: bool, saved: Mapping[str, np.ndarray], observed: Callable[[str], float]
     ) -> None:
         """Start the app, and run it up to its first round, or to the round in which it was interrupted."""
-        transport = self._layout.transport
         setup = Setup(self._app, seed_of(self._data_seed, "import"), self._seed, self._layout.n, folder / LOG)
-
         # This is the log file, and the byte at which the messages of this start begin.
-        self._messages = setup.log, setup.log.stat().st_size if setup.log.exists() else 0
-
-        def start() -> dict[str, Any]:
-            self._log = log = ReplyLog(folder, self._app.fingerprint(), again)
-            self._resources.callback(lambda: log.close(self._finished))
-            self._resources.callback(log_to(setup.log))
-            server = Component(self._app, "serverapp", setup.import_seed)
-            self._resources.enter_context(server.active())
-            self._thread = threading.Thread(target=self._serve, args=(server.app,), name="ServerApp", daemon=True)
-            return {}
-
-        # Another rank would wait for a server that could not start.
-        compute_on_root(start, transport)
-        if self._layout.rank > 0:
-            self._resources.callback(log_to(setup.log))
-        internals.act_as(internals.SERVER)
-        if self._processes > 1 or self._client_timeout is not None:
-            local = Workers(setup, self._processes, self._client_timeout, self._layout.size)
-        else:
-            local = setup.calls()
-        self._calls = Ranks(transport, local)
-        self._resources.callback(self._calls.close)
+        self._log_start = setup.log, setup.log.stat().st_size if setup.log.exists() else 0
+        # All ranks learn of an error on rank 0. Otherwise, they would wait for a server that could not start.
+        compute_on_root(lambda: self._prepare_server(setup, folder, again), self._layout.transport)
+        self._prepare_clients(setup)
         if self._thread is not None:
             self._thread.start()
+
         start_time = time.perf_counter()
         self._finish_round()
         self.start_seconds = time.perf_counter() - start_time
-        self.advance(self._resumed)
+        self.advance(self._resumed_round)
+
+    def _prepare_server(self, setup: Setup, folder: Path, again: bool) -> dict[str, Any]:
+        """Open the logs, import the ServerApp and create its thread. Return no facts for the other ranks."""
+        self._log = reply_log = ReplyLog(folder, self._app.fingerprint(), again)
+        self._resources.callback(lambda: reply_log.close(self._finished))
+        self._resources.callback(log_to(setup.log))
+        server = Component(self._app, "serverapp", setup.import_seed)
+        self._resources.enter_context(server.active())
+        self._thread = threading.Thread(target=self._serve, args=(server.app,), name="ServerApp", daemon=True)
+        return {}
+
+    def _prepare_clients(self, setup: Setup) -> None:
+        """Set up the calls of this rank's clients: in child processes if there are several or a timeout, else here."""
+        if self._layout.rank > 0:  # Rank 0 has opened the log for the server.
+            self._resources.callback(log_to(setup.log))
+        internals.act_as(internals.SERVER)
+        if self._processes > 1 or self._client_timeout is not None:
+            local = Workers(setup, self._processes, self._client_timeout, share=self._layout.size)
+        else:
+            local = setup.calls()
+        self._calls = Ranks(self._layout.transport, local)
+        self._resources.callback(self._calls.close)
 
     def advance(self, until: float) -> None:
         while self._round < until and self.reason is None:
@@ -178,28 +197,16 @@ class AppRunner(Runner):
         return {}
 
     def notes(self) -> list[str]:
-        failure_notes = [
-            f"client {client} failed {times} time{'s' if times > 1 else ''}: {error} (see {LOG})"
-            for (client, error), times in self._failures.most_common(3)
-        ]
-        metric_notes = [
-            f"{name} was not finite in some rounds, which have no value" for name in sorted(self._not_finite)
-        ]
-        idle_note = (
-            "the clients took no step of a torch optimiser, so their training takes no simulated time. To count the "
-            "examples that they report, set cluster.compute.sample_seconds instead of gradient_seconds"
-        )
-        polling_note = (
-            "the app polls for replies with pull_messages, but fedsim delivers those of one push_messages together,"
-            " when the last one has arrived. An asynchronous server therefore runs synchronously"
-        )
-        notes = failure_notes + metric_notes
-        if self._clock is not None and self._clock.idle:
-            notes.append(idle_note)
-        if self._clock is not None and self._clock.has_waited:
-            notes.append(polling_note)
-        if self._overdue:
-            notes.append(self._overdue)
+        """Return notes on failed clients, on metrics that were not finite, and on the simulated and the real time."""
+        notes = []
+        for (client, error), count in self._failures.most_common(3):
+            times = "times" if count > 1 else "time"
+            notes.append(f"client {client} failed {count} {times}: {error} (see {LOG})")
+        notes += [f"{name} was not finite in some rounds, which have no value" for name in sorted(self._not_finite)]
+        if self._clock is not None:
+            notes += _clock_notes(self._clock)
+        if self._overdue_note:
+            notes.append(self._overdue_note)
         return notes
 
     def close(self) -> None:
@@ -253,16 +260,16 @@ class AppRunner(Runner):
     def _answer_messages(self) -> None:
         """Answer the messages of the current round."""
         while True:
-            # `_next` holds an exchange that was received during an earlier round, but belongs to a later one.
-            exchange = self._next or self._exchanges.get()
-            self._next = None
+            # `_postponed_exchange` holds an exchange that was received during an earlier round, but belongs to a later one.
+            exchange = self._postponed_exchange or self._exchanges.get()
+            self._postponed_exchange = None
             if exchange is None:
                 self.reason = ENDED
                 return
             if isinstance(exchange, BaseException):
                 raise self._explained(exchange) from exchange
             if exchange.round > self._round:
-                self._next = exchange
+                self._postponed_exchange = exchange
                 return
             self._label = exchange.label
             self._strategies = exchange.strategies
@@ -272,37 +279,49 @@ class AppRunner(Runner):
         """Return the replies of the clients, or those that they gave before an interruption."""
         assert self._log is not None
         replies = self._log.find(exchange.asked)
-        # The log has no replies, so the clients are really called.
         if replies is None:
-            replies = []
-            answers = self._calls.replies(exchange.calls, self._possible_openers(exchange.calls))
-            for call, (reply, trace) in zip(exchange.calls, answers, strict=True):
-                replies.append(reply)
-                if trace:
-                    logging.getLogger("flwr").error("Client %d failed:\n%s", call.client, trace)
-            self._refuse_incomplete_installation(replies)
+            replies = self._call_clients(exchange.calls)
             self._log.append(exchange.asked, replies)
         # New and logged replies count alike, so that a resumed run has the same totals.
+        self._note_replies(exchange, replies)
+        self._charge_exchange(exchange, replies)
+        if self._clock is None:
+            return replies
+        is_late = self._clock.late_replies(exchange, replies)
+        return [reply._replace(late=bool(late)) for reply, late in zip(replies, is_late, strict=True)]
+
+    def _call_clients(self, calls: Sequence[Call]) -> list[Reply]:
+        """Return new replies of the clients, and write the tracebacks of those that fail to the app's log."""
+        answers = self._calls.replies(calls, self._possible_openers(calls))
+        replies = []
+        for call, (reply, trace) in zip(calls, answers, strict=True):
+            replies.append(reply)
+            if trace:
+                logging.getLogger("flwr").error("Client %d failed:\n%s", call.client, trace)
+        self._refuse_incomplete_installation(replies)
+        return replies
+
+    def _note_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> None:
+        """Remember the first answered call of each kind, the errors of clients, and a client that took too long."""
         for call, reply in zip(exchange.calls, replies, strict=True):
             if not reply.silent:
                 self._openers.setdefault(call.kind, call)
             if reply.error:
                 self._failures[call.client, reply.error] += 1
             if exchange.timeout is not None and reply.seconds > exchange.timeout:
-                self._overdue = (
+                self._overdue_note = (
                     f"client {call.client} took longer than the app's timeout of {exchange.timeout:g} s, which refers"
                     " to simulated time, so fedsim has waited for it. To limit the real time, use --client-timeout"
                 )
-        sent = sum(exchange.sizes)
-        received = sum(reply.size for reply in replies)
-        self.counts.charge_sum(len(replies), len(replies), received, sent)
-        self.counts.exchanges += 2
+
+    def _charge_exchange(self, exchange: Exchange, replies: Sequence[Reply]) -> None:
+        """Count the messages, bytes, steps and failures of an exchange."""
+        sent_bytes = sum(exchange.sizes)
+        received_bytes = sum(reply.size for reply in replies)
+        self.counts.charge_sum(len(replies), len(replies), received_bytes, sent_bytes)
+        self.counts.exchanges += 2  # one in each direction
         self.counts.gradients += sum(reply.steps for reply in replies)
         self.counts.failures += sum(bool(reply.error) for reply in replies)
-        if self._clock is None:
-            return replies
-        is_late = self._clock.late_replies(exchange, replies)
-        return [reply._replace(late=bool(late)) for reply, late in zip(replies, is_late, strict=True)]
 
     def _possible_openers(self, calls: Sequence[Call]) -> list[Call]:
         """Return the first call of each known kind, and all calls of new kinds, since the first may get no reply."""
@@ -317,29 +336,34 @@ class AppRunner(Runner):
 
     def _collected_metrics(self) -> dict[str, float | None]:
         """Return the app's metrics of the current round. Columns that have existed once remain."""
-        # A strategy that has started since the last messages belongs to the next round.
-        if self.reason or not self._round:
-            results = self._results
-        else:
-            results = self._results[: self._strategies]
-        # The newest strategy that has metrics for this round provides them.
-        rows = (internals.metrics_of(result, self._label) for result in reversed(results or self._results))
-        row = next(filter(None, rows), {})
-        if not self._results:
-            # The app has no strategy that averages the metrics of its clients.
-            row = self._grid.averages
-            self._grid.averages = {}
+        row = self._metrics_of_strategy() if self._results else self._take_client_averages()
         numbers = {name: float(value) for name, value in row.items() if isinstance(value, int | float | np.number)}
         finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
         self._not_finite |= numbers.keys() - finite.keys()
-        self._names |= dict.fromkeys(numbers)
+        self._metric_names |= dict.fromkeys(numbers)
         self._grid.public.update(repr(sorted(numbers.items())).encode())
-        clock = self._clock
-        if clock is None:
-            simulated = {}
-        else:
-            simulated = {"cluster_seconds": clock.seconds, "late": clock.late}
-        return {name: finite.get(name) for name in self._names} | simulated
+        metrics = {name: finite.get(name) for name in self._metric_names}
+        if self._clock is None:
+            return metrics
+        return {**metrics, "cluster_seconds": self._clock.seconds, "late": self._clock.late}
+
+    def _metrics_of_strategy(self) -> dict[str, Any]:
+        """Return the metrics of this round from the newest strategy that has some."""
+        results = self._results
+        is_between_rounds = self._round > 0 and not self.reason
+        if is_between_rounds and self._strategies:
+            # A strategy that has started since the last messages belongs to the next round.
+            results = results[: self._strategies]
+        for result in reversed(results):
+            if row := internals.metrics_of(result, self._label):
+                return row
+        return {}
+
+    def _take_client_averages(self) -> dict[str, float]:
+        """Return and forget the averaged metrics of the clients, for an app without a strategy."""
+        averages = self._grid.averages
+        self._grid.averages = {}
+        return averages
 
     def _explained(self, error: BaseException) -> FedsimError:
         """Return the error of a ServerApp with the line at which it failed."""
@@ -354,7 +378,7 @@ class AppRunner(Runner):
         if not self._failures:
             return ""
         (client, error), _ = self._failures.most_common(1)[0]
-        log_file, _ = self._messages
+        log_file, _ = self._log_start
         lacks_key = error.startswith("KeyError") and b"node_config[" in log_file.read_bytes()
         if lacks_key:
             advice = ". If this is a key of context.node_config, set problem.node_config"
@@ -370,16 +394,21 @@ class AppRunner(Runner):
         has_result = answered.get("train", any_succeeded)
         if answered and not has_result:
             what = "training" if any_succeeded else "call"
-            return f"every {what} of a client has failed{self._commonest_failure() or f' (see {LOG})'}"
-        if self.reason == ENDED and not self._round:
-            error = last_error(*self._messages)
-            if error or not answered:
-                if error:
-                    reported = f"Flower reports: {error}"
-                else:
-                    reported = "It has sent no message to a client"
-                return f"the app has ended without a round. {reported} (see {LOG})"
+            details = self._commonest_failure() or f" (see {LOG})"
+            return f"every {what} of a client has failed{details}"
+        if self.reason == ENDED and self._round == 0:
+            return self._why_no_round()
         return ""
+
+    def _why_no_round(self) -> str:
+        """Explain why the app has ended without a round. Return an empty text if it called clients without an error."""
+        if error := last_error(*self._log_start):
+            cause = f"Flower reports: {error}"
+        elif not self._grid.answered:
+            cause = "It has sent no message to a client"
+        else:
+            return ""
+        return f"the app has ended without a round. {cause} (see {LOG})"
 
     def _refuse_incomplete_installation(self, replies: Sequence[Reply]) -> None:
         """Raise an error if all clients lack a package, a file or a data set. The app would continue without them."""

@@ -25,46 +25,67 @@ CACHES = {".cache", "Caches"}
 @contextmanager
 def writing_to_copies() -> Iterator[None]:
     """Let `open` and `torch.save` write to temporary copies. Within the context, `open` also reads these."""
-    real_open = builtins.open
-    real_save = torch.save
-    copies: dict[Path, Path] = {}
-    written: list[tuple[IO[Any], Path]] = []
+    with ExitStack() as contexts:
+        folder = contexts.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
+        copies = _Copies(Path(folder))
+        contexts.callback(_reconnect, copies.written)
+        contexts.enter_context(patch.object(builtins, "open", copies.open))
+        contexts.enter_context(patch.object(io, "open", copies.open))
+        contexts.enter_context(patch.object(torch, "save", copies.save))
+        yield
 
-    def place(file: Any, writes: bool) -> Any:
+
+class _Copies:
+    """Replacements of `open` and `torch.save` that use copies in a folder for the files that are written.
+
+    Attributes:
+        written: the streams that write to a copy, each with the path of the real file.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._real_open = builtins.open
+        self._real_save = torch.save
+        self._copy_of: dict[Path, Path] = {}
+        self.written: list[tuple[IO[Any], Path]] = []
+
+    def open(self, file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
+        """Open the copy of a file if it is written or has been, and otherwise the file itself."""
+        # A function that opens the file itself, as that of `tempfile` does, knows its place.
+        if options.get("opener"):
+            return self._real_open(file, mode, *arguments, **options)
+        target = self._target(file, writes=any(letter in mode for letter in "wax+"))
+        stream = self._real_open(target, mode, *arguments, **options)
+        if target is not file and stream.writable():
+            self.written.append((stream, Path(file).resolve()))
+        return stream
+
+    def save(self, obj: Any, f: Any, *arguments: Any, **options: Any) -> None:
+        """Save an object as `torch.save` does, but to the copy of the file."""
+        self._real_save(obj, self._target(f, writes=True), *arguments, **options)
+
+    def _target(self, file: Any, writes: bool) -> Any:
         """Return the copy of a file, which its first writing creates, or else the file itself."""
         if not isinstance(file, str | os.PathLike):
             return file
         path = Path(file).resolve()
-        is_plain = path.is_file() or (path.parent.is_dir() and not path.exists())
-        if writes and is_plain and path not in copies and CACHES.isdisjoint(path.parts):
-            copy = Path(folder) / f"{len(copies)}{path.suffix}"
-            if path.exists():
-                with real_open(path, "rb") as source, real_open(copy, "wb") as target:
-                    shutil.copyfileobj(source, target)
-            copies[path] = copy
-        return copies.get(path, file)
+        if _needs_protection(path) and writes and path not in self._copy_of:
+            self._make_copy(path)
+        return self._copy_of.get(path, file)
 
-    def opened(file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
-        # A function that opens the file itself, as that of `tempfile` does, knows its place.
-        if options.get("opener"):
-            target = file
-        else:
-            writes = any(letter in mode for letter in "wax+")
-            target = place(file, writes)
-        stream = real_open(target, mode, *arguments, **options)
-        if target is not file and stream.writable():
-            written.append((stream, Path(file).resolve()))
-        return stream
+    def _make_copy(self, path: Path) -> None:
+        """Choose the place of a file's copy, and fill it if the file exists."""
+        copy = self._folder / f"{len(self._copy_of)}{path.suffix}"
+        if path.exists():
+            with self._real_open(path, "rb") as source, self._real_open(copy, "wb") as target:
+                shutil.copyfileobj(source, target)
+        self._copy_of[path] = copy
 
-    def saved(obj: Any, f: Any, *arguments: Any, **options: Any) -> None:
-        real_save(obj, place(f, writes=True), *arguments, **options)
 
-    with ExitStack() as contexts:
-        folder = contexts.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
-        contexts.callback(_reconnect, written)
-        for module, name, function in ((builtins, "open", opened), (io, "open", opened), (torch, "save", saved)):
-            contexts.enter_context(patch.object(module, name, function))
-        yield
+def _needs_protection(path: Path) -> bool:
+    """Return whether a path is an ordinary file or can become one, and lies outside the caches of libraries."""
+    is_ordinary = path.is_file() or (path.parent.is_dir() and not path.exists())
+    return is_ordinary and CACHES.isdisjoint(path.parts)
 
 
 def _reconnect(written: list[tuple[IO[Any], Path]]) -> None:

@@ -83,19 +83,23 @@ class Workers(Caller):
 
     def _reply(self, worker: _Worker, call: Call, openers: Sequence[Call]) -> tuple[Reply, str]:
         """Return the reply to a call, after the worker has repeated the earlier calls that prepare it."""
-        while True:
-            repeated = worker.first.missing(call, openers, self._silent)
-            # The calls are repeated up to the first one without a reply.
-            silent = next((past for past in repeated if worker.reply(past, self._timeout)[0].silent), None)
-            if silent is None:
-                break
-            # The process has been replaced, and must prepare again.
-            self._silent.add((silent.client, silent.kind))
+        while not self._try_to_prepare(worker, call, openers):
+            pass  # The process has been replaced, and must prepare again.
         reply, trace = worker.reply(call, self._timeout)
-        # If this is the client's first message of its kind, no process may wait for it again as a preparation.
-        if reply.silent and call.firsts[call.kind] == call.earlier:
+        is_first_of_kind = call.firsts[call.kind] == call.earlier
+        if reply.silent and is_first_of_kind:
+            # No process may wait for this call again as a preparation.
             self._silent.add((call.client, call.kind))
         return reply, trace
+
+    def _try_to_prepare(self, worker: _Worker, call: Call, openers: Sequence[Call]) -> bool:
+        """Repeat the calls that prepare a worker for `call`. At one without a reply, note it and return False."""
+        for past_call in worker.first.missing(call, openers, self._silent):
+            reply, _ = worker.reply(past_call, self._timeout)
+            if reply.silent:
+                self._silent.add((past_call.client, past_call.kind))
+                return False
+        return True
 
     def close(self) -> None:
         """End all processes."""
@@ -131,21 +135,23 @@ class _Worker:
         except (EOFError, TimeoutError) as failure:
             if self._closed:
                 raise
-            has_hung = isinstance(failure, TimeoutError)
-            code = self._child.process.wait()
-            self._child.end()
-            if code == KILLED and not has_hung:
-                raise RunError(
-                    f"problem.app: the process that called client {call.client} was killed, probably because the "
-                    "memory is full. Use fewer processes"
-                ) from None
+            error = self._end_failed_process(failure, call.client, timeout)
             self._start()
-        if has_hung:
-            error = f"no reply within {timeout:g} s"
-        else:
-            error = f"its process has ended with exit code {code}"
         message = internals.failure(internals.decoded(call.message), error)
         return Reply(message, call.state, size=0, steps=0, samples=0, error=error, silent=True), ""
+
+    def _end_failed_process(self, failure: Exception, client: int, timeout: float | None) -> str:
+        """Clean up after a process that gave no reply, and return the reason. Raise a RunError if it was killed."""
+        exit_code = self._child.process.wait()
+        self._child.end()
+        if isinstance(failure, TimeoutError):
+            return f"no reply within {timeout:g} s"
+        if exit_code == KILLED:
+            raise RunError(
+                f"problem.app: the process that called client {client} was killed, probably because the "
+                "memory is full. Use fewer processes"
+            ) from None
+        return f"its process has ended with exit code {exit_code}"
 
     def _receive_start(self) -> None:
         """Wait until the process has imported the app."""
@@ -165,7 +171,7 @@ class _Worker:
         self._child.end()
 
 
-def _received(source: IO[bytes], questions: SimpleQueue[Any]) -> None:
+def _read_questions(source: IO[bytes], questions: SimpleQueue[Any]) -> None:
     """Read what the parent process sends. End this process, even in the middle of a call, if the parent has ended."""
     while True:
         try:
@@ -178,7 +184,7 @@ def serve() -> None:
     """Call clients until the parent process ends, or closes the connection."""
     source, answers = pipes_to_parent()
     questions = SimpleQueue[Any]()
-    threading.Thread(target=_received, args=(source, questions), daemon=True).start()
+    threading.Thread(target=_read_questions, args=(source, questions), daemon=True).start()
     prepare()
     setup: Setup = questions.get()
     log_to(setup.log)

@@ -101,12 +101,7 @@ def _role(candidate: Any) -> str:
     if isinstance(candidate, Problem | ProblemSpec):
         return "problem"
     if isinstance(candidate, Mapping) and "kind" in candidate:
-        kind = candidate["kind"]
-        is_problem = kind in registry.kinds("problem")
-        if isinstance(kind, type) or ":" in str(kind):
-            cls = registry.find("algorithm", kind, Path.cwd())
-            is_problem = isinstance(cls, type) and issubclass(cls, Problem)
-        return "problem" if is_problem else "algorithm"
+        return "problem" if _is_kind_of_problem(candidate["kind"]) else "algorithm"
     if isinstance(candidate, Mapping | str | PathLike | None):
         return "scenario"
     raise InputError(
@@ -144,6 +139,25 @@ def _usual_length(algorithm: Any) -> int:
     return LONG if is_custom else SHORT
 
 
+def _overrides_for_repetition(run: Scenario) -> dict[str, Any]:
+    """Return the overrides that replace real clocks and secure noise, because the checks compare repeated runs."""
+    overrides: dict[str, Any] = {}
+    if run.schedule.get("kind") == "live":
+        overrides["schedule"] = {"horizon": run.schedule["horizon"]}
+    if run.privacy:
+        overrides["privacy.secure_noise"] = False
+    return overrides
+
+
+def _is_kind_of_problem(kind: Any) -> bool:
+    """Return whether a kind is that of a built-in problem, or is or names a class derived from `Problem`."""
+    is_custom = isinstance(kind, type) or ":" in str(kind)
+    if not is_custom:
+        return kind in registry.kinds("problem")
+    cls = registry.find("algorithm", kind, Path.cwd())
+    return isinstance(cls, type) and issubclass(cls, Problem)
+
+
 def _check_variants(
     file: Any,
     sections: dict[str, Any],
@@ -160,12 +174,7 @@ def _check_variants(
     reports = []
     for place in sorted(first_runs.values()):
         run = study.runs[place]
-        # The checks compare runs, so real clocks and secure noise are replaced.
-        repeatable = dict(overrides)
-        if run.schedule.get("kind") == "live":
-            repeatable["schedule"] = {"horizon": run.schedule["horizon"]}
-        if run.privacy:
-            repeatable["privacy.secure_noise"] = False
+        repeatable = overrides | _overrides_for_repetition(run)
 
         def load(changes: dict[str, Any], place: int = place, repeatable: dict[str, Any] = repeatable) -> Scenario:
             return study_of(file, sections, repeatable | changes, short).runs[place]

@@ -43,11 +43,7 @@ def compare_devices(show: Callable[[str], None], cases: Mapping[str, Case] = CAS
     problems = []
     try:
         for name, case in cases.items():
-            try:
-                problem = differences(case, folder / name, only_counts=name in WITH_DROPOUT)
-            # A report of all cases is worth more than the first traceback.
-            except Exception as error:
-                problem = f"{type(error).__name__}: {error}"
+            problem = _problem_of_case(name, case, folder)
             show(f"  {name:<24} {problem or 'agrees'}")
             if problem:
                 problems.append(f"{name}: {problem}")
@@ -57,6 +53,15 @@ def compare_devices(show: Callable[[str], None], cases: Mapping[str, Case] = CAS
             shutil.rmtree(folder, ignore_errors=True)
     show(f"{len(problems)} of {len(cases)} cases fail or differ" if problems else "no problems found")
     return {"device": device, "processes": job.size, "cases": list(cases), "problems": problems}
+
+
+def _problem_of_case(name: str, case: Case, root: Path) -> str:
+    """Return how the runs of a case differ or fail, or an empty text if they agree."""
+    try:
+        return differences(case, root / name, only_counts=name in WITH_DROPOUT)
+    # A report of all cases is worth more than the first traceback.
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
 
 
 def differences(case: Case, folder: Path, only_counts: bool = False, relative: float = RELATIVE) -> str:

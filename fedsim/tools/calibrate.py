@@ -51,12 +51,12 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
     by_row = np.concatenate([part.view(np.float64) for part in transport.all_gather(as_bytes(own_seconds))])
     seconds = by_row[p.topology.position]
     # `rates` is by sending and receiving rank. Each rank has one row, so `place` puts it into the order of the nodes.
-    rates = _pairs(transport)
+    rates = _pairwise_speeds(transport)
     place = p.topology.position
     upload = rates.max(axis=1)[place]
     download = rates.max(axis=0)[place]
     message_bytes = max(LARGE, p.problem.dim * p.problem.dtype.itemsize)
-    share_of_speed = _together(transport, p.layout, upload, download, message_bytes)
+    share_of_speed = _share_under_load(transport, p.layout, upload, download, message_bytes)
     return {
         "compute": {"gradient_seconds": float(seconds.min()), "speed": (seconds.min() / seconds).round(4).tolist()},
         "links": {
@@ -67,29 +67,40 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
     }
 
 
-def _together(transport: Transport, layout: Layout, upload: Reals, download: Reals, size: int) -> float:
+def _share_under_load(transport: Transport, layout: Layout, upload: Reals, download: Reals, size: int) -> float:
     """Return the fraction of the speeds `[n]` that remains if all neighbours send `size` bytes at the same time."""
-    nodes = layout.topology.order
+    source, target = _directed_links(layout)
+    own_node = layout.topology.order[transport.rank]
+    peers = [int(layout.topology.position[node]) for node in target[source == own_node]]
+    sends = dict.fromkeys(peers, np.zeros(size, np.uint8))
+    receives = {peer: np.zeros(size, np.uint8) for peer in peers}
+    predicted = _predicted_seconds(source, target, upload, download, size)
+    measured = _seconds(transport, lambda: transport.exchange(sends, receives), times=6, middle=np.mean)
+    return min(1.0, predicted / measured)
+
+
+def _directed_links(layout: Layout) -> NDArray[np.int64]:
+    """Return the sending and the receiving nodes of both directions of every edge, `[2, links]`."""
     edges = layout.topology.edges
-    # The clients of a server have no edges, so the processes form a ring.
     if not len(edges):
-        edges = np.unique(np.sort(np.stack([nodes, np.roll(nodes, -1)], axis=1)), axis=0)
-    source, target = np.concatenate([edges, edges[:, ::-1]]).T.copy()
-    own_node = nodes[transport.rank]
-    place = layout.topology.position
-    sent = np.zeros(size, np.uint8)
-    sends = {int(place[peer]): sent for peer in target[source == own_node]}
-    receives = {peer: np.zeros(size, np.uint8) for peer in sends}
-    zeros = np.zeros(len(nodes))
+        # The clients of a server have no edges, so the processes form a ring.
+        nodes = layout.topology.order
+        neighbours = np.stack([nodes, np.roll(nodes, -1)], axis=1)
+        edges = np.unique(np.sort(neighbours), axis=0)
+    return np.concatenate([edges, edges[:, ::-1]]).T.copy()
+
+
+def _predicted_seconds(
+    source: NDArray[np.int64], target: NDArray[np.int64], upload: Reals, download: Reals, size: int
+) -> float:
+    """Return how long a cluster with these speeds `[n]` takes if each source sends `size` bytes to its target."""
+    zeros = np.zeros(len(upload))
     wiring = Wiring(Platform(gradient=zeros, record=zeros, upload=upload, download=download, latency=zeros))
-    predicted_ends = wiring.send(
-        wiring.between(source, target), np.full(len(source), size), zeros.copy(), wiring.idle()
-    )
-    measured = _seconds(transport, lambda: transport.exchange(sends, receives), 6, np.mean)
-    return min(1.0, float(predicted_ends.max()) / measured)
+    ends = wiring.send(wiring.between(source, target), np.full(len(source), size), zeros.copy(), wiring.idle())
+    return float(ends.max())
 
 
-def _pairs(transport: Transport) -> Reals:
+def _pairwise_speeds(transport: Transport) -> Reals:
     """Return the speed between each pair of processes, measured separately, in bytes/s, `[size, size]`."""
     rates = np.zeros((transport.size, transport.size))
     for source in range(transport.size):

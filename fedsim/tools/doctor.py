@@ -31,45 +31,68 @@ def examine(show: Callable[[str], None] | None = None) -> dict[str, Any]:
         show: called with each line of the report as soon as it is known, since starting jobs takes some seconds.
     """
     tell = show or (lambda line: None)
-    versions = {name: _version(name) for name in PACKAGES}
-    facts: dict[str, Any] = {"python": platform.python_version(), "platform": platform.platform()}
-    facts |= {"cores": os.cpu_count(), "versions": versions}
-    tell(f"python {facts['python']} on {facts['platform']}, {facts['cores']} cores")
-    for name, installed in versions.items():
-        tell(f"  {name:<10} {installed or 'missing'}")
-    facts |= {"machine": prepare(), "cuda": _cuda(), "cache": str(cache_folder())}
-    tell(f"  settings   {', '.join(f'{key} = {value}' for key, value in facts['machine'].items())}")
-    tell(f"  cuda       {', '.join(facts['cuda']) or 'no device; use engine.device: cpu'}")
-    tell(f"  cache      {facts['cache']}")
-    # A separate process asks MPI, because a wrong library may abort it.
-    facts["mpi_library"] = _said([sys.executable, "-c", LIBRARY])
-    tell(f"  MPI        {facts['mpi_library'] or 'not found by mpi4py'}")
-    # torchrun needs no MPI.
-    missing = [name for name, installed in versions.items() if installed is None and name != "mpi4py"]
-    problems = [f"{name} is missing: pip install {name}" for name in missing]
-    for folder, variable in ((cache_folder(), "FEDSIM_CACHE"), (Path(__file__).parent, "NUMBA_CACHE_DIR")):
-        place = Path(os.environ.get(variable, folder))
-        if not usable(place):
-            problems.append(f"{place} is not writable: set {variable} to a folder that is")
-    facts["jobs"] = {}
+    facts = _examine_software(tell) | _examine_machine(tell)
+    problems = [*_missing_packages(facts["versions"]), *_unwritable_caches()]
+    jobs = {}
     for kind in ("mpi", "torch"):
-        failure = _try(kind)
-        facts["jobs"][kind] = failure is None
+        failure = _job_failure(kind)
+        jobs[kind] = failure is None
         tell(f"  {kind + ' jobs':<10} {'work' if failure is None else 'fail'}")
         if failure:
             problems.append(f"{kind}: {failure}")
-    facts["problems"] = problems
+
     for problem in problems:
         tell(f"problem: {problem}")
     if not problems:
         tell("no problems found")
-    return facts
+    return {**facts, "jobs": jobs, "problems": problems}
 
 
-def _try(kind: str) -> str | None:
+def _examine_software(tell: Callable[[str], None]) -> dict[str, Any]:
+    """Report and return the versions of Python, of the system and of the packages, and the number of cores."""
+    versions = {name: _version(name) for name in PACKAGES}
+    facts = {"python": platform.python_version(), "platform": platform.platform(), "cores": os.cpu_count()}
+    tell(f"python {facts['python']} on {facts['platform']}, {facts['cores']} cores")
+    for name, installed in versions.items():
+        tell(f"  {name:<10} {installed or 'missing'}")
+    return {**facts, "versions": versions}
+
+
+def _examine_machine(tell: Callable[[str], None]) -> dict[str, Any]:
+    """Report and return the numerical settings, the CUDA devices, the cache folder and the MPI library."""
+    settings = prepare()
+    devices = _cuda()
+    cache = str(cache_folder())
+    tell(f"  settings   {', '.join(f'{key} = {value}' for key, value in settings.items())}")
+    tell(f"  cuda       {', '.join(devices) or 'no device; use engine.device: cpu'}")
+    tell(f"  cache      {cache}")
+    # A separate process asks MPI, because a wrong library may abort it.
+    mpi_library = _output_of([sys.executable, "-c", LIBRARY])
+    tell(f"  MPI        {mpi_library or 'not found by mpi4py'}")
+    return {"machine": settings, "cuda": devices, "cache": cache, "mpi_library": mpi_library}
+
+
+def _missing_packages(versions: dict[str, str | None]) -> list[str]:
+    """Return a problem for each package without a version. mpi4py is optional, because torchrun needs no MPI."""
+    missing = [name for name, installed in versions.items() if installed is None and name != "mpi4py"]
+    return [f"{name} is missing: pip install {name}" for name in missing]
+
+
+def _unwritable_caches() -> list[str]:
+    """Return a problem for the cache of fedsim and for that of numba, if it cannot be written."""
+    default_folders = {"FEDSIM_CACHE": cache_folder(), "NUMBA_CACHE_DIR": Path(__file__).parent}
+    problems = []
+    for variable, default in default_folders.items():
+        folder = Path(os.environ.get(variable, default))
+        if not usable(folder):
+            problems.append(f"{folder} is not writable: set {variable} to a folder that is")
+    return problems
+
+
+def _job_failure(kind: str) -> str | None:
     """Start two processes that send each other a number. Return the reason if it fails, or None."""
     try:
-        output = _said([*command(kind, 2), "-m", "fedsim.tools.doctor"])
+        output = _output_of([*command(kind, 2), "-m", "fedsim.tools.doctor"])
     except InputError as error:
         return str(error)
     if output and "0 and 1 are connected" in output:
@@ -77,7 +100,7 @@ def _try(kind: str) -> str | None:
     return "two processes cannot exchange bytes"
 
 
-def _said(line: list[str]) -> str | None:
+def _output_of(line: list[str]) -> str | None:
     """Return the output of a command, or None if it fails or takes more than a minute."""
     try:
         done = finished(line, 60)

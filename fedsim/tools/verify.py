@@ -51,19 +51,23 @@ def parse(on: str) -> list[Entry]:
     Raises:
         InputError: an entry is wrong. The message shows the right form.
     """
-    entries = []
-    for text in on.split(","):
-        kind, _, size = text.strip().partition(":")
-        is_size_invalid = bool(size) and not size.isdigit()
-        is_local_with_several = kind == "local" and size not in ("", "1")
-        if kind not in KINDS or is_size_invalid or is_local_with_several:
-            raise InputError(f"--on: got {text!r}. Use local, mpi:N and torch:N, such as local,mpi:2,torch:2")
-        if kind != "local" and int(size or 0) < 1:
-            raise InputError(f"--on: {text!r} needs a number of processes, such as {kind}:2")
-        entries.append(Entry(kind, int(size or 1)))
+    entries = [_parse_entry(text) for text in on.split(",")]
     if len(entries) < 2:
         raise InputError(f"--on: got {on!r}. Give at least two entries, such as local,mpi:2")
     return entries
+
+
+def _parse_entry(text: str) -> Entry:
+    """Return the entry `local`, `mpi:N` or `torch:N`, or raise an InputError."""
+    kind, _, size = text.strip().partition(":")
+    if kind == "local" and size in ("", "1"):
+        return Entry(kind, size=1)
+    is_launcher = kind in KINDS and kind != "local"
+    if not is_launcher or (size and not size.isdigit()):
+        raise InputError(f"--on: got {text!r}. Use local, mpi:N and torch:N, such as local,mpi:2,torch:2")
+    if not size or int(size) < 1:
+        raise InputError(f"--on: {text!r} needs a number of processes, such as {kind}:2")
+    return Entry(kind, int(size))
 
 
 def verify(
@@ -83,26 +87,30 @@ def verify(
             process itself belongs to a job.
     """
     entries = parse(on)
-    _refuse(scenario, overrides, short)
+    _refuse_unverifiable(scenario, overrides, short)
     arguments = [str(scenario), *overrides, *(["--short"] if short else [])]
     outcomes: list[Outcome] = []
     with tempfile.TemporaryDirectory(prefix="fedsim-verify-") as scratch:
-        first = Path(scratch) / "0"
         for number, entry in enumerate(entries):
-            folder = Path(scratch) / str(number)
-            clock = time.perf_counter()
-            failure = _start(entry, arguments, folder)
-            seconds = time.perf_counter() - clock
-            difference = failure
-            if not failure and number > 0:
-                difference = _difference(first, folder)
-            outcomes.append(Outcome(entry, seconds, {} if failure else _digests(folder), difference))
+            outcome = _run_entry(entry, arguments, Path(scratch, str(number)), reference=Path(scratch, "0"))
+            outcomes.append(outcome)
             if progress:
-                progress(outcomes[-1])
-            if number == 0 and failure:
+                progress(outcome)
+            if number == 0 and outcome.difference:
                 # Without a result of the first entry, the others cannot be compared.
                 break
     return outcomes
+
+
+def _run_entry(entry: Entry, arguments: Sequence[str], folder: Path, reference: Path) -> Outcome:
+    """Run the scenario into `folder`, and compare it with the results in `reference` unless it is that folder."""
+    start_time = time.perf_counter()
+    failure = _start(entry, arguments, folder)
+    seconds = time.perf_counter() - start_time
+    if failure:
+        return Outcome(entry, seconds, digests={}, difference=failure)
+    difference = None if folder == reference else _difference(reference, folder)
+    return Outcome(entry, seconds, _digests(folder), difference)
 
 
 def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
@@ -116,7 +124,7 @@ def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
     }
 
 
-def _refuse(scenario: Path, overrides: Sequence[str], short: bool) -> None:
+def _refuse_unverifiable(scenario: Path, overrides: Sequence[str], short: bool) -> None:
     """Raise an InputError if this process belongs to a job, or if the runs cannot be equal bit for bit."""
     from fedsim.scenario.load import load_study
 
@@ -159,7 +167,7 @@ def _difference(first: Path, other: Path) -> str | None:
 
     for first_run, other_run in zip(load(first).runs, load(other).runs, strict=True):
         name = f"{first_run.folder.name}: " if first_run.folder != first else ""
-        difference = _first_row(first_run.metrics, other_run.metrics)
+        difference = _first_different_row(first_run.metrics, other_run.metrics)
         if difference:
             return name + difference
         if first_run.digest != other_run.digest:
@@ -167,7 +175,7 @@ def _difference(first: Path, other: Path) -> str | None:
     return None
 
 
-def _first_row(a: pd.DataFrame, b: pd.DataFrame) -> str | None:
+def _first_different_row(a: pd.DataFrame, b: pd.DataFrame) -> str | None:
     """Return the first difference between two tables of metrics as text, or None if they are equal."""
     if list(a) != list(b) or len(a) != len(b):
         return f"{len(a)} rows of {', '.join(a)} against {len(b)} rows of {', '.join(b)}"

@@ -148,13 +148,7 @@ class Play:
         self._factor = privacy.factor
         # Each canary is on the upper side with probability 1/2. A run without noise measures all on the upper side.
         self.upper = np.random.default_rng(seed).random(self._m) < (1.0 if silent else 0.5)
-        # The other side is the opposite gradient if a record is replaced, and no gradient if it is left out.
-        side = np.where(self.upper, 1.0, -1.0 if privacy.relation == "replace_one" else 0.0)
-        # The canaries have the first coordinates. The last `UNUSED` ones have no owner, and only show the noise.
-        owners = np.concatenate([self._owners, np.full(UNUSED, -1)])
-        self._problem = Canaries(
-            p.problem.records, p.problem.shares, np.concatenate([side, np.zeros(UNUSED)]), owners, group == "last"
-        )
+        self._problem = self._canary_problem(p, privacy, group)
         layout = Layout(p.topology)
         self._guard = Guard(privacy, z, self._problem, layout, seed)
         if silent:
@@ -176,54 +170,81 @@ class Play:
         self.ledger = self._guard.ledger
         self.noises.rounds = float(np.square(self._sums).sum()), UNUSED * int(self._terms @ self._terms)
 
+    def _canary_problem(self, p: Prepared, privacy: Privacy, group: str) -> Canaries:
+        """Return a problem with one coordinate for each canary, and `UNUSED` further ones that only show the noise."""
+        # The lower side is the opposite gradient if a record is replaced, and no gradient if it is left out.
+        lower_side = -1.0 if privacy.relation == "replace_one" else 0.0
+        sides = np.concatenate([np.where(self.upper, 1.0, lower_side), np.zeros(UNUSED)])
+        owners = np.concatenate([self._owners, np.full(UNUSED, -1)])
+        return Canaries(p.problem.records, p.problem.shares, sides, owners, at_end=group == "last")
+
     def _listen(self, request: Release | Perturb, seen: NDArray[np.float64]) -> None:
-        """Add one release: the value along every canary's sign, divided by the noise."""
-        # `seen` is `[rows, coordinates]`. Canary k is at coordinate k of row `rows[k]`.
+        """Add one release, `seen [rows, coordinates]`, to the statistics of the canaries and of the noise."""
+        deviations = self._guard.deviations(request)
+        units = np.where(deviations > 0, deviations, 1.0)
+        in_noise_units = seen / units[:, None]
+        self._tally_canaries(request, in_noise_units)
+        if deviations.any():
+            rows = np.flatnonzero(deviations) if _is_of_one_worker(request) else np.arange(len(seen))
+            # The coordinates behind the canaries contain only noise.
+            self._add_noise(request, rows, in_noise_units[rows, self._m :])
+
+    def _tally_canaries(self, request: Release | Perturb, values: NDArray[np.float64]) -> None:
+        """Add the value along each canary's sign, given a release `[rows, coordinates]` in units of its noise."""
         charge = request.charge
-        noise = self._guard.deviations(request)
-        rows = self._rows
-        is_released = np.ones(self._m, bool)
-        heard_rows = np.arange(len(seen))
-        # An individual release concerns one worker's canaries. Without local trust, a common release has only row 0.
-        if isinstance(request, Perturb) and charge.worker is not None:
+        if _is_of_one_worker(request):
             is_released = self._owners == charge.worker
-            heard_rows = np.flatnonzero(noise)
-        elif not self._local:
-            rows = np.zeros_like(self._rows)
-        unit = np.where(noise > 0, noise, 1.0)
-        # Models change in the direction opposite to the gradient.
-        sign: Any = -1.0 if charge.name == "model" else 1.0
-        if charge.name in DIFFERENCES:
-            sign = self._problem.sign.numpy()[: self._m]
-        heard = sign * seen[rows, np.arange(self._m)] / unit[rows]
+            rows = self._rows
+        else:
+            is_released = np.ones(self._m, bool)
+            # Without local trust, a common release has only row 0.
+            rows = self._rows if self._local else np.zeros_like(self._rows)
+        # Canary k is at coordinate k of row `rows[k]`.
+        heard = self._canary_signs(charge.name) * values[rows, np.arange(self._m)]
         tally = self.tallies["sampled" if charge.rate < 1 else "plain"]
         tally.add(is_released, charge.rate / self._z[charge.name], heard)
-        # `heard` is in units of the noise. This converts it to units of the most that one record may contribute.
-        largest_change = float(np.abs(heard[is_released]).max(initial=0.0)) * self._factor * self._z[charge.name]
-        self.reach[charge.name] = max(
-            self.reach.get(charge.name, 0.0), largest_change if math.isfinite(largest_change) else math.inf
-        )
-        if noise.any():
-            # The coordinates behind the canaries contain only noise.
-            pure_noise = seen[heard_rows, self._m :] / unit[heard_rows, None]
-            self.noises.add(charge.name, pure_noise)
-            if isinstance(request, Perturb) or self._local:
-                sum_rows = 1 + heard_rows
-            else:
-                sum_rows = heard_rows
-            self._sums[sum_rows] += pure_noise
-            self._terms[sum_rows] += 1
+        self._update_reach(charge.name, heard[is_released])
+
+    def _canary_signs(self, kind: str) -> Any:
+        """Return the direction in which canaries of the upper side move a kind of release: one for all, or `[m]`."""
+        if kind in DIFFERENCES:
+            return self._problem.sign.numpy()[: self._m]
+        # Models change in the direction opposite to the gradient.
+        return -1.0 if kind == "model" else 1.0
+
+    def _update_reach(self, kind: str, heard: NDArray[np.float64]) -> None:
+        """Keep the largest change of a kind of release, given the changes by canaries in units of the noise."""
+        # The factors convert it to units of the most that one record may contribute.
+        change = float(np.abs(heard).max(initial=0.0)) * self._factor * self._z[kind]
+        if math.isnan(change):
+            change = math.inf
+        self.reach[kind] = max(self.reach.get(kind, 0.0), change)
+
+    def _add_noise(self, request: Release | Perturb, rows: NDArray[np.int64], noise: NDArray[np.float64]) -> None:
+        """Add the pure noise in some rows of a release to the statistics, and to the sums over all releases."""
+        self.noises.add(request.charge.name, noise)
+        # Row 0 of the sums belongs to the server, and the later ones to the workers.
+        is_from_workers = isinstance(request, Perturb) or self._local
+        sum_rows = 1 + rows if is_from_workers else rows
+        self._sums[sum_rows] += noise
+        self._terms[sum_rows] += 1
+
+
+def _is_of_one_worker(request: Release | Perturb) -> bool:
+    return isinstance(request, Perturb) and request.charge.worker is not None
 
 
 def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:
     """Return the worker of each canary. They are the workers (or workers of the records) with the largest weight."""
-    by_user = privacy.unit == "user"
-    weights = p.problem.shares / (1 if by_user else p.problem.records)
-    if privacy.trust == "local" and not by_user:
-        weights = np.ones(p.problem.n)
-    heaviest = np.flatnonzero(weights >= weights.max() * (1 - 1e-9))
-    if by_user:
-        canaries_each = 1
-    else:
-        canaries_each = np.minimum(np.maximum(p.problem.records[heaviest] // 2, 1), PER_WORKER)
-    return np.repeat(heaviest, canaries_each)
+    problem = p.problem
+    if privacy.unit == "user":
+        return _heaviest(problem.shares)
+    record_weights = np.ones(problem.n) if privacy.trust == "local" else problem.shares / problem.records
+    workers = _heaviest(record_weights)
+    canaries_each = np.clip(problem.records[workers] // 2, 1, PER_WORKER)
+    return np.repeat(workers, canaries_each)
+
+
+def _heaviest(weights: NDArray[np.float64]) -> NDArray[np.int64]:
+    """Return the places of the largest weights, which may differ by rounding errors."""
+    return np.flatnonzero(weights >= weights.max() * (1 - 1e-9))

@@ -8,7 +8,7 @@ one. Both then compute the same gradients, and their releases only differ by thi
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
@@ -96,13 +96,19 @@ def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: in
         neighbour = -ENORMOUS if privacy.relation == "replace_one" else 0.0
         # The second run gets the answers of the first, so that only the record differs in each of its releases.
         second, _ = _played(p, z, (worker, record, neighbour), min(rounds, ROUNDS), seed, answers)
-        for (request, first_value, sensitivity), (_, second_value, _) in zip(first, second, strict=True):
-            if request.charge.worker in (None, worker):
-                is_covered = sensitivity > 0
-                moved = np.linalg.norm(first_value - second_value, axis=1)[is_covered] / sensitivity[is_covered]
-                name = request.charge.name
-                reach[name] = max(reach.get(name, 0.0), float(moved.max(initial=0.0)))
+        for kind, change in _relative_changes(first, second, worker):
+            reach[kind] = max(reach.get(kind, 0.0), change)
     return reach
+
+
+def _relative_changes(first: Heard, second: Heard, worker: int) -> Iterator[tuple[str, float]]:
+    """Yield the kind of each release that concerns a worker, and its change between two runs per sensitivity."""
+    for (request, first_value, sensitivity), (_, second_value, _) in zip(first, second, strict=True):
+        if request.charge.worker in (None, worker):
+            is_covered = sensitivity > 0
+            distances = np.linalg.norm(first_value - second_value, axis=1)
+            changes = distances[is_covered] / sensitivity[is_covered]
+            yield request.charge.name, float(changes.max(initial=0.0))
 
 
 def _played(
