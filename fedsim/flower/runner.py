@@ -154,7 +154,7 @@ class AppRunner(Runner):
         return {}
 
     def _prepare_clients(self, setup: Setup) -> None:
-        """Set up the calls of this rank's clients: in child processes if there are several or a timeout, else here."""
+        """Prepare this rank to call its clients. Several processes or a timeout need child processes."""
         if self._layout.rank > 0:  # Rank 0 has opened the log for the server.
             self._resources.callback(log_to(setup.log))
         internals.act_as(internals.SERVER)

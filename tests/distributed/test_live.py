@@ -158,8 +158,8 @@ def test_messages_go_over_connections_where_memory_cannot_be_shared(tmp_path, mo
     if trouble == "full":
         monkeypatch.setattr(shared.os, "posix_fallocate", lambda *_: (_ for _ in ()).throw(OSError("no space left")))
     if trouble == "another folder":
-        take = shared._take
-        monkeypatch.setattr(shared, "_take", lambda file, mark, size: take(file, bytes(32), size))
+        take = shared._open_file
+        monkeypatch.setattr(shared, "_open_file", lambda file, mark, size: take(file, bytes(32), size))
     assert shared_by_two(SHORT // 8 if trouble == "short" else 3001) == {0: {}, 1: {}}
     assert not list(tmp_path.iterdir())
 

@@ -51,10 +51,10 @@ def test_the_first_row_that_differs_is_named():
     """Differences are reported with the time and both numbers. Frames with the same gaps are equal."""
     a = pd.DataFrame({"time": [0.0, 1.0, 2.0], "loss": [1.0, float("nan"), 0.25], "wall_seconds": [0.0, 1.0, 2.0]})
     b = a.assign(wall_seconds=0.0)
-    assert verify._first_row(a, b) is None
+    assert verify._first_different_row(a, b) is None
     b.loc[2, "loss"] = 0.5
-    assert verify._first_row(a, b) == "first difference at time 2: loss 0.25 against 0.5"
-    assert "2 rows" in str(verify._first_row(a, b[:2]))
+    assert verify._first_different_row(a, b) == "first difference at time 2: loss 0.25 against 0.5"
+    assert "2 rows" in str(verify._first_different_row(a, b[:2]))
 
 
 @pytest.mark.parametrize(
