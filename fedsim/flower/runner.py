@@ -260,7 +260,7 @@ class AppRunner(Runner):
     def _answer_messages(self) -> None:
         """Answer the messages of the current round."""
         while True:
-            # `_postponed_exchange` holds an exchange that was received during an earlier round, but belongs to a later one.
+            # A postponed exchange was received during an earlier round, but belongs to a later one.
             exchange = self._postponed_exchange or self._exchanges.get()
             self._postponed_exchange = None
             if exchange is None:
