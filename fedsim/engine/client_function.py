@@ -73,31 +73,52 @@ def delegate(
     samples = torch.zeros(len(rows), dtype=torch.float64)
     metric_rows = []
     for row, node in enumerate(nodes.tolist()):
-        rng = np.random.Generator(np.random.Philox(key=int(seeds[row])))
-        where = f"algorithm.client: client {node}"
-        # The seed is set twice, so that the function gets the same numbers whatever the copy of the model has drawn.
-        with seeded(int(seeds[row])):
-            arguments = (_model(problem, rows[row]), _records(problem, node))
+        answer = _train_client(work, problem, node, rows[row], seed=int(seeds[row]))
+        model, count, metrics = _as_triple(answer, node)
         try:
-            with seeded(int(seeds[row])):
-                answer = work(*arguments, rng)
-        except Exception as error:
-            raise RunError(f"{where}: {type(error).__name__}: {error} ({own_line(error)})") from error
-        if not isinstance(answer, tuple | list) or len(answer) not in (2, 3):
-            returned = f"{len(answer)} values" if isinstance(answer, tuple | list) else type(answer).__name__
-            raise RunError(f"{where}: returned {returned}. Return {NEEDED}")
-        try:
-            model, count, metrics = (*answer, {}) if len(answer) == 2 else answer
             new_rows[row] = _row(problem, model, rows[row])
-            samples[row] = float(count)
-            if not 0 <= samples[row] < np.inf:
-                raise ValueError(f"{count} samples returned. Return a number of at least 0")
+            samples[row] = _checked_sample_count(count)
             metric_rows.append([float(metrics[name]) for name in names])
         except Exception as error:
             hint = f". Return {NEEDED}" if isinstance(error, TypeError) else ""
-            raise RunError(f"{where}: {type(error).__name__}: {error}{hint}") from error
+            raise _client_error(node, f"{type(error).__name__}: {error}{hint}") from error
     metrics = torch.tensor(metric_rows, dtype=torch.float64).reshape(len(rows), len(names))
     return Worked(new_rows, samples, metrics)
+
+
+def _train_client(work: Work, problem: Problem, node: int, row: torch.Tensor, seed: int) -> Any:
+    """Call the user's function with the model and the records of one client, and return its unchecked answer."""
+    rng = np.random.Generator(np.random.Philox(key=seed))
+    # The seed is set twice, so that the function gets the same numbers whatever the copy of the model has drawn.
+    with seeded(seed):
+        model = _model(problem, row)
+        records = _records(problem, node)
+    try:
+        with seeded(seed):
+            return work(model, records, rng)
+    except Exception as error:
+        raise _client_error(node, f"{type(error).__name__}: {error} ({own_line(error)})") from error
+
+
+def _as_triple(answer: Any, node: int) -> tuple[Any, ...]:
+    """Return the answer of a client's function as `(model, number of samples, metrics)`. Metrics are optional."""
+    if not isinstance(answer, tuple | list):
+        raise _client_error(node, f"returned {type(answer).__name__}. Return {NEEDED}")
+    if len(answer) not in (2, 3):
+        raise _client_error(node, f"returned {len(answer)} values. Return {NEEDED}")
+    return (*answer, {}) if len(answer) == 2 else tuple(answer)
+
+
+def _checked_sample_count(count: Any) -> float:
+    """Return a number of samples as a float. Raise ValueError if it is negative or not finite."""
+    samples = float(count)
+    if not 0 <= samples < np.inf:
+        raise ValueError(f"{count} samples returned. Return a number of at least 0")
+    return samples
+
+
+def _client_error(node: int, reason: str) -> RunError:
+    return RunError(f"algorithm.client: client {node}: {reason}")
 
 
 def _model(problem: Problem, row: torch.Tensor) -> Any:
@@ -116,35 +137,42 @@ def _model(problem: Problem, row: torch.Tensor) -> Any:
 
 
 def _row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Tensor:
-    """Return a model as a row."""
-    if isinstance(model, torch.nn.Module):
-        state = model.state_dict()
-    else:
-        state = model
-    if not isinstance(state, Mapping):
-        return torch.as_tensor(np.asarray(state)).to(like).reshape(like.shape)
-    new = like.clone()
-    for tensor in problem.tensors()[0]:
-        # Tensors without a `begin` have no place in the row.
-        if "begin" in tensor:
-            new[tensor["begin"] : tensor["end"]] = as_row(torch.as_tensor(state[tensor["name"]]).detach()).to(like)
-    return new
+    """Return a module, a `state_dict` or a vector as a row with the shape and type of `like`."""
+    values = model.state_dict() if isinstance(model, torch.nn.Module) else model
+    if isinstance(values, Mapping):
+        return _row_of_state_dict(problem, values, like)
+    return torch.as_tensor(np.asarray(values)).to(like).reshape(like.shape)
 
 
-def _records(problem: Problem, node: int) -> ClientData | None:
+def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: torch.Tensor) -> torch.Tensor:
+    """Return a copy of the row `like`, with each tensor of a `state_dict` written to its place."""
+    row = like.clone()
+    tensors, _ = problem.tensors()
+    for tensor in tensors:
+        has_place_in_row = "begin" in tensor
+        if has_place_in_row:
+            values = torch.as_tensor(state_dict[tensor["name"]]).detach()
+            row[tensor["begin"] : tensor["end"]] = as_row(values).to(like)
+    return row
+
+
+def _records(problem: Any, node: int) -> ClientData | None:
     """Return the records of a node as arrays, or None if the problem has none."""
-    data: Any = getattr(problem, "data", None)
+    data = getattr(problem, "data", None)
     if data is None:
         return None
     if hasattr(problem, "client_records") and not data.vocabulary:
-        records = problem.client_records(node)  # type: ignore[attr-defined]
+        records = problem.client_records(node)
         features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)
-        return ClientData(features, labels, node)
-    indices = problem.parts[node]  # type: ignore[attr-defined]
-    model_type = torch.empty(0, dtype=problem.dtype).numpy().dtype
+    else:
+        indices = problem.parts[node]
+        features = _selected(data.features, indices, problem.dtype)
+        labels = _selected(data.labels, indices, problem.dtype)
+    return ClientData(features, labels, node)
 
-    def of_node(column: Any) -> NDArray:
-        values = np.asarray(column[indices])
-        return values.astype(model_type, copy=False) if values.dtype.kind == "f" else values
 
-    return ClientData(of_node(data.features), of_node(data.labels), node)
+def _selected(column: Any, indices: NDArray, model_type: torch.dtype) -> NDArray:
+    """Return some records of a column of a data set. Floating-point numbers get the model's type."""
+    numpy_type = torch.empty(0, dtype=model_type).numpy().dtype
+    values = np.asarray(column[indices])
+    return values.astype(numpy_type, copy=False) if values.dtype.kind == "f" else values

@@ -91,10 +91,10 @@ class ClientRows:
         is_one_row = all(part.stride(0) == 0 and torch.equal(part[:1], first) for part in parts)
         # A store without written rows returns its initial row for every node, so this one row is the whole field.
         if nodes == 1 or is_one_row:
-            return ClientRows(Store(nodes, _sparing(first)), version=0, rows=np.empty(0, np.int64), latest=[])
+            return ClientRows(Store(nodes, _frugal_copy(first)), version=0, rows=np.empty(0, np.int64), latest=[])
         # Otherwise the parts count as a first round that has returned every row. They enter the store when needed.
         return ClientRows(
-            Store(nodes, _sparing(torch.zeros_like(first))), version=1, rows=np.arange(nodes), latest=parts
+            Store(nodes, _frugal_copy(torch.zeros_like(first))), version=1, rows=np.arange(nodes), latest=parts
         )
 
     @staticmethod
@@ -110,9 +110,10 @@ class ClientRows:
 
     def after(self, rows: Ints, latest: Sequence[torch.Tensor]) -> ClientRows:
         """Return the field after a round that changed some rows. This object stays valid until the next one exists."""
-        if len(rows) == self._store.nodes and self._store.is_in_memory:
-            return ClientRows(self._store.emptied(), 1, rows, latest)
-        return ClientRows(self._settled(), self._version + 1, rows, latest)
+        replaces_all_rows = len(rows) == self._store.nodes
+        if replaces_all_rows and self._store.is_in_memory:
+            return ClientRows(self._store.emptied(), version=1, rows=rows, latest=latest)
+        return ClientRows(self._updated_store(), version=self._version + 1, rows=rows, latest=latest)
 
     def take(self, rows: Ints) -> torch.Tensor:
         """Return some rows `[rows, ...]`, to be read."""
@@ -120,36 +121,41 @@ class ClientRows:
 
     def by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
         """Return the given rows for each block, to be read."""
-        # If the last round returned exactly these rows, they are read from its blocks, without the store.
-        if self._is_pending and np.array_equal(rows, self._rows):
-            has_same_blocks = [len(part) for part in self.latest] == [len(rows[block]) for block in blocks]
-            if has_same_blocks:
-                return list(self.latest)
-            taken = torch.cat(list(self.latest))
-        else:
-            taken = self._settled().take(rows)
-        return [taken[block] for block in blocks]
+        if not self._are_pending_rows(rows):
+            taken = self._updated_store().take(rows)
+            return [taken[block] for block in blocks]
+        # The last round returned exactly these rows, so they are read from its blocks, without the store.
+        pending_sizes = [len(part) for part in self.latest]
+        wanted_sizes = [len(rows[block]) for block in blocks]
+        if pending_sizes == wanted_sizes:
+            return list(self.latest)
+        joined = torch.cat(list(self.latest))
+        return [joined[block] for block in blocks]
+
+    def _are_pending_rows(self, rows: Ints) -> bool:
+        """Return whether these are exactly the rows that the last round returned and that are not stored yet."""
+        return self._is_pending and np.array_equal(rows, self._rows)
 
     def kept(self) -> Kept:
         """Return all rows that were written. They are valid until the next round has ended."""
-        if not self._is_pending or len(self._rows) < self._store.nodes:
-            return self._settled().kept()
-        # The last round wrote every row, so its blocks are the whole field, in the order of `_rows`.
-        if len(self.latest) > 1:
-            rows = torch.cat(list(self.latest))
-        else:
-            rows = self.latest[0]
-        order = np.arange(len(rows))
-        by_row = rows.detach().cpu().numpy()
-        if not np.array_equal(self._rows, order):
-            by_row = by_row[np.argsort(self._rows)]
-        return Kept(order, by_row, self._store.first_like(by_row))
+        are_all_rows_pending = self._is_pending and len(self._rows) >= self._store.nodes
+        if not are_all_rows_pending:
+            return self._updated_store().kept()
+        rows = self._pending_rows_in_order()
+        return Kept(at=np.arange(len(rows)), rows=rows, others=self._store.first_like(rows))
+
+    def _pending_rows_in_order(self) -> NDArray:
+        """Return the blocks of a round in which all clients took part as one array, sorted by row number."""
+        joined = torch.cat(list(self.latest)) if len(self.latest) > 1 else self.latest[0]
+        rows = joined.detach().cpu().numpy()
+        is_sorted = np.array_equal(self._rows, np.arange(len(rows)))
+        return rows if is_sorted else rows[np.argsort(self._rows)]
 
     def blocks(self) -> list[torch.Tensor]:
         """Return all rows in their order, without a copy. They are valid until the next round has ended."""
         if self._is_pending and np.array_equal(self._rows, np.arange(self._store.nodes)):
             return list(self.latest)
-        return self._settled().blocks()
+        return self._updated_store().blocks()
 
     @property
     def row_bytes(self) -> int:
@@ -160,7 +166,7 @@ class ClientRows:
     def _is_pending(self) -> bool:
         return self._store.version != self._version
 
-    def _settled(self) -> Store:
+    def _updated_store(self) -> Store:
         """Return the store, after writing the rows of the last round into it."""
         store = self._store
         if self._is_pending:
@@ -171,13 +177,14 @@ class ClientRows:
         return store
 
 
-def _sparing(first: torch.Tensor) -> torch.Tensor:
-    """Return an equal tensor, which takes no memory if it is large and 0."""
-    if first.device.type != "cpu" or first.nbytes <= SMALL or sys.platform == "win32" or first.any():
-        return first.clone()
+def _frugal_copy(row: torch.Tensor) -> torch.Tensor:
+    """Return a copy of a tensor, which takes no memory if it is large and 0."""
+    is_worth_mapping = row.device.type == "cpu" and row.nbytes > SMALL
+    if sys.platform == "win32" or not is_worth_mapping or row.any():
+        return row.clone()
     # Pages of a private mapping take no memory before they are written.
-    pages = mmap.mmap(-1, first.nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    return torch.frombuffer(pages, dtype=first.dtype).view(first.shape)
+    pages = mmap.mmap(-1, row.nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    return torch.frombuffer(pages, dtype=row.dtype).view(row.shape)
 
 
 class Store:
@@ -189,10 +196,10 @@ class Store:
 
     def __init__(self, nodes: int, first: torch.Tensor) -> None:
         self.device = first.device
-        self._first = first.cpu().numpy()
+        self._initial_row = first.cpu().numpy()
         self.version = 0
         self._shape: tuple[int, ...] = tuple(first.shape[1:])
-        self._space = Space((nodes, *self._shape), self._first.dtype)
+        self._space = Space((nodes, *self._shape), self._initial_row.dtype)
         self._written = np.zeros(nodes, bool)
 
     @property
@@ -203,7 +210,7 @@ class Store:
     @property
     def row_bytes(self) -> int:
         """The size of a row."""
-        return self._first.nbytes
+        return self._initial_row.nbytes
 
     @property
     def is_in_memory(self) -> bool:
@@ -213,7 +220,7 @@ class Store:
     def emptied(self) -> Store:
         """Return another store of the same size, before its rows are written."""
         other = copy(self)
-        other._space = Space((self.nodes, *self._shape), self._first.dtype)
+        other._space = Space((self.nodes, *self._shape), self._initial_row.dtype)
         other._written = np.zeros(self.nodes, bool)
         other.version = 0
         return other
@@ -222,52 +229,67 @@ class Store:
         """Return the value of rows that were never written, extended by zeros to the length of other rows."""
         shape = tuple(max(pair) for pair in zip(self._shape, rows.shape[1:], strict=True))
         if shape == self._shape:
-            return self._first
-        return self._extended(shape)
+            return self._initial_row
+        return self._resized_initial_row(shape)
 
     def write(self, rows: Ints, parts: Sequence[torch.Tensor]) -> None:
         """Write the rows that blocks returned. If they are longer than before, zeros extend all others."""
-        if parts and tuple(parts[0].shape[1:]) != self._shape:
-            self._reshape(tuple(parts[0].shape[1:]))
         if parts:
-            self._widen(parts[0][:0].detach().cpu().numpy().dtype)
-        begin = 0
+            self._adapt_to(parts[0])
         self._space.reserve(rows)
+        begin = 0
         for part in parts:
-            self._space.array[(rows[begin : begin + len(part)], *self._inside)] = part.detach().cpu().numpy()
+            rows_of_part = rows[begin : begin + len(part)]
+            self._space.array[(rows_of_part, *self._used_columns)] = part.detach().cpu().numpy()
             begin += len(part)
         self._written[rows] = True
+
+    def _adapt_to(self, part: torch.Tensor) -> None:
+        """Change the shape and the type of the stored rows, if they cannot hold rows like these."""
+        row_shape = tuple(part.shape[1:])
+        if row_shape != self._shape:
+            self._reshape(row_shape)
+        numpy_type = part[:0].detach().cpu().numpy().dtype
+        self._widen(numpy_type)
 
     def take(self, rows: Ints) -> torch.Tensor:
         """Return copies of rows, or one expanded row as long as none was written."""
         if len(rows) and not self._written.any():
-            return repeated(torch.from_numpy(self._first).to(self.device), len(rows))
+            return repeated(torch.from_numpy(self._initial_row).to(self.device), len(rows))
         written = self._written[rows]
         if written.all():
-            values = self._space.array[(rows, *self._inside)]
+            values = self._space.array[(rows, *self._used_columns)]
         else:  # Reading the others could take space on disk, too.
-            values = np.repeat(self._first, len(rows), axis=0)
-            values[written] = self._space.array[(rows[written], *self._inside)]
+            values = np.repeat(self._initial_row, len(rows), axis=0)
+            values[written] = self._space.array[(rows[written], *self._used_columns)]
         return torch.from_numpy(values).to(self.device)
 
     def kept(self) -> Kept:
-        """Return the written part: the memory itself if it is full, or else a copy."""
+        """Return the rows that were written: the memory itself if these are all rows, or else a copy."""
         if self.nodes == 1 and not self._written[0]:
             # A checkpoint contains the value of other rows only once, and this row may differ from it.
-            return Kept(np.zeros(1, np.int64), self._first, self._first)
-        at = np.flatnonzero(self._written)
-        array = self._space.array[(slice(None), *self._inside)]
-        if len(at) == len(array):
-            return Kept(at, array, self._first)
-        rows = zeros((len(at), *self._shape), array.dtype)
-        for place, row in enumerate(at):
-            rows[place] = array[row]
-        return Kept(at, rows, self._first)
+            return Kept(at=np.zeros(1, np.int64), rows=self._initial_row, others=self._initial_row)
+        written = np.flatnonzero(self._written)
+        rows = self._all_rows if len(written) == self.nodes else self._copy_of_rows(written)
+        return Kept(at=written, rows=rows, others=self._initial_row)
+
+    def _copy_of_rows(self, rows: Ints) -> NDArray:
+        """Return a copy of some rows. It is filled row by row, because it may be too large for the memory."""
+        all_rows = self._all_rows
+        copied_rows = zeros((len(rows), *self._shape), all_rows.dtype)
+        for place, row in enumerate(rows):
+            copied_rows[place] = all_rows[row]
+        return copied_rows
+
+    @property
+    def _all_rows(self) -> NDArray:
+        """A view of all rows, without the spare capacity at their ends."""
+        return self._space.array[(slice(None), *self._used_columns)]
 
     def blocks(self) -> list[torch.Tensor]:
         """Return views of all rows on the CPU. Consecutive rows that were never written are one expanded row."""
-        first = torch.from_numpy(self._first)
-        rows = torch.from_numpy(self._space.array[(slice(None), *self._inside)])
+        first = torch.from_numpy(self._initial_row)
+        rows = torch.from_numpy(self._all_rows)
         changes = np.flatnonzero(np.diff(self._written)) + 1
         blocks = []
         for begin, end in pairwise([0, *changes.tolist(), self.nodes]):
@@ -275,36 +297,44 @@ class Store:
         return blocks
 
     @property
-    def _inside(self) -> tuple[slice, ...]:
+    def _used_columns(self) -> tuple[slice, ...]:
         return tuple(slice(0, size) for size in self._shape)
 
     def _widen(self, dtype: np.dtype) -> None:
         """Store all rows in a type that also holds numbers of this type, such as floats after integers."""
-        if np.can_cast(dtype, self._first.dtype, "same_kind") and dtype.itemsize <= self._first.dtype.itemsize:
+        if (
+            np.can_cast(dtype, self._initial_row.dtype, "same_kind")
+            and dtype.itemsize <= self._initial_row.dtype.itemsize
+        ):
             return
         before = self._space.array
-        self._first = self._first.astype(dtype)
+        self._initial_row = self._initial_row.astype(dtype)
         self._space = Space(before.shape, dtype)
         rows = np.flatnonzero(self._written)
         self._space.reserve(rows)
         self._space.array[rows] = before[rows]
 
     def _reshape(self, shape: tuple[int, ...]) -> None:
-        """Allocate longer rows, at least twice as long as before, so that growing rows are not copied every time."""
+        """Give all rows a new shape, and allocate more space for them if necessary."""
         capacity = self._space.array.shape[1:]
-        if any(new > old for new, old in zip(shape, capacity, strict=True)):
-            wider = [old if new <= old else max(new, 2 * old) for new, old in zip(shape, capacity, strict=True)]
-            before = self._space.array
-            self._space = Space((len(before), *wider), before.dtype)
-            rows = np.flatnonzero(self._written)
-            self._space.reserve(rows)
-            self._space.array[(rows, *self._inside)] = before[(rows, *self._inside)]
-        self._first = self._extended(shape)
+        # The capacity at least doubles, so that growing rows are not copied every time.
+        needed = tuple(old if new <= old else max(new, 2 * old) for new, old in zip(shape, capacity, strict=True))
+        if needed != capacity:
+            self._reallocate(needed)
+        self._initial_row = self._resized_initial_row(shape)
         self._shape = shape
 
-    def _extended(self, shape: tuple[int, ...]) -> NDArray:
+    def _reallocate(self, capacity: tuple[int, ...]) -> None:
+        """Move the written rows to a new space, in which a row can grow to the shape `capacity`."""
+        old_array = self._space.array
+        self._space = Space((len(old_array), *capacity), old_array.dtype)
+        rows = np.flatnonzero(self._written)
+        self._space.reserve(rows)
+        self._space.array[(rows, *self._used_columns)] = old_array[(rows, *self._used_columns)]
+
+    def _resized_initial_row(self, shape: tuple[int, ...]) -> NDArray:
         longer = [(0, max(0, new - old)) for new, old in zip(shape, self._shape, strict=True)]
-        return np.pad(self._first, [(0, 0), *longer])[(slice(None), *(slice(0, size) for size in shape))]
+        return np.pad(self._initial_row, [(0, 0), *longer])[(slice(None), *(slice(0, size) for size in shape))]
 
 
 class Space:
@@ -322,26 +352,34 @@ class Space:
 
     def __init__(self, shape: tuple[int, ...], dtype: np.dtype) -> None:
         size = math.prod(shape) * dtype.itemsize
-        self._row = size // max(shape[0], 1)
+        self._row_bytes = size // max(shape[0], 1)
         self._file = -1
         self.is_file = size > max(SMALL, memory() // 2)
         if size <= SMALL:
             self.array = np.zeros(shape, dtype)
             return
-        if not self.is_file:
-            pages = mmap.mmap(-1, size)
-            # With huge pages, a single row would take two megabytes.
-            if sys.platform == "linux":
-                pages.madvise(mmap.MADV_NOHUGEPAGE)
-        else:
-            on_disk = "/var/tmp" if Path("/var/tmp").is_dir() else None
-            self._folder = os.environ.get("TMPDIR") or on_disk
-            with self._reporting(size), tempfile.TemporaryFile(dir=self._folder) as file:
-                file.truncate(size)
-                pages = mmap.mmap(file.fileno(), size)
-                self._file = os.dup(file.fileno())
-                weakref.finalize(self, os.close, self._file)
+        pages = self._map_file(size) if self.is_file else self._map_memory(size)
         self.array = np.frombuffer(pages, dtype).reshape(shape)
+
+    @staticmethod
+    def _map_memory(size: int) -> mmap.mmap:
+        """Return `size` bytes of zeros, which take memory page by page when they are written."""
+        pages = mmap.mmap(-1, size)
+        # With huge pages, a single row would take two megabytes.
+        if sys.platform == "linux":
+            pages.madvise(mmap.MADV_NOHUGEPAGE)
+        return pages
+
+    def _map_file(self, size: int) -> mmap.mmap:
+        """Return `size` bytes of zeros in an unnamed file. Its descriptor stays open, to reserve disk space later."""
+        on_disk = "/var/tmp" if Path("/var/tmp").is_dir() else None
+        self._folder = os.environ.get("TMPDIR") or on_disk
+        with self._reporting(size), tempfile.TemporaryFile(dir=self._folder) as file:
+            file.truncate(size)
+            pages = mmap.mmap(file.fileno(), size)
+            self._file = os.dup(file.fileno())
+            weakref.finalize(self, os.close, self._file)
+        return pages
 
     def reserve(self, rows: Ints | None = None) -> None:
         """Reserve disk space for some rows (ascending), or for all. A write without space would end the process.
@@ -349,17 +387,14 @@ class Space:
         Raises:
             RunError: the disk is full.
         """
-        if self._file < 0 or not hasattr(os, "posix_fallocate"):
+        if not self.is_file or not hasattr(os, "posix_fallocate"):
             return
-        if rows is None:
-            runs = [np.arange(len(self.array))]
-        else:
-            # Consecutive rows are reserved with one call.
-            runs = np.split(rows, np.flatnonzero(np.diff(rows) != 1) + 1)
+        runs = [np.arange(len(self.array))] if rows is None else _consecutive_runs(rows)
         for run in runs:
-            if len(run) and self._row:
-                with self._reporting(len(run) * self._row):
-                    os.posix_fallocate(self._file, int(run[0]) * self._row, len(run) * self._row)
+            size = len(run) * self._row_bytes
+            if size:
+                with self._reporting(size):
+                    os.posix_fallocate(self._file, int(run[0]) * self._row_bytes, size)
 
     @contextmanager
     def _reporting(self, size: int) -> Iterator[None]:
@@ -372,6 +407,11 @@ class Space:
                 f"{place}: no space for {size / 1e6:,.1f} MB of the clients' state ({error.strerror or error}). Set"
                 " TMPDIR to a folder with enough space"
             ) from error
+
+
+def _consecutive_runs(rows: Ints) -> list[Ints]:
+    """Split ascending row numbers wherever there is a gap between them."""
+    return np.split(rows, np.flatnonzero(np.diff(rows) != 1) + 1)
 
 
 def zeros(shape: tuple[int, ...], dtype: np.dtype) -> NDArray:

@@ -13,7 +13,18 @@ from fedsim.errors import Unsupported
 from fedsim.privacy.clipping import clipped_sum
 
 if TYPE_CHECKING:
+    from fedsim.api.per_record import RecordGradients
     from fedsim.engine.block import Block
+
+
+def _required_record_gradients(oracle: Block) -> RecordGradients:
+    """Return the problem's gradients of single records. Raise Unsupported if it has none."""
+    if oracle.record_gradients is None:
+        raise Unsupported(
+            f"problem {oracle.problem.kind!r} has no gradients of single records, which clipping needs. Use logistic,"
+            " multinomial, least_squares, ridge, module or shared_curvature"
+        )
+    return oracle.record_gradients
 
 
 def clipped_means(
@@ -37,12 +48,8 @@ def clipped_means(
     Raises:
         Unsupported: the problem has no gradients of single records.
     """
-    gradients = oracle.record_gradients
-    if gradients is None:
-        raise Unsupported(
-            f"problem {oracle.problem.kind!r} has no gradients of single records, which clipping needs. Use logistic,"
-            " multinomial, least_squares, ridge, module or shared_curvature"
-        )
+    gradients = _required_record_gradients(oracle)
+    evaluations = 1 if before is None else 2
     means = torch.zeros_like(x)
     for row, node in enumerate(oracle.nodes.tolist()):
         if rows is not None and not rows[node]:
@@ -54,7 +61,6 @@ def clipped_means(
         records = np.flatnonzero(weight)
         earlier_point = None if before is None else before[row]
         means[row] = clipped_sum(gradients, node, records, weight[records], x[row], clip.of_row(row), earlier_point)
-        evaluations = 1 if before is None else 2
         samples = np.array([evaluations * len(records)])
         oracle.spend(slice(row, row + 1), evaluations, samples, gradients=evaluations, samples=samples)
     return means

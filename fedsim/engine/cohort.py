@@ -58,30 +58,30 @@ class Cohort:
         self.members = members
         # The members are sorted by their positions, which the ranks divide into ranges.
         positions = layout.topology.position[members]
-        order = np.argsort(positions, kind="stable")
-        self._positions = positions[order]
+        by_position = np.argsort(positions, kind="stable")
+        self._positions = positions[by_position]
+        sorted_work = None if work is None else work[by_position]
+
         self._ranges = layout.ranges
-        # With `shared`, the ranks divide the work evenly, instead of running the clients that they store.
-        if shared and layout.size > 1 and work is not None and len(members):
-            self._ranges = _even(self._positions, work[order], layout)
-        own_range = self._ranges[layout.rank : layout.rank + 2]
-        of_rank = slice(*np.searchsorted(self._positions, own_range))
-        # Within a rank, the clients with the most work come first.
-        self._first = of_rank.start
-        self._order = np.arange(of_rank.stop - of_rank.start)
-        if work is not None:
-            self._order = np.argsort(-work[order][of_rank], kind="stable")
-        self.nodes: Ints = members[order][of_rank][self._order]
+        if shared and layout.size > 1 and sorted_work is not None and len(members):
+            self._ranges = _ranges_of_equal_work(self._positions, sorted_work, layout)
         # Among the sorted members, where each rank's clients begin: those that it stores, and those that it runs.
-        held = np.searchsorted(self._positions, layout.ranges)
-        played = np.searchsorted(self._positions, self._ranges)
-        self.moves = not np.array_equal(held, played)
-        # `rows` are the places of the stored members among this rank's nodes. If none moves, they follow `self.nodes`.
-        self.rows = self._positions[held[layout.rank] : held[layout.rank + 1]] - layout.lo
-        if not self.moves:
-            self.rows = self.rows[self._order]
-        self._held = held
-        self._played = played
+        self._stored_bounds = np.searchsorted(self._positions, layout.ranges)
+        self._running_bounds = np.searchsorted(self._positions, self._ranges)
+        self.moves = not np.array_equal(self._stored_bounds, self._running_bounds)
+
+        run_here = slice(self._running_bounds[layout.rank], self._running_bounds[layout.rank + 1])
+        self._first_member = run_here.start
+        self._order = _most_work_first(sorted_work, run_here)
+        self.nodes: Ints = members[by_position][run_here][self._order]
+        self.rows = self._rows_of_stored_members()
+
+    def _rows_of_stored_members(self) -> Ints:
+        """Return the rows of the members that this rank stores. If no row moves between ranks, they follow `nodes`."""
+        rank = self._layout.rank
+        stored_here = slice(self._stored_bounds[rank], self._stored_bounds[rank + 1])
+        rows = self._positions[stored_here] - self._layout.lo
+        return rows if self.moves else rows[self._order]
 
     @property
     def is_everybody(self) -> bool:
@@ -92,68 +92,52 @@ class Cohort:
         """Return the rows of the clients that this rank runs, given those that it holds (`self.rows`)."""
         if not self.moves:
             return rows
-        return self._moved(rows, self._held, self._played)[torch.from_numpy(self._order)]
+        return self._moved(rows, self._stored_bounds, self._running_bounds)[torch.from_numpy(self._order)]
 
     def returned(self, parts: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
         """Return the rows of the clients that this rank holds, given those that it has run, by block."""
         if not self.moves:
             return parts
         by_position = torch.from_numpy(np.argsort(self._order))
-        return [self._moved(torch.cat(list(parts))[by_position], self._played, self._held)]
+        return [self._moved(torch.cat(list(parts))[by_position], self._running_bounds, self._stored_bounds)]
 
     def _moved(self, rows: torch.Tensor, here: Ints, there: Ints) -> torch.Tensor:
         """Move rows: rank r has those of members `here[r]..here[r + 1]`, and gets `there[r]..there[r + 1]`."""
         rank = self._layout.rank
-        size = self._layout.size
         array = np.ascontiguousarray(rows.detach().cpu().numpy())
-        row_bytes = array.itemsize * math.prod(array.shape[1:])
-
-        # A rank gets from another the members that both their ranges contain.
-        def shared_bytes(mine: Ints, theirs: Ints) -> list[int]:
-            """Return the bytes of the rows in this rank's range of `mine` and each rank's range of `theirs`."""
-            low = np.maximum(mine[rank], theirs[:size])
-            high = np.minimum(mine[rank + 1], theirs[1:])
-            return (np.maximum(high - low, 0) * row_bytes).tolist()
-
-        sent_bytes = shared_bytes(here, there)
-        received_bytes = shared_bytes(there, here)
-        received = self._layout.transport.all_to_all(as_bytes(array), sent_bytes, received_bytes)
-        count = int(there[rank + 1] - there[rank])
-        return torch.from_numpy(received.view(array.dtype).reshape(count, *array.shape[1:])).to(rows.device)
+        row_shape = array.shape[1:]
+        row_bytes = array.itemsize * math.prod(row_shape)
+        sent_bytes = _overlaps(here, rank, there) * row_bytes
+        received_bytes = _overlaps(there, rank, here) * row_bytes
+        received = self._layout.transport.all_to_all(as_bytes(array), sent_bytes.tolist(), received_bytes.tolist())
+        n_received = int(there[rank + 1] - there[rank])
+        new_rows = received.view(array.dtype).reshape(n_received, *row_shape)
+        return torch.from_numpy(new_rows).to(rows.device)
 
     @cached_property
     def _tiles(self) -> list[list[tuple[tuple[int, int], int, int]]]:
-        """For every rank, its whole subtrees as `((height, index), begin, end)`, with the sorted members in each."""
-        by_rank = []
-        for rank in range(self._layout.size):
-            tiles = intervals(int(self._ranges[rank]), int(self._ranges[rank + 1]), self._layout.n)
-            starts = [index << height for height, index in tiles] + [int(self._ranges[rank + 1])]
-            cuts = np.searchsorted(self._positions, starts).tolist()
-            by_rank.append(list(zip(tiles, cuts[:-1], cuts[1:], strict=True)))
-        return by_rank
+        """The tiles of every rank; see `_tiles_of`."""
+        return [self._tiles_of(rank) for rank in range(self._layout.size)]
+
+    def _tiles_of(self, rank: int) -> list[tuple[tuple[int, int], int, int]]:
+        """Return a rank's whole subtrees as `((height, index), begin, end)`, with the sorted members `begin..end`."""
+        low, high = int(self._ranges[rank]), int(self._ranges[rank + 1])
+        tiles = intervals(low, high, self._layout.n)
+        first_positions = [index << height for height, index in tiles]
+        cuts = np.searchsorted(self._positions, [*first_positions, high]).tolist()
+        return list(zip(tiles, cuts[:-1], cuts[1:], strict=True))
 
     @cached_property
     def additions(self) -> tuple[list[tuple[Ints, Ints]], Ints]:
         """Pairs of rows to add on each level of the tree, and the rows that finally hold the sums of the tiles."""
         # For each client in the order of positions: its row, its position, and the height of its tile.
-        row = np.empty(len(self.nodes), np.int64)
-        row[self._order] = np.arange(len(self.nodes))
-        places = self._positions[self._first : self._first + len(row)]
+        rows = np.empty(len(self.nodes), np.int64)
+        rows[self._order] = np.arange(len(self.nodes))
+        positions = self._positions[self._first_member : self._first_member + len(rows)]
         tiles = self._tiles[self._layout.rank]
         tile_heights = [height for (height, _), _, _ in tiles]
         tile_sizes = [end - begin for _, begin, end in tiles]
-        heights = np.repeat(tile_heights, tile_sizes)
-        levels = []
-        # `remaining` are the clients whose rows still hold a partial sum. The left row of a pair receives the sum.
-        remaining = np.arange(len(row))
-        for level in range(int(heights.max(initial=0))):
-            parents = places[remaining] >> (level + 1)
-            # Two neighbours are added if they have the same parent, and this parent is inside their tile.
-            pairs = np.flatnonzero((parents[1:] == parents[:-1]) & (heights[remaining[:-1]] > level))
-            if len(pairs):
-                levels.append((row[remaining[pairs]], row[remaining[pairs + 1]]))
-                remaining = np.delete(remaining, pairs + 1)
-        return levels, row[remaining]
+        return _additions_by_level(rows, positions, heights=np.repeat(tile_heights, tile_sizes))
 
     def total(self, values: torch.Tensor) -> torch.Tensor:
         """Return the sum of all members' rows `[d]`. `values [rows, d]` are on the CPU, and are overwritten."""
@@ -193,7 +177,40 @@ class Cohort:
         return [sum(b > a for _, a, b in tiles) for tiles in self._tiles]
 
 
-def _even(positions: Ints, work: Ints, layout: Layout) -> Ints:
+def _most_work_first(work: Ints | None, clients: slice) -> Ints:
+    """Return the order of a range of clients by descending work. If their work is unknown, they keep their order."""
+    if work is None:
+        return np.arange(clients.stop - clients.start)
+    return np.argsort(-work[clients], kind="stable")
+
+
+def _overlaps(bounds: Ints, rank: int, other_bounds: Ints) -> Ints:
+    """Return how many members a rank's range in `bounds` has in common with each rank's range in `other_bounds`."""
+    low = np.maximum(bounds[rank], other_bounds[:-1])
+    high = np.minimum(bounds[rank + 1], other_bounds[1:])
+    return np.maximum(high - low, 0)
+
+
+def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> tuple[list[tuple[Ints, Ints]], Ints]:
+    """Return the pairs of rows to add on each level of the tree, and the rows that finally hold the sums of tiles.
+
+    The arguments give each client's row, its position (ascending) and the height of its tile.
+    """
+    levels = []
+    # `remaining` are the clients whose rows still hold a partial sum. The left row of a pair receives the sum.
+    remaining = np.arange(len(rows))
+    for level in range(int(heights.max(initial=0))):
+        parents = positions[remaining] >> (level + 1)
+        is_sibling_of_next = parents[1:] == parents[:-1]
+        has_parent_in_tile = heights[remaining[:-1]] > level
+        left = np.flatnonzero(is_sibling_of_next & has_parent_in_tile)
+        if len(left):
+            levels.append((rows[remaining[left]], rows[remaining[left + 1]]))
+            remaining = np.delete(remaining, left + 1)
+    return levels, rows[remaining]
+
+
+def _ranges_of_equal_work(positions: Ints, work: Ints, layout: Layout) -> Ints:
     """Return a contiguous range of positions for each rank, with the work shared as evenly as possible."""
     # A client goes to the rank in whose share the middle of its work lies.
     middles = np.cumsum(work) - work / 2

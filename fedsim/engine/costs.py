@@ -61,29 +61,36 @@ class RoundCosts(Account):
 
     def cut_off(self, unfinished: Ints) -> dict[str, Ints]:
         """Leave out the last `unfinished [n]` passes of every node. Return their costs `[n]`, by name."""
-        n = len(unfinished)
-        remaining = unfinished.copy()
-        # For each count and node: the costs of all passes and of the lost ones, and the numbers of these passes.
-        tallies: dict[str, Ints] = {}
-        for nodes, passes, costs in reversed(self._computations):
-            lost = np.minimum(remaining[nodes], passes)
-            remaining[nodes] -= lost
-            for name, amounts in costs.items():
-                if name not in tallies:
-                    tallies[name] = np.zeros((4, n), np.int64)
-                lost_amounts = amounts * lost // passes
-                tallies[name][:, nodes] += np.broadcast_arrays(amounts, lost_amounts, passes, lost)
+        tallies = self._tally_losses(unfinished)
         self._computations = []
         cancelled = {}
-        for name, (amounts, lost_amounts, passes, lost) in tallies.items():
+        for name, (amounts, lost_amounts, passes, lost_passes) in tallies.items():
             # The costs of an averaged count are spread evenly over all passes of a node, whichever pass caused them.
             if name in AVERAGED:
-                finished = amounts * (passes - lost) // np.maximum(passes, 1)
+                finished = amounts * (passes - lost_passes) // np.maximum(passes, 1)
             else:
                 finished = amounts - lost_amounts
             self.charge(**{name: int(finished.sum())})
             cancelled[name] = amounts - finished
         return cancelled
+
+    def _tally_losses(self, unfinished: Ints) -> dict[str, Ints]:
+        """Add up the computations of every node, given that it loses its last `unfinished [n]` passes.
+
+        Returns:
+            For each count, four rows `[n]`: all costs, lost costs, all passes and lost passes.
+        """
+        still_to_lose = unfinished.copy()
+        tallies: dict[str, Ints] = {}
+        for nodes, passes, costs in reversed(self._computations):
+            lost_passes = np.minimum(still_to_lose[nodes], passes)
+            still_to_lose[nodes] -= lost_passes
+            for name, amounts in costs.items():
+                if name not in tallies:
+                    tallies[name] = np.zeros((4, len(unfinished)), np.int64)
+                lost_amounts = amounts * lost_passes // passes
+                tallies[name][:, nodes] += np.broadcast_arrays(amounts, lost_amounts, passes, lost_passes)
+        return tallies
 
     def cancel(self, kept: Collection[str]) -> None:
         """Leave out all costs, apart from those of the counts `kept`."""

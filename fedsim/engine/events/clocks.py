@@ -88,24 +88,18 @@ class Clocks:
         rate_of_node = np.ones(len(row)) if node_rates is None else node_rates
         edges = np.sort(edges[rates[edges] > 0.0])
         self._seed = np.uint64(seed)
-        self._nodes = len(nodes)
-        # The clocks of nodes come first, and then those of edges (u, v). `_mean` is the mean time between ticks.
-        self._u = np.concatenate([nodes, ends[edges, 0]])
-        self._v = np.concatenate([np.zeros(len(nodes), np.int64), ends[edges, 1]])
-        self._mean = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])
-        self._edge = edges
-        self._edges = len(rates)
+        self._n_node_clocks = len(nodes)
+        # The clocks of nodes come first, and then those of edges (u, v). `_mean_gap` is the mean time between ticks.
+        self._first_node = np.concatenate([nodes, ends[edges, 0]])
+        self._second_node = np.concatenate([np.zeros(len(nodes), np.int64), ends[edges, 1]])
+        self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])
+        self._edge_of_clock = edges
+        self._n_edges = len(rates)
         self._row = row
-        self._total = float(rate_of_node[nodes].sum() + rates[edges].sum())
-        # The window depends on the clocks of all ranks, so that it is the same on each of them.
-        all_clocks = np.count_nonzero(rates > 0.0)
-        node_ticks = 0.0
-        if node_clocks:
-            all_clocks += len(row)
-            node_ticks = float(rate_of_node.sum())
-        self._window = max(LEAST_WINDOW, all_clocks), node_ticks + float(rates.sum())
-        self.count = np.full(len(self._u), -1, np.int64)
-        self.next = np.zeros(len(self._u))
+        self._total_rate = float(rate_of_node[nodes].sum() + rates[edges].sum())
+        self._window = _window_length(rate_of_node if node_clocks else np.empty(0), rates)
+        self.count = np.full(len(self._first_node), -1, np.int64)
+        self.next = np.zeros(len(self._first_node))
         self.now = 0.0
         # This samples the first tick of every clock, and returns none of them.
         self._ticks_until(-math.inf, 0)
@@ -116,39 +110,46 @@ class Clocks:
 
         It depends on the whole graph, and is therefore the same on every rank.
         """
-        events, total = self._window
-        return events / total if total > 0.0 else math.inf
+        return self._window
 
     def until(self, end: float) -> Batch:
         """Return the events since the last call, up to the time `end`."""
-        expected = self._total * max(end - self.now, 0.0)
+        time, clock = self._all_ticks_until(end)
+        time, clock = _sorted(time, clock, self.now, end)
+        self.now = max(self.now, end)
+        return self._as_events(time, clock)
+
+    def _all_ticks_until(self, end: float) -> tuple[Reals, Ints]:
+        """Advance the clocks to the time `end`, and return the time and the clock of each tick, unsorted."""
+        expected = self._total_rate * max(end - self.now, 0.0)
         # The number of ticks is Poisson distributed. There is space for six standard deviations above its mean.
         capacity = int(expected + 6.0 * math.sqrt(expected)) + 64
         while True:
-            saved = self.next.copy(), self.count.copy()
+            clocks_before = self.next.copy(), self.count.copy()
             n_ticks, time, clock = self._ticks_until(end, capacity)
-            if n_ticks >= 0:
-                break
-            # The ticks did not fit, so the clocks are set back.
+            did_fit = n_ticks >= 0
+            if did_fit:
+                return time[:n_ticks], clock[:n_ticks]
             # This happens in one of 10^9 windows.
-            (self.next, self.count) = saved
-            capacity = 2 * capacity
-        time, clock = _sorted(time[:n_ticks], clock[:n_ticks], self.now, end)
-        self.now = max(self.now, end)
+            self.next, self.count = clocks_before
+            capacity *= 2
+
+    def _as_events(self, time: Reals, clock: Ints) -> Batch:
+        """Return ticks as events: gradients for the clocks of nodes, and exchanges for those of edges."""
         # The clocks of nodes are numbered first, and then those of edges.
-        at_node = clock < self._nodes
-        edge = np.full(n_ticks, -1, np.int64)
-        edge[~at_node] = self._edge[clock[~at_node] - self._nodes]
-        first_row = self._row[self._u[clock]]
-        second_row = np.where(at_node, NO_PEER, self._row[self._v[clock]])
+        is_gradient = clock < self._n_node_clocks
+        edge = np.full(len(time), -1, np.int64)
+        edge[~is_gradient] = self._edge_of_clock[clock[~is_gradient] - self._n_node_clocks]
+        first_row = self._row[self._first_node[clock]]
+        second_row = np.where(is_gradient, NO_PEER, self._row[self._second_node[clock]])
         return Batch(time, first_row, second_row, edge)
 
     def _ticks_until(self, end: float, capacity: int) -> tuple[int, Reals, Ints]:
         """Advance the clocks, and return the number, the times and the clocks of their ticks. See `_ticks`."""
         time = np.empty(capacity)
         clock = np.empty(capacity, np.int64)
-        state = self._u, self._v, self._mean, self.next, self.count
-        return _ticks(self._seed, self._nodes, *state, float(end), time, clock), time, clock
+        state = self._first_node, self._second_node, self._mean_gap, self.next, self.count
+        return _ticks(self._seed, self._n_node_clocks, *state, float(end), time, clock), time, clock
 
     def save(self) -> dict[str, np.ndarray]:
         """Return the time and the number of the next tick of every clock.
@@ -156,24 +157,31 @@ class Clocks:
         `node_next` and `node_count` are `[rows]`. `edge_next` and `edge_count` are `[m]`, with 0 for edges of other
         ranks.
         """
-        nodes = slice(None, self._nodes)
-        edges = slice(self._nodes, None)
+        nodes = slice(None, self._n_node_clocks)
+        edges = slice(self._n_node_clocks, None)
         saved = {"clock_now": np.array(self.now)}
         for name, values in (("next", self.next), ("count", self.count)):
             saved[f"node_{name}"] = np.zeros(int((self._row >= 0).sum()), values.dtype)
-            saved[f"node_{name}"][self._row[self._u[nodes]]] = values[nodes]
-            saved[f"edge_{name}"] = np.zeros(self._edges, values.dtype)
-            saved[f"edge_{name}"][self._edge] = values[edges]
+            saved[f"node_{name}"][self._row[self._first_node[nodes]]] = values[nodes]
+            saved[f"edge_{name}"] = np.zeros(self._n_edges, values.dtype)
+            saved[f"edge_{name}"][self._edge_of_clock] = values[edges]
         return saved
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
         """Restore the state that `save` returned."""
-        nodes = slice(None, self._nodes)
-        edges = slice(self._nodes, None)
+        nodes = slice(None, self._n_node_clocks)
+        edges = slice(self._n_node_clocks, None)
         for name, values in (("next", self.next), ("count", self.count)):
-            values[nodes] = saved[f"node_{name}"][self._row[self._u[nodes]]]
-            values[edges] = saved[f"edge_{name}"][self._edge]
+            values[nodes] = saved[f"node_{name}"][self._row[self._first_node[nodes]]]
+            values[edges] = saved[f"edge_{name}"][self._edge_of_clock]
         self.now = float(saved["clock_now"])
+
+
+def _window_length(node_rates: Reals, edge_rates: Reals) -> float:
+    """Return the time in which one tick per clock is expected, or `LEAST_WINDOW` ticks if these are more."""
+    n_clocks = len(node_rates) + int(np.count_nonzero(edge_rates > 0.0))
+    total_rate = float(node_rates.sum()) + float(edge_rates.sum())
+    return max(LEAST_WINDOW, n_clocks) / total_rate if total_rate > 0.0 else math.inf
 
 
 @njit(inline="always")

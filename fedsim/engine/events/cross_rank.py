@@ -9,6 +9,7 @@ both messages. A rank only waits for ranks with which it has an open exchange.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
@@ -25,6 +26,18 @@ if TYPE_CHECKING:
 Ints = NDArray[np.int64]
 # Number of int64 words at the start: messages of open exchanges of the two ranks, messages that follow, and dim.
 HEADER = 3
+
+
+@dataclass
+class _OpenMessages:
+    """The numbers of messages that this rank still has to send to a peer and to receive from it."""
+
+    to_send: int
+    to_receive: int
+
+    @property
+    def total(self) -> int:
+        return self.to_send + self.to_receive
 
 
 class Inbox(NamedTuple):
@@ -60,111 +73,135 @@ class CrossRankExchanges:
     """
 
     def __init__(self, hand: LocalExecutor, layout: Layout, ends: Ints, dim: int, dtype: np.dtype) -> None:
-        self._hand = hand
+        self._executor = hand
         self._layout = layout
         self._dim = dim
         self._dtype = dtype
         self._owner = layout.owner(layout.topology.position[ends])
         self._inbox = Inbox(np.zeros((0, dim), dtype), np.zeros(0, np.int64))
-        self._unused = np.zeros(0, np.int64)
+        self._free_slots = np.zeros(0, np.int64)
 
     def play(self, batch: Batch) -> int:
         """Run a batch, and return the place of the first event with a value that is not finite, or -1."""
-        remaining = np.arange(len(batch.time))
-        first_bad = len(batch.time)
-        self._open(batch)
-        while len(remaining) or self._peers:
+        n_events = len(batch.time)
+        remaining = np.arange(n_events)
+        first_bad = n_events
+        self._number_exchanges(batch)
+        while len(remaining) or self._open_messages:
             # Each pass runs the events that need not wait, exchanges messages with the peers, and completes exchanges.
-            remaining, bad_of_step = self._hand.step(batch, remaining)
-            events, messages, depths = self._hand.sent(batch)
+            remaining, bad_local_event = self._executor.step(batch, remaining)
+            events, messages, depths = self._executor.sent(batch)
             self._begun[events] = True
             self._trade(events, messages, depths)
-            is_ready = self._begun[self._events] & (self._slot[self._events] >= 0)  # Both messages exist.
-            ready = self._events[is_ready]
-            if len(ready):
-                slots = self._slot[ready]
-                bad_of_step = min(bad_of_step, self._hand.meet(batch, ready, self._inbox, slots))
-                self._unused = np.concatenate([self._unused, slots])
-                self._events = self._events[~is_ready]
-            first_bad = min(first_bad, bad_of_step)
-        return first_bad if first_bad < len(batch.time) else -1
+            bad_exchange = self._complete_ready_exchanges(batch)
+            first_bad = min(first_bad, bad_local_event, bad_exchange)
+        return first_bad if first_bad < n_events else -1
 
-    def _open(self, batch: Batch) -> None:
+    def _complete_ready_exchanges(self, batch: Batch) -> int:
+        """Complete the exchanges that have both messages. Return the first bad one, or else the number of events."""
+        has_arrived = self._inbox_slot[self._open_exchanges] >= 0
+        is_ready = self._begun[self._open_exchanges] & has_arrived
+        ready = self._open_exchanges[is_ready]
+        if not len(ready):
+            return len(batch.time)
+        slots = self._inbox_slot[ready]
+        first_bad = self._executor.meet(batch, ready, self._inbox, slots)
+        self._free_slots = np.concatenate([self._free_slots, slots])
+        self._open_exchanges = self._open_exchanges[~is_ready]
+        return first_bad
+
+    def _number_exchanges(self, batch: Batch) -> None:
         """Number the exchanges with every other rank, in the order that both ranks see."""
         crossing = (batch.a == REMOTE) | (batch.b == REMOTE)
-        self._events: Ints = np.flatnonzero(crossing)
-        owner = self._owner[batch.edge[self._events]]
-        peer = np.where(batch.a[self._events] == REMOTE, owner[:, 0], owner[:, 1])
-        # `_of[r]` lists the events shared with rank r. The place of an event in this list, `_order`, is its number.
-        self._of = {int(r): self._events[peer == r] for r in np.unique(peer)}
-        self._peer, self._order = np.full((2, len(batch.time)), -1, np.int64)
-        self._peer[self._events] = peer
-        for events in self._of.values():
-            self._order[events] = np.arange(len(events))
+        self._open_exchanges: Ints = np.flatnonzero(crossing)
+        owner = self._owner[batch.edge[self._open_exchanges]]
+        peer = np.where(batch.a[self._open_exchanges] == REMOTE, owner[:, 0], owner[:, 1])
+        # `_events_with[r]` lists the events shared with rank r. The place of an event in this list, `_exchange_number`, is its number.
+        self._events_with = {int(r): self._open_exchanges[peer == r] for r in np.unique(peer)}
+        self._peer_of_event, self._exchange_number = np.full((2, len(batch.time)), -1, np.int64)
+        self._peer_of_event[self._open_exchanges] = peer
+        for events in self._events_with.values():
+            self._exchange_number[events] = np.arange(len(events))
         self._begun = np.zeros(len(batch.time), bool)
         # This is the inbox slot of the peer's message for each event, or -1 until the message arrives.
-        self._slot = np.full(len(batch.time), -1, np.int64)
-        # For each peer: how many messages this rank still has to send, and to receive.
-        self._peers = {r: [len(events), len(events)] for r, events in self._of.items()}
+        self._inbox_slot = np.full(len(batch.time), -1, np.int64)
+        self._open_messages = {r: _OpenMessages(len(events), len(events)) for r, events in self._events_with.items()}
 
     def _trade(self, events: Ints, messages: NDArray, depths: Ints) -> None:
         """Send the messages of started exchanges to the ranks that need them, and receive theirs."""
-        chosen = {peer: np.flatnonzero(self._peer[events] == peer) for peer in self._peers}
-        # The headers come first, because a receiver must know the number of messages.
-        heads = {
-            peer: np.array([sum(self._peers[peer]), len(chosen[peer]), self._dim], np.int64) for peer in self._peers
-        }
-        received_heads = {peer: np.empty(HEADER * 8, np.uint8) for peer in self._peers}
-        self._layout.transport.exchange({peer: as_bytes(head) for peer, head in heads.items()}, received_heads)
-        counts = {peer: self._count(peer, heads[peer], received_heads[peer].view(np.int64)) for peer in self._peers}
-        sends = {
+        outgoing = {peer: np.flatnonzero(self._peer_of_event[events] == peer) for peer in self._open_messages}
+        sent_counts = {peer: len(indices) for peer, indices in outgoing.items()}
+        received_counts = self._exchange_headers(sent_counts)
+        bodies = {
             peer: self._pack(events[indices], messages[indices], depths[indices])
-            for peer, indices in chosen.items()
+            for peer, indices in outgoing.items()
             if len(indices)
         }
-        message_bytes = 16 + self._dim * self._dtype.itemsize  # with its number and its depth, both int64
-        receives = {peer: np.empty(count * message_bytes, np.uint8) for peer, count in counts.items() if count}
-        self._layout.transport.exchange(sends, receives)
-        for peer, body in receives.items():
-            self._unpack(peer, body, counts[peer])
-        for peer in list(self._peers):
-            # These are the numbers of messages that remain to be sent and received.
-            self._peers[peer][0] -= len(chosen[peer])
-            self._peers[peer][1] -= counts[peer]
-            if sum(self._peers[peer]) == 0:
-                del self._peers[peer]
+        self._exchange_bodies(bodies, received_counts)
+        self._tick_off_messages(sent_counts, received_counts)
 
-    def _count(self, peer: int, mine: Ints, theirs: Ints) -> int:
-        """Return the number of messages that a peer sends now. A header is `[open messages, messages now, dim]`."""
-        if theirs[0] != mine[0] or theirs[2] != mine[2]:
+    def _exchange_headers(self, sent_counts: dict[int, int]) -> dict[int, int]:
+        """Tell each peer how many messages it gets in this pass. Return how many each peer sends."""
+        own_headers = {
+            peer: np.array([open_messages.total, sent_counts[peer], self._dim], np.int64)
+            for peer, open_messages in self._open_messages.items()
+        }
+        received = {peer: np.empty(HEADER * 8, np.uint8) for peer in self._open_messages}
+        self._layout.transport.exchange({peer: as_bytes(header) for peer, header in own_headers.items()}, received)
+        return {
+            peer: self._announced_count(peer, own_headers[peer], received[peer].view(np.int64))
+            for peer in self._open_messages
+        }
+
+    def _exchange_bodies(self, bodies: dict[int, NDArray[np.uint8]], received_counts: dict[int, int]) -> None:
+        """Send packed messages to the peers, and put the messages that they have announced into the inbox."""
+        message_bytes = 16 + self._dim * self._dtype.itemsize  # with its number and its depth, both int64
+        received = {peer: np.empty(count * message_bytes, np.uint8) for peer, count in received_counts.items() if count}
+        self._layout.transport.exchange(bodies, received)
+        for peer, body in received.items():
+            self._unpack(peer, body, received_counts[peer])
+
+    def _tick_off_messages(self, sent_counts: dict[int, int], received_counts: dict[int, int]) -> None:
+        """Subtract the messages of a pass from the open ones, and drop the peers with which none is open."""
+        for peer, open_messages in list(self._open_messages.items()):
+            open_messages.to_send -= sent_counts[peer]
+            open_messages.to_receive -= received_counts[peer]
+            if open_messages.total == 0:
+                del self._open_messages[peer]
+
+    def _announced_count(self, peer: int, own_header: Ints, peer_header: Ints) -> int:
+        """Return the number of messages that a peer announces. Raise RunError if the two headers do not agree."""
+        own_open, _, own_dim = own_header
+        peer_open, announced, peer_dim = peer_header
+        if peer_open != own_open or peer_dim != own_dim:
             raise RunError(
-                f"ranks disagree on the events between them: rank {self._layout.rank} has {mine[0]} messages of"
-                f" {mine[2]} numbers open with rank {peer}, which has {theirs[0]} of {theirs[2]}; is the scenario the"
+                f"ranks disagree on the events between them: rank {self._layout.rank} has {own_open} messages of"
+                f" {own_dim} numbers open with rank {peer}, which has {peer_open} of {peer_dim}; is the scenario the"
                 " same on every host?"
             )
-        return int(theirs[1])
+        return int(announced)
 
     def _pack(self, events: Ints, messages: NDArray, depths: Ints) -> NDArray[np.uint8]:
-        parts = self._order[events], depths, np.ascontiguousarray(messages)
+        parts = self._exchange_number[events], depths, np.ascontiguousarray(messages)
         return np.concatenate([as_bytes(part) for part in parts])
 
     def _unpack(self, peer: int, body: NDArray[np.uint8], count: int) -> None:
         """Put a peer's messages into free slots. `body` has `count` numbers of exchanges, depths and messages."""
-        if len(self._unused) < count:
-            self._grow(count)
-        slots = self._unused[:count]
-        self._unused = self._unused[count:]
-        self._slot[self._of[peer][body[: 8 * count].view(np.int64)]] = slots
+        if len(self._free_slots) < count:
+            self._grow_inbox(count)
+        slots = self._free_slots[:count]
+        self._free_slots = self._free_slots[count:]
+        self._inbox_slot[self._events_with[peer][body[: 8 * count].view(np.int64)]] = slots
         self._inbox.depth[slots] = body[8 * count : 16 * count].view(np.int64)
         self._inbox.message[slots] = body[16 * count :].view(self._dtype).reshape(count, self._dim)
 
-    def _grow(self, count: int) -> None:
+    def _grow_inbox(self, count: int) -> None:
         """Add at least `count` free slots to the inbox, and at least double it."""
         n_slots = len(self._inbox.depth)
         n_new = max(count, n_slots)
         message = np.concatenate([self._inbox.message, np.zeros((n_new, self._dim), self._dtype)])
         self._inbox = Inbox(message, np.concatenate([self._inbox.depth, np.zeros(n_new, np.int64)]))
-        self._unused = np.concatenate([self._unused, np.arange(n_slots, n_slots + n_new)])
+        self._free_slots = np.concatenate([self._free_slots, np.arange(n_slots, n_slots + n_new)])
 
 
 def everywhere(bad: float, node: int, earlier: Callable[[float], int], layout: Layout) -> tuple[float, int, int]:

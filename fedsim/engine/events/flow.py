@@ -107,22 +107,16 @@ class Flow:
     @classmethod
     @lru_cache(maxsize=32)
     def _of_bytes(cls, entries: bytes, k: int) -> Flow:
-        """Find the modes, once for all runs of a study with the same A."""
+        """Return the flow of a generator `[k, k]`. It is given as bytes, which can be the key of a cache."""
         from scipy.linalg import matrix_balance
 
         generator = np.frombuffer(entries).reshape(k, k)
         balanced, (scale, _) = matrix_balance(generator, permute=False, separate=True)
         pattern = _pattern(generator)
         squaring = _squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
-        if not generator.any():
-            return cls(generator, True, pattern, squaring)
-        tried = [_modes(squaring, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
-        # Each way to cluster the eigenvalues is compared with squaring, which is also the fallback.
-        errors = [math.inf if table is None else _difference(table, squaring) for table in tried]
-        best = tried[int(np.argmin(errors))]
-        if best is None or min(errors) > SQUARING_ACCURACY:
-            best = squaring
-        return cls(generator, False, pattern, best)
+        is_still = not generator.any()
+        table = squaring if is_still else _best_table(squaring, pattern)
+        return cls(generator, is_still, pattern, table)
 
     def at(self, t: float) -> Matrix:
         """Return `exp(A t)`, `[k, k]`, the very numbers that the players use."""
@@ -132,6 +126,16 @@ class Flow:
     def compiled(self) -> CompiledFlow:
         """The table for compiled code."""
         return self.table.pack()
+
+
+def _best_table(squaring: FlowTable, pattern: NDArray[np.bool_]) -> FlowTable:
+    """Return the table of modes that agrees best with squaring, or `squaring` itself if none is accurate enough."""
+    candidates = [_modes(squaring, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
+    errors = [math.inf if table is None else _difference(table, squaring) for table in candidates]
+    best = candidates[int(np.argmin(errors))]
+    if best is None or min(errors) > SQUARING_ACCURACY:
+        return squaring
+    return best
 
 
 def _evaluate(flow: CompiledFlow, t: float) -> Matrix:
@@ -173,9 +177,6 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
 
     None: the clusters cannot be told apart.
     """
-    exponents = []
-    powers = []
-    modes = []
     eigenvalues = np.linalg.eigvals(squaring.balanced).astype(np.complex128)
     # The weights undo the balancing, and set the entries outside the pattern to 0.
     weight = np.where(pattern, squaring.scale[:, None] / squaring.scale[None, :], 0.0)
@@ -184,87 +185,107 @@ def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) ->
         spaces = _invariant_spaces(squaring.balanced, eigenvalues, [members for _, members in clusters])
     except np.linalg.LinAlgError:
         return None
-    for (centre, members), (left, right, block) in zip(clusters, spaces, strict=True):
-        # The conjugate eigenvalue stands for both.
-        if centre.imag < 0.0:
+    exponents, powers, modes = [], [], []
+    for (estimate, _), (left, right, block) in zip(clusters, spaces, strict=True):
+        if estimate.imag < 0.0:  # The conjugate eigenvalue stands for both.
             continue
-        # The mean eigenvalue of the refined block replaces the first estimate of the centre.
-        mean = complex(np.trace(block) / len(members))
-        if centre != 0j:  # An exact 0 stays exact, and a real eigenvalue stays real.
-            centre = complex(mean.real, mean.imag if centre.imag else 0.0)
-        else:
-            centre = 0j  # without a negative zero
-        terms = _terms(left, right, block, centre, float(np.abs(eigenvalues).max()))
+        centre = _refined_centre(estimate, block)
+        terms = _terms(left, right, block, centre, largest=float(np.abs(eigenvalues).max()))
         exponents.append((centre.real, centre.imag))
         powers.append(len(terms))
-        for term in terms:
-            if centre.imag == 0.0:
-                modes.append(term.real * weight)
-            else:
-                # A term T and its conjugate add up to 2 Re(T) cos - 2 Im(T) sin, which gives two real modes.
-                modes += [2 * term.real * weight, -2 * term.imag * weight]
-    return FlowTable(
-        np.array(exponents, dtype=np.float64).reshape(-1, 2),
-        np.array(powers, dtype=np.int64),
-        np.array(modes, dtype=np.float64).ravel(),
-        *squaring[3:],
+        modes += [mode * weight for mode in _real_modes(terms, centre)]
+    return squaring._replace(
+        exponents=np.array(exponents, dtype=np.float64).reshape(-1, 2),
+        powers=np.array(powers, dtype=np.int64),
+        modes=np.array(modes, dtype=np.float64).ravel(),
     )
 
 
+def _refined_centre(estimate: complex, block: Any) -> complex:
+    """Return the mean eigenvalue of a cluster's block. It is exactly 0 or real if the first estimate was."""
+    if estimate == 0j:
+        return 0j  # without a negative zero
+    mean = complex(np.trace(block) / len(block))
+    return complex(mean.real, mean.imag if estimate.imag else 0.0)
+
+
+def _real_modes(terms: list[Any], eigenvalue: complex) -> list[Any]:
+    """Return the real matrices that stand for the complex terms of an eigenvalue and of its conjugate."""
+    if eigenvalue.imag == 0.0:
+        return [term.real for term in terms]
+    modes = []
+    for term in terms:
+        # A term T and its conjugate add up to 2 Re(T) cos - 2 Im(T) sin.
+        modes += [2 * term.real, -2 * term.imag]
+    return modes
+
+
 def _clusters(eigenvalues: NDArray[np.complex128], tolerance: float) -> list[tuple[complex, list[int]]]:
-    """Return (centre, members) of eigenvalues closer than the tolerance; on the real axis with a real centre."""
-    reach = tolerance * float(np.abs(eigenvalues).max())
+    """Group the eigenvalues that are closer than a relative tolerance. Return each group's centre and indices."""
+    largest = float(np.abs(eigenvalues).max())
+    reach = tolerance * largest
     unassigned = set(range(len(eigenvalues)))
     clusters = []
     while unassigned:
-        members = [unassigned.pop()]
-        # The list grows during this loop, so neighbours of neighbours join, too.
-        for member in members:
-            near = [j for j in unassigned if abs(eigenvalues[j] - eigenvalues[member]) <= reach]
-            members += near
-            unassigned -= set(near)
-        centre = complex(np.mean(eigenvalues[members]))
-        # A centre that is real or 0 up to rounding becomes exactly so.
-        if abs(centre.imag) <= reach / 2 or abs(centre.imag) <= 1e-14 * abs(centre):
-            centre = complex(centre.real, 0.0)
-        if abs(centre) <= 16 * np.finfo(float).eps * float(np.abs(eigenvalues).max()):
-            centre = 0j
-        clusters.append((centre, members))
+        members = _pop_cluster(unassigned, eigenvalues, reach)
+        mean = complex(np.mean(eigenvalues[members]))
+        clusters.append((_without_rounding_errors(mean, reach, largest), members))
     return clusters
+
+
+def _pop_cluster(unassigned: set[int], eigenvalues: NDArray[np.complex128], reach: float) -> list[int]:
+    """Remove and return the indices of one eigenvalue and of all that steps of at most `reach` connect to it."""
+    members = [unassigned.pop()]
+    # The list grows during this loop, so neighbours of neighbours join, too.
+    for member in members:
+        near = [j for j in unassigned if abs(eigenvalues[j] - eigenvalues[member]) <= reach]
+        members += near
+        unassigned -= set(near)
+    return members
+
+
+def _without_rounding_errors(centre: complex, reach: float, largest: float) -> complex:
+    """Make the centre of a cluster exactly real or 0 if it nearly is. `largest` is the largest absolute eigenvalue."""
+    is_nearly_real = abs(centre.imag) <= reach / 2 or abs(centre.imag) <= 1e-14 * abs(centre)
+    if is_nearly_real:
+        centre = complex(centre.real, 0.0)
+    is_nearly_zero = abs(centre) <= 16 * np.finfo(float).eps * largest
+    return 0j if is_nearly_zero else centre
 
 
 def _invariant_spaces(balanced: Matrix, eigenvalues: NDArray[np.complex128], clusters: list[list[int]]) -> list[Space]:
     """Return `(left, right, block)` of every cluster, with `A left = left block` and `right left = 1`.
 
-    Schur vectors, one Sylvester equation each, then a Newton step for all of them in extended precision.
+    Each cluster's bases are found separately. Then all of them are refined together in extended precision.
     """
+    bases = [_bases_of_cluster(balanced, eigenvalues, members) for members in clusters]
+    lefts, rights = zip(*bases, strict=True)
+    ends = np.cumsum([0, *(left.shape[1] for left in lefts)])
+    places = [slice(begin, end) for begin, end in pairwise(ends)]
+    with np.errstate(all="ignore"):
+        left, right, blocks = _refined(balanced, np.hstack(lefts), np.vstack(rights), places)
+    return [(left[:, place], right[place], blocks[place, place]) for place in places]
+
+
+def _bases_of_cluster(balanced: Matrix, eigenvalues: NDArray[np.complex128], members: list[int]) -> tuple[Any, Any]:
+    """Return `(left, right)`, whose product is the spectral projector of the eigenvalues with indices `members`."""
     from scipy.linalg import schur, solve_sylvester
 
-    lefts = []
-    rights = []
-    for members in clusters:
-        others = np.delete(eigenvalues, members)
-        inside = eigenvalues[members]
+    outside = np.delete(eigenvalues, members)
+    inside = eigenvalues[members]
 
-        def belongs(x: complex, others=others, inside=inside) -> bool:
-            return len(others) == 0 or np.abs(inside - x).min() < np.abs(others - x).min()
+    def belongs(value: complex) -> bool:
+        return len(outside) == 0 or np.abs(inside - value).min() < np.abs(outside - value).min()
 
-        # The Schur form is sorted so that this cluster comes first.
-        upper, basis, size = schur(balanced.astype(complex), output="complex", sort=belongs)  # pyright: ignore
-        block = upper[:size, :size]
-        rest = upper[size:, size:]
-        coupling = upper[:size, size:]
-        if size != len(members):
-            raise np.linalg.LinAlgError("clusters overlap")
-        if 0 < size < len(upper):
-            coupling = solve_sylvester(block, -rest, coupling)
-        lefts.append(basis[:, :size])
-        rights.append(np.hstack([np.eye(size), coupling]) @ basis.conj().T)
-    ends = np.cumsum([0, *(left.shape[1] for left in lefts)])
-    places = [slice(a, b) for a, b in pairwise(ends)]
-    with np.errstate(all="ignore"):
-        left, right, whole = _refined(balanced, np.hstack(lefts), np.vstack(rights), places)
-    return [(left[:, place], right[place], whole[place, place]) for place in places]
+    # The Schur form is sorted so that this cluster comes first.
+    upper, basis, size = schur(balanced.astype(complex), output="complex", sort=belongs)  # pyright: ignore
+    if size != len(members):
+        raise np.linalg.LinAlgError("clusters overlap")
+    coupling = upper[:size, size:]
+    if 0 < size < len(upper):
+        # The solution of this Sylvester equation decouples the cluster's block from the rest.
+        coupling = solve_sylvester(upper[:size, :size], -upper[size:, size:], coupling)
+    return basis[:, :size], np.hstack([np.eye(size), coupling]) @ basis.conj().T
 
 
 def _refined(balanced: Matrix, left: Any, right: Any, places: list[slice]) -> Space:

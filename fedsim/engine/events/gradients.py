@@ -68,16 +68,20 @@ class RowGradients:
         """Return `grad f_i(x_i)` `[rows, dim]`. `draws` is the number of earlier gradients of each row."""
         batch = self._batch(rows, draws)
         if self._compiled is None:
-            return self._gradient(rows, x, batch, draws)
+            return self._torch_gradients(rows, x, batch, draws)
+        return self._compiled_gradients(rows, x, batch)
+
+    def _compiled_gradients(self, rows: Ints, x: torch.Tensor, batch: Minibatch | None) -> torch.Tensor:
+        """Count and return gradients that compiled code computes, row by row. Without a batch, they use all records."""
         if batch is None:
             samples = int(self._problem.records[self._nodes[rows]].sum())
         else:
             samples = batch.records
         self._counts.charge(gradients=len(rows), samples=samples)
-        out = torch.empty_like(x)
+        gradients = torch.empty_like(x)
         for place, row in enumerate(rows):
-            self._one(int(row), x[place].numpy(), batch, place, out[place].numpy())
-        return out
+            self._write_compiled_gradient(int(row), x[place].numpy(), batch, place, out=gradients[place].numpy())
+        return gradients
 
     def own(self, rows: Ints, x: torch.Tensor, draws: Ints) -> torch.Tensor:
         """Return the gradients of the nodes' mean losses, without their weights in the objective."""
@@ -85,9 +89,9 @@ class RowGradients:
 
     def exact(self, rows: Ints, x: torch.Tensor) -> torch.Tensor:
         """Return `grad f_i(x_i)` `[rows, dim]` over all records."""
-        return self._gradient(rows, x, None, np.zeros(len(rows), np.int64))
+        return self._torch_gradients(rows, x, None, np.zeros(len(rows), np.int64))
 
-    def _gradient(self, rows: Ints, x: torch.Tensor, batch: Minibatch | None, draws: Ints) -> torch.Tensor:
+    def _torch_gradients(self, rows: Ints, x: torch.Tensor, batch: Minibatch | None, draws: Ints) -> torch.Tensor:
         """Return gradients that torch computes. A network also gets and returns the buffers of these rows."""
         oracle = self._oracle(rows)
         if not self._problem.trains:
@@ -123,7 +127,7 @@ class RowGradients:
             return None
         return draw(self._sampling, self._streams.seed, self._nodes[rows], draws, self._problem.records)
 
-    def _one(self, row: int, x: NDArray, batch: Minibatch | None, place: int, out: NDArray) -> None:
+    def _write_compiled_gradient(self, row: int, x: NDArray, batch: Minibatch | None, place: int, out: NDArray) -> None:
         """Write the compiled gradient of one row to `out`. `place` is its row in the minibatch."""
         assert self._compiled is not None
         if batch is None:

@@ -182,24 +182,26 @@ def _pattern(used: NDArray[np.bool_]) -> Pattern:
 
 def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sampling | None, seed: int) -> Data:
     """Return the data of an objective for these nodes, and how they sample records."""
-    places = 0 if sampling is None else width(sampling, records)
-    draw = kind = size = 0  # without sampling
-    if sampling is not None:
-        draw = address_of(draw_batch, _DRAW)
+    if sampling is None:
+        batch_width = draw_address = kind = size = 0
+    else:
+        batch_width = width(sampling, records)
+        draw_address = address_of(draw_batch, _DRAW)
         kind = KINDS[sampling.kind]
         size = sampling.size
+    contiguous_and_writable: Any = ["C", "W"]
     return Data(
-        np.require(objective.reals, np.float64, ["C", "W"]),
-        np.require(objective.ints, np.int64, ["C", "W"]),
-        np.zeros(max(objective.scratch, 1)),
-        np.require(records, np.int64, ["C", "W"]),
-        np.require(nodes, np.int64, ["C", "W"]),
-        np.uint64(seed),
-        draw,
-        kind,
-        size,
-        np.zeros(places, np.int64),
-        np.zeros(places),
+        reals=np.require(objective.reals, np.float64, contiguous_and_writable),
+        ints=np.require(objective.ints, np.int64, contiguous_and_writable),
+        scratch=np.zeros(max(objective.scratch, 1)),
+        records=np.require(records, np.int64, contiguous_and_writable),
+        nodes=np.require(nodes, np.int64, contiguous_and_writable),
+        seed=np.uint64(seed),
+        draw=draw_address,
+        kind=kind,
+        size=size,
+        indices=np.zeros(batch_width, np.int64),
+        weights=np.zeros(batch_width),
     )
 
 
@@ -260,7 +262,7 @@ def _zero(out, to, size):  # pragma: no cover - compiled
 
 
 @lean
-def _keep(m, first, size):  # pragma: no cover - compiled
+def _zero_local_coordinates(m, first, size):  # pragma: no cover - compiled
     """Set the difference to zero from coordinate `first` of a tile on: local coordinates are not exchanged."""
     for c in range(max(first, 0), size):
         m[_u(c)] = 0.0
@@ -275,25 +277,25 @@ def _finite(values, start, size):  # pragma: no cover - compiled
 
 
 @lean
-def _one(out, to, s, p, a, size):  # pragma: no cover - compiled
+def _scale_row(out, to, s, p, a, size):  # pragma: no cover - compiled
     for c in range(size):
         out[_u(to) + _u(c)] = a * s[_u(p) + _u(c)]
 
 
 @lean
-def _two(out, to, s, p, a, q, b, size):  # pragma: no cover - compiled
+def _sum_two_rows(out, to, s, p, a, q, b, size):  # pragma: no cover - compiled
     for c in range(size):
         out[_u(to) + _u(c)] = a * s[_u(p) + _u(c)] + b * s[_u(q) + _u(c)]
 
 
 @lean
-def _three(out, to, s, p, a, q, b, r, d, size):  # pragma: no cover - compiled
+def _sum_three_rows(out, to, s, p, a, q, b, r, d, size):  # pragma: no cover - compiled
     for c in range(size):
         out[_u(to) + _u(c)] = a * s[_u(p) + _u(c)] + b * s[_u(q) + _u(c)] + d * s[_u(r) + _u(c)]
 
 
 @lean
-def _six(out, to, s, p, step, m, row, size):  # pragma: no cover - compiled
+def _sum_six_rows(out, to, s, p, step, m, row, size):  # pragma: no cover - compiled
     """Write the sum of six rows of `s`, which are `step` apart, with the weights `m[row : row + 6]`."""
     a = m[row]
     b = m[row + 1]
@@ -316,20 +318,20 @@ def _combine(out, to, total, v, at, dim, m, row, pattern, a, size):  # pragma: n
     b = pattern.columns[first]
     # The usual numbers of terms have their own loops, which write the result only once.
     if k == 6 and count == 6:
-        _six(out, to, v, at, dim, m, row, size)
+        _sum_six_rows(out, to, v, at, dim, m, row, size)
         return
     if count == 1:
-        _one(out, to, v, at + b * dim, m[row + b], size)
+        _scale_row(out, to, v, at + b * dim, m[row + b], size)
         return
     d = pattern.columns[first + 1]
     if count == 2:
-        _two(out, to, v, at + b * dim, m[row + b], at + d * dim, m[row + d], size)
+        _sum_two_rows(out, to, v, at + b * dim, m[row + b], at + d * dim, m[row + d], size)
         return
     e = pattern.columns[first + 2]
     if count == 3:
-        _three(out, to, v, at + b * dim, m[row + b], at + d * dim, m[row + d], at + e * dim, m[row + e], size)
+        _sum_three_rows(out, to, v, at + b * dim, m[row + b], at + d * dim, m[row + d], at + e * dim, m[row + e], size)
         return
-    _three(total, FIRST, v, at + b * dim, m[row + b], at + d * dim, m[row + d], at + e * dim, m[row + e], size)
+    _sum_three_rows(total, FIRST, v, at + b * dim, m[row + b], at + d * dim, m[row + d], at + e * dim, m[row + e], size)
     for place in range(first + 3, first + count):
         b = pattern.columns[place]
         add(total, FIRST, m[row + b], v, at + b * dim, size)
@@ -337,12 +339,12 @@ def _combine(out, to, total, v, at, dim, m, row, pattern, a, size):  # pragma: n
 
 
 @lean
-def _weighted(out, to, weights, v, at, step, size):  # pragma: no cover - compiled
+def _write_weighted_sum(out, to, weights, v, at, step, size):  # pragma: no cover - compiled
     """`out[to + c] = sum of weights[b] v[at + b step + c]` over the b with a weight."""
     empty = True
     for b in range(len(weights)):
         if weights[b] != 0.0 and empty:
-            _one(out, to, v, at + b * step, weights[b], size)
+            _scale_row(out, to, v, at + b * step, weights[b], size)
             empty = False
         elif weights[b] != 0.0:
             add(out, to, weights[b], v, at + b * step, size)
@@ -351,7 +353,7 @@ def _weighted(out, to, weights, v, at, step, size):  # pragma: no cover - compil
 
 
 @lean
-def _times(tile, total, v, at, dim, matrix, start, pattern, moves, size):  # pragma: no cover - compiled
+def _load_tile(tile, total, v, at, dim, matrix, start, pattern, moves, size):  # pragma: no cover - compiled
     """Copy `size` coordinates of a node, from place `at` of v on, to a tile. If `moves`, multiply them by a matrix."""
     for a in range(len(pattern.counts)):
         if moves:
@@ -363,7 +365,7 @@ def _times(tile, total, v, at, dim, matrix, start, pattern, moves, size):  # pra
 @flat
 def _multiply_part(v, at, dim, matrix, start, pattern, tile, total, size):  # pragma: no cover - compiled
     """Compute `v <- matrix v` for `size` coordinates of a node, from place `at` on. The matrix begins at `start`."""
-    _times(tile, total, v, at, dim, matrix, start, pattern, ALWAYS, size)
+    _load_tile(tile, total, v, at, dim, matrix, start, pattern, ALWAYS, size)
     for a in range(len(pattern.counts)):
         _copy(v, at + a * dim, tile, a * TILE, size)
 
@@ -376,7 +378,7 @@ def _multiply(v, at, dim, matrix, pattern, tile, total):  # pragma: no cover - c
 
 
 @lean
-def _store(v, at, dim, tile, jump, factor, m, size):  # pragma: no cover - compiled
+def _store_tile(v, at, dim, tile, jump, factor, m, size):  # pragma: no cover - compiled
     """Write a tile back to v, and add `factor * jump` times the difference of the messages."""
     for a in range(len(jump)):
         if jump[a] != 0.0:
@@ -412,7 +414,7 @@ def _write_jump(table, jump, e):  # pragma: no cover - compiled
 
 
 @flat
-def _meet(depth, i, j):  # pragma: no cover - compiled
+def _update_depths(depth, i, j):  # pragma: no cover - compiled
     """Update the depths of both nodes: an exchange follows all earlier exchanges of either node."""
     steps = max(depth[i], depth[j]) + 1
     depth[i] = steps
@@ -440,18 +442,18 @@ def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
         size = min(TILE, dim - lo)
         at_i = i * k * dim + lo
         at_j = j * k * dim + lo
-        _times(own, room.total, v, at_i, dim, flow, FIRST, table.pattern, moves_i, size)
-        _times(other, room.total, v, at_j, dim, flow, k * k, table.pattern, moves_j, size)
-        _weighted(m, FIRST, table.message, own, FIRST, TILE, size)
-        _weighted(m_other, FIRST, table.message, other, FIRST, TILE, size)
+        _load_tile(own, room.total, v, at_i, dim, flow, FIRST, table.pattern, moves_i, size)
+        _load_tile(other, room.total, v, at_j, dim, flow, k * k, table.pattern, moves_j, size)
+        _write_weighted_sum(m, FIRST, table.message, own, FIRST, TILE, size)
+        _write_weighted_sum(m_other, FIRST, table.message, other, FIRST, TILE, size)
         add(m, FIRST, -1.0, m_other, FIRST, size)
         # Only the first `travels` coordinates are sent, so the difference is set to 0 in the others.
-        _keep(m, table.travels - lo, size)
+        _zero_local_coordinates(m, table.travels - lo, size)
         is_finite &= _finite(m, FIRST, size)
-        _store(v, at_i, dim, own, jump, 1.0, m, size)
-        _store(v, at_j, dim, other, jump, -1.0, m, size)
+        _store_tile(v, at_i, dim, own, jump, 1.0, m, size)
+        _store_tile(v, at_j, dim, other, jump, -1.0, m, size)
     # Both nodes get the larger of their depths, plus 1.
-    _meet(state.depth, i, j)
+    _update_depths(state.depth, i, j)
     return is_finite
 
 
@@ -467,12 +469,12 @@ def finish_dual_exchange(state, table, room, i, j, e):  # pragma: no cover - com
         if jump[a] != 0.0:
             add(v, (i * len(table.point) + a) * dim, jump[a], room.g, FIRST, dim)
             add(v, (j * len(table.point) + a) * dim, -jump[a], room.g, FIRST, dim)
-    _meet(state.depth, i, j)
+    _update_depths(state.depth, i, j)
     return _finite(room.g, FIRST, dim)
 
 
 @flat
-def _combined(state, table, room, i, t, weights, out, to):  # pragma: no cover - compiled
+def _advance_and_combine(state, table, room, i, t, weights, out, to):  # pragma: no cover - compiled
     """Update row i to the time t, and write a weighted sum of its variables to `out[to:]`."""
     k = len(table.point)
     dim = len(room.x)
@@ -483,13 +485,13 @@ def _combined(state, table, room, i, t, weights, out, to):  # pragma: no cover -
         at = i * k * dim + lo
         if moves:
             _multiply_part(v, at, dim, room.flow, FIRST, table.pattern, room.own, room.total, size)
-        _weighted(out, to + lo, weights, v, at, dim, size)
+        _write_weighted_sum(out, to + lo, weights, v, at, dim, size)
 
 
 @flat
 def read(state, table, room, i, t):  # pragma: no cover - compiled
     """Start a gradient event: update row i to the time t, and write the point of its gradient to `room.x`."""
-    _combined(state, table, room, i, t, table.point, room.x, FIRST)
+    _advance_and_combine(state, table, room, i, t, table.point, room.x, FIRST)
 
 
 @lean
@@ -503,7 +505,7 @@ def to_time(state, table, room, i, t):  # pragma: no cover - compiled
 @lean
 def start_remote_exchange(state, table, room, i, t, messages, place):  # pragma: no cover - compiled
     """Start an exchange with another rank: update row i to the time t, and write its message to `messages[place:]`."""
-    _combined(state, table, room, i, t, table.message, messages, place)
+    _advance_and_combine(state, table, room, i, t, table.message, messages, place)
 
 
 @lean
@@ -533,7 +535,7 @@ def finish_remote_exchange(
         else:
             _copy(difference, FIRST, theirs, at + lo, size)
             add(difference, FIRST, -1.0, messages, place + lo, size)
-        _keep(difference, table.travels - lo, size)
+        _zero_local_coordinates(difference, table.travels - lo, size)
         is_finite &= _finite(difference, FIRST, size)
         for a in range(k):
             if jump[a] != 0.0:
@@ -581,13 +583,13 @@ def gradient_event(gradient, state, table, data, room, i, t):  # pragma: no cove
 @flat
 def compute(gradient, state, data, room, i):  # pragma: no cover - compiled
     """Write the next gradient of row i at the point `room.x` to `room.g`, and return its number of records."""
-    used, cost = _records(data, data.nodes[i], state.gradients[i])
+    used, cost = _sample_records(data, data.nodes[i], state.gradients[i])
     gradient(i, room.x, data.indices[:used], data.weights[:used], data.reals, data.ints, data.scratch, room.g)
     return cost
 
 
 @flat
-def _records(data, node, count):  # pragma: no cover - compiled
+def _sample_records(data, node, count):  # pragma: no cover - compiled
     """Sample the minibatch of a node. Return its length in `data.indices`, and its number of records."""
     # `draw` is the address of the sampling function, or 0 for full gradients.
     if data.draw == 0:

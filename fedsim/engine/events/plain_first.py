@@ -45,22 +45,30 @@ class PlainFirst:
     def __call__(self, batch: Batch) -> int:
         """Run a batch, and return the first event with a value that is not finite, or -1."""
         begin = 0
-        end = len(batch.time)
-        while begin < end and self._compiled is None:
-            started = time.perf_counter()
-            # Like a compilation, this does not count as running time, so that first runs can be compared with others.
-            with COMPILATION.counted():
-                bad = self._plain(batch.part(begin, min(begin + EVENTS, end)))
-            if bad >= 0:
-                return begin + bad
-            begin += EVENTS
-            self._count(time.perf_counter() - started)
-        if begin >= end or self._compiled is None:
-            return -1
-        bad = self._compiled(batch.part(begin, end))
-        return begin + bad if bad >= 0 else -1
+        n_events = len(batch.time)
+        while begin < n_events:
+            if self._compiled is None:
+                end = min(begin + EVENTS, n_events)
+                first_bad = self._play_plainly(batch.part(begin, end))
+            else:
+                end = n_events
+                first_bad = self._compiled(batch.part(begin, end))
+            if first_bad >= 0:
+                return begin + first_bad
+            begin = end
+        return -1
 
-    def _count(self, seconds: float) -> None:
+    def _play_plainly(self, events: Batch) -> int:
+        """Run some events with simple code and time them. Return the first one that is not finite, or -1."""
+        started = time.perf_counter()
+        # Like a compilation, this does not count as running time, so that first runs can be compared with others.
+        with COMPILATION.counted():
+            first_bad = self._plain(events)
+        if first_bad < 0:
+            self._add_seconds(time.perf_counter() - started)
+        return first_bad
+
+    def _add_seconds(self, seconds: float) -> None:
         """Add the duration of some events, and switch to the compiled player when it is time."""
         # Once the run is no longer short, a note on disk tells later runs to compile from the start.
         if self._seconds <= SHORT < self._seconds + seconds:
