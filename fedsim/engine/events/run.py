@@ -33,6 +33,7 @@ from fedsim.parallel.collectives import reduce_counts
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Sampling, Setting
+    from fedsim.api.dynamics import Dynamics
     from fedsim.api.problem import Problem
     from fedsim.parallel.layout import Layout
 
@@ -87,7 +88,7 @@ class Events(Runner):
         node_rates: Reals | None = None,
     ) -> None:
         self._node_rates = node_rates
-        self._travels = problem.dim - problem.local_dim
+        self._sent_dim = problem.dim - problem.local_dim
         self.counts = Counts()
         self.spent: str | None = None
         self._budget = Budget(stop or {}, layout)
@@ -101,14 +102,7 @@ class Events(Runner):
         self._ends = setting.edges
         self._rates = np.asarray(rates, dtype=np.float64)
         self._traffic = np.zeros(len(self._ends))
-        if isinstance(algorithm, DynamicsAlgorithm):
-            self._table = algorithm.table(setting)
-        else:
-            self._table = None
-        if self._table is not None and self._table.edge_scale is not None and len(self._table.edge_scale) != len(rates):
-            raise InputError(
-                f"Dynamics.edge_scale: got {len(self._table.edge_scale)} values for {len(rates)} edges. Give one each"
-            )
+        self._table = _checked_table(algorithm, setting, n_edges=len(rates))
         self._is_dual = self._table is not None and self._table.dual
         self._node_clocks = self._table is None or self._table.node_clocks
         if isinstance(algorithm, EventAlgorithm):
@@ -118,31 +112,30 @@ class Events(Runner):
         self._choose(player)
 
     def _choose(self, wanted: PlayerName) -> None:
-        """Choose the player. The choice does not depend on the machine or the number of ranks."""
+        """Prepare the gradients and choose the player. This does not depend on the machine or the number of ranks."""
         sampling.check(self._sampling, self._problem)
         nodes = self._layout.nodes
-        kind = self._problem.kind
-        dual = self._is_dual
-        compiles = not dual and self._problem.dtype == torch.float64
-        self._compiled = self._problem.compiled(nodes) if compiles else None
+        can_compile = not self._is_dual and self._problem.dtype == torch.float64
+        self._compiled = self._problem.compiled(nodes) if can_compile else None
         self._gradients = RowGradients(self._problem, nodes, self._sampling, self._seed, self.counts, self._compiled)
-        best: PlayerName
-        if self._table is None:
-            best = "plain"
-        elif self._compiled is not None:
-            best = "kernel"
-        else:
-            best = "waves"
-        self.player: PlayerName = best if wanted == "auto" else wanted
         self._may_switch = wanted == "auto"
+        self.player: PlayerName = self._fastest_player() if wanted == "auto" else wanted
+        self._refuse_unsuitable_player()
+
+    def _fastest_player(self) -> PlayerName:
+        """Return the fastest player that supports the algorithm and the problem."""
+        if self._table is None:
+            return "plain"
+        return "waves" if self._compiled is None else "kernel"
+
+    def _refuse_unsuitable_player(self) -> None:
+        """Raise InputError if the chosen player does not support the algorithm or the problem."""
         if self._table is None and self.player != "plain":
-            raise InputError(f"engine.player: {wanted} only supports tables of coefficients (Dynamics). Use plain")
+            raise InputError(f"engine.player: {self.player} only supports tables of coefficients (Dynamics). Use plain")
         if self.player == "kernel" and self._compiled is None:
-            if dual:
-                why = "dual gradients"
-            else:
-                why = f"problem {kind!r}, which has no compiled gradient"
-            raise InputError(f"engine.player: kernel does not support {why}. Use waves or auto")
+            without_compiled_gradient = f"problem {self._problem.kind!r}, which has no compiled gradient"
+            obstacle = "dual gradients" if self._is_dual else without_compiled_gradient
+            raise InputError(f"engine.player: kernel does not support {obstacle}. Use waves or auto")
 
     @cached_property
     def _flow(self) -> Flow:
@@ -187,33 +180,19 @@ class Events(Runner):
     def _start_values(self) -> NDArray:
         """Return the variables of this rank's nodes at time 0, `[rows, k, dim]`."""
         x0 = self._x0
-        table = self._table
-        needed_gradients = self._start_takes()
+        needed = self._gradients_needed_at_start()
         gradient = mean = x0.new_zeros((1, x0.shape[1]))
-        if needed_gradients:
+        if needed:
             gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
-        if "mean_gradient" in needed_gradients:
+        if "mean_gradient" in needed:
             mean = self._mean(gradient)
-        if table is None:
-            assert isinstance(self._algorithm, EventAlgorithm)
-            gradients = {"gradient": gradient, "mean_gradient": mean}
-            x0 = separate(x0)
-            first = self._algorithm.in_round(0).start(x0, **{name: gradients[name] for name in needed_gradients})
-            plain.refuse_missing(self._algorithm, "start", first)
-            return torch.stack([first[name].expand_as(x0) for name in self._algorithm.variables], dim=1).numpy()
-        v = np.empty((len(x0), table.k, x0.shape[1]), x0.numpy().dtype)
-        # Each variable starts as a weighted sum of these three terms.
-        terms = [repeated(term, len(x0)) if len(term) == 1 else term for term in (x0, gradient, mean)]
-        # A few rows at a time, since each sum needs temporary copies.
-        step = max(1, TOGETHER // v[:1].nbytes)
-        for begin in range(0, len(x0), step):
-            rows = slice(begin, begin + step)
-            for a, weights in enumerate(table.start):
-                parts = (w * term[rows].numpy() for w, term in zip(weights, terms, strict=True) if w != 0.0)
-                v[rows, a] = sum(parts)
-        return v
+        if self._table is not None:
+            return _start_of_table(self._table, x0, gradient, mean)
+        assert isinstance(self._algorithm, EventAlgorithm)
+        by_name = {"gradient": gradient, "mean_gradient": mean}
+        return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in needed})
 
-    def _start_takes(self) -> list[str]:
+    def _gradients_needed_at_start(self) -> list[str]:
         """Return the gradients that the start needs. Only these are computed and counted."""
         if self._table is not None:
             # The first column has the weights of x0.
@@ -228,29 +207,27 @@ class Events(Runner):
         self.counts.charge_sum(rows, rows, gradient.nbytes, gradient.nbytes)
         self.counts.exchanges += 2
         mean = (total(gradient, self._layout) / self._layout.n)[None]
-        if self._travels == self._problem.dim:
+        if self._sent_dim == self._problem.dim:
             return mean
         # Personal layers keep their own gradient.
-        return torch.cat([mean[:, : self._travels].expand(rows, -1), gradient[:, self._travels :]], dim=1)
+        return torch.cat([mean[:, : self._sent_dim].expand(rows, -1), gradient[:, self._sent_dim :]], dim=1)
 
     def _make_player(self) -> Callable[[Batch], int]:
         """Return a function that runs a batch and returns the first event with a non-finite value (-1: none)."""
         if self._layout.size > 1:
-            if self.player in ("kernel", "waves"):
-                executor = self._waves()
-            else:
-                executor = plain.PlainHand(*self._rules())
-            dim = self._problem.dim
-            dtype = self.state.v.dtype
-            return CrossRankExchanges(executor, self._layout, self._ends, dim, dtype).play
+            return self._cross_rank_player()
+        if self.player == "kernel" and self._may_switch:
+            return plain_first(kernel.compiled(kernel.play), self._plain, self._kernel)
         if self.player == "kernel":
-            function = kernel.compiled(kernel.play)
-            if not self._may_switch:
-                return self._kernel()
-            return plain_first(function, self._plain, self._kernel)
+            return self._kernel()
         if self.player == "waves":
             return self._waves().play
         return self._plain()
+
+    def _cross_rank_player(self) -> Callable[[Batch], int]:
+        """Return a player that runs this rank's events and exchanges messages with the other ranks."""
+        executor = self._waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._rules())
+        return CrossRankExchanges(executor, self._layout, self._ends, self._problem.dim, self.state.v.dtype).play
 
     def _plain(self) -> Callable[[Batch], int]:
         return partial(plain.play, *self._rules())
@@ -258,23 +235,23 @@ class Events(Runner):
     def _rules(self) -> tuple[plain.Rules, RowGradients, kernel.State]:
         if self._table is None:
             assert isinstance(self._algorithm, EventAlgorithm)
-            return plain.FunctionRules(self._algorithm, self._travels), self._gradients, self.state
-        rules = plain.TableRules(self._table, self._flow, self._gradients, self._travels)
+            return plain.FunctionRules(self._algorithm, self._sent_dim), self._gradients, self.state
+        rules = plain.TableRules(self._table, self._flow, self._gradients, self._sent_dim)
         return rules, self._gradients, self.state
 
     def _arrays(self) -> kernel.Nodes:
         """Return the state and the table for compiled code, with new working memory."""
         assert self._table is not None
-        table = kernel.table(self._table, self._flow, self._travels)
+        table = kernel.table(self._table, self._flow, self._sent_dim)
         flat = self.state.v.reshape(-1)
         return kernel.Nodes(self.state._replace(v=flat), table, kernel.scratch(self.state.v))
 
     def _waves(self) -> Waves:
-        if self.player == "kernel":
-            compiled = self._compiled_gradient()
-        else:
-            compiled = None
-        return Waves(self._arrays(), self._is_dual, self._gradients, self.counts, compiled, self._layout.size > 1)
+        """Return a player that runs events in waves. For `kernel`, it calls compiled gradients without waiting."""
+        compiled = self._compiled_gradient() if self.player == "kernel" else None
+        return Waves(
+            self._arrays(), self._is_dual, self._gradients, self.counts, inline=compiled, crosses=self._layout.size > 1
+        )
 
     def _compiled_gradient(self) -> Compiled:
         assert self._compiled is not None
@@ -312,37 +289,41 @@ class Events(Runner):
         """Return the events that the budget allows, and the time at which they end."""
         counted = batch.counted_here()
         # Exact costs are only computed if their upper bound comes near the budget.
-        if not self._budget.near(self.counts, self._costs(counted, bound=True)):
+        if not self._budget.near(self.counts, self._most_total_costs(counted)):
             return batch, end
-        limit = self._budget.last_allowed(self.counts, counted.time, self._costs(counted))
+        costs = self._costs(counted, samples_of=self._exact_samples)
+        limit = self._budget.last_allowed(self.counts, counted.time, costs)
         if limit is None:
             return batch, end
-        last, self.spent = limit
-        return batch.part(0, int(np.searchsorted(batch.time, last, side="right"))), max(last, self._now)
+        last_time, self.spent = limit
+        n_allowed = int(np.searchsorted(batch.time, last_time, side="right"))
+        return batch.part(0, n_allowed), max(last_time, self._now)
 
-    def _costs(self, own: Batch, bound: bool = False) -> dict[str, Any]:
-        """Return the costs of this rank's events by name of the count, or (`bound`) an upper bound of their sums."""
-        is_gradient = own.b == NO_PEER
-        is_exchange = own.b != NO_PEER
-        message_bytes = self._travels * self.state.v.itemsize
-        costs = {name: np.zeros(len(own.time), np.int64) for name in NAMES}
+    def _most_total_costs(self, events: Batch) -> dict[str, int]:
+        """Return an upper bound of the total costs of these events, by name of the count."""
+        costs = self._costs(events, samples_of=self._gradients.most_samples)
+        return {name: int(amounts.sum()) for name, amounts in costs.items()}
+
+    def _costs(self, events: Batch, samples_of: Callable[[Ints], Ints]) -> dict[str, Any]:
+        """Return the costs of each event, by name of the count. `samples_of(rows)` gives the records of gradients."""
+        is_gradient = events.b == NO_PEER
+        is_exchange = ~is_gradient
+        message_bytes = self._sent_dim * self.state.v.itemsize
+        costs = {name: np.zeros(len(events.time), np.int64) for name in NAMES}
         costs["gradients"] = is_gradient.astype(np.int64)
         costs["dual_gradients"] = 2 * self._is_dual * is_exchange
         costs["communications"] = is_exchange.astype(np.int64)
         costs["messages"] = 2 * is_exchange
         costs["bytes"] = 2 * message_bytes * is_exchange
         if "samples" in self._budget.bounds:
-            rows = own.a[is_gradient]
-            if bound:
-                sizes = self._gradients.most_samples(rows)
-            else:
-                sizes = self._gradients.samples(rows, self._drawn(rows))
-            costs["samples"][is_gradient] = sizes
-        if bound:
-            return {name: int(amounts.sum()) for name, amounts in costs.items()}
+            costs["samples"][is_gradient] = samples_of(events.a[is_gradient])
         return costs
 
-    def _drawn(self, rows: Ints) -> Ints:
+    def _exact_samples(self, rows: Ints) -> Ints:
+        """Return the number of records of each of the next gradients, given their rows in the order of events."""
+        return self._gradients.samples(rows, self._earlier_gradients(rows))
+
+    def _earlier_gradients(self, rows: Ints) -> Ints:
         """Return the number of earlier gradients of each row, for a sequence of rows in the order of their events."""
         drawn = np.empty(len(rows), np.int64)
         for row in np.unique(rows):
@@ -374,20 +355,24 @@ class Events(Runner):
         self._clocks.until(self._now)
 
     def _batch(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> Batch:
-        """Convert a trace to row numbers and edge numbers."""
-        number = {(int(u), int(v)): e for e, (u, v) in enumerate(self._ends)}
-        edge = np.full(len(time), -1, np.int64)
-        for event in np.flatnonzero(kind == 1):
-            pair = int(min(a[event], b[event])), int(max(a[event], b[event]))
-            if pair not in number:
-                raise InputError(
-                    f"trace: event {event} is an exchange between {pair[0]} and {pair[1]}, which have no edge"
-                )
-            edge[event] = number[pair]
-        first = self._row[a]
-        second = np.where(kind == 1, self._row[b], NO_PEER)
-        here = (first >= 0) | (second >= 0)
-        return Batch(time[here], first[here], second[here], edge[here])
+        """Return the events of a trace that involve a node of this rank, with row numbers and edge numbers."""
+        is_exchange = kind == 1
+        edge = self._edges_of_trace(is_exchange, a, b)
+        first_row = self._row[a]
+        second_row = np.where(is_exchange, self._row[b], NO_PEER)
+        is_here = (first_row >= 0) | (second_row >= 0)
+        return Batch(time[is_here], first_row[is_here], second_row[is_here], edge[is_here])
+
+    def _edges_of_trace(self, is_exchange: NDArray[np.bool_], a: Ints, b: Ints) -> Ints:
+        """Return the edge between the nodes a and b of each exchange, and -1 for other events."""
+        edge_between = {(int(u), int(v)): edge for edge, (u, v) in enumerate(self._ends)}
+        edges = np.full(len(is_exchange), -1, np.int64)
+        for event in np.flatnonzero(is_exchange):
+            low, high = sorted((int(a[event]), int(b[event])))
+            if (low, high) not in edge_between:
+                raise InputError(f"trace: event {event} is an exchange between {low} and {high}, which have no edge")
+            edges[event] = edge_between[low, high]
+        return edges
 
     def _play(self, batch: Batch) -> None:
         """Run the events of a batch, and count those up to the first one that diverges."""
@@ -403,7 +388,7 @@ class Events(Runner):
     def _count_exchanges(self, edges: Ints) -> None:
         """Count one exchange for each entry of `edges`."""
         counts = self.counts
-        size = self._travels * self.state.v.itemsize
+        size = self._sent_dim * self.state.v.itemsize
         np.add.at(self._traffic, edges, 2.0 * size)
         counts.communications += len(edges)
         counts.messages += 2 * len(edges)
@@ -437,19 +422,16 @@ class Events(Runner):
 
     def _answers(self) -> torch.Tensor:
         """Return the parameters of every node's model: now (`flowed`), or as its last event left them (`lazy`)."""
-        now = self._now if self._output == "flowed" else None
+        is_flowed = self._output == "flowed"
         if self._table is None:
-            return self._function_outputs(now)
-        last = self.state.last
-        if now is not None:
-            state = self.state
+            return self._function_outputs(self._now if is_flowed else None)
+        if is_flowed:
+            state, now = self.state, self._now
         else:
             # With every last event and the present at time 0, nothing flows.
-            state = self.state._replace(last=np.zeros_like(last))
-        x = torch.from_numpy(kernel.outputs(state, self._flow, self._table.output, now or 0.0)).to(self._x0.dtype)
-        if not self._table.dual:
-            return x
-        return self._problem.dual_gradient(x, self._layout.nodes)
+            state, now = self.state._replace(last=np.zeros_like(self.state.last)), 0.0
+        x = torch.from_numpy(kernel.outputs(state, self._flow, self._table.output, now)).to(self._x0.dtype)
+        return self._problem.dual_gradient(x, self._layout.nodes) if self._table.dual else x
 
     def state_metrics(self) -> dict[str, float]:
         """Return no columns, because asynchronous algorithms do not define any."""
@@ -535,6 +517,37 @@ class Events(Runner):
         if not self._problem.buffers:
             return {}
         return {BUFFERS: self._gradients.buffers.numpy().copy()}
+
+
+def _checked_table(algorithm: DynamicsAlgorithm | EventAlgorithm, setting: Setting, n_edges: int) -> Dynamics | None:
+    """Return the algorithm's table of coefficients, or None if functions define it. Check its scales of edges."""
+    if not isinstance(algorithm, DynamicsAlgorithm):
+        return None
+    table = algorithm.table(setting)
+    if table.edge_scale is not None and len(table.edge_scale) != n_edges:
+        raise InputError(f"Dynamics.edge_scale: got {len(table.edge_scale)} values for {n_edges} edges. Give one each")
+    return table
+
+
+def _start_of_table(table: Dynamics, x0: torch.Tensor, gradient: torch.Tensor, mean: torch.Tensor) -> NDArray:
+    """Return the variables `[rows, k, dim]`, each a weighted sum of x0, its gradient and the mean gradient."""
+    v = np.empty((len(x0), table.k, x0.shape[1]), x0.numpy().dtype)
+    terms = [repeated(term, len(x0)) if len(term) == 1 else term for term in (x0, gradient, mean)]
+    # A few rows at a time, since each sum needs temporary copies.
+    rows_at_once = max(1, TOGETHER // v[:1].nbytes)
+    for begin in range(0, len(x0), rows_at_once):
+        rows = slice(begin, begin + rows_at_once)
+        for variable, weights in enumerate(table.start):
+            parts = (w * term[rows].numpy() for w, term in zip(weights, terms, strict=True) if w != 0.0)
+            v[rows, variable] = sum(parts)
+    return v
+
+
+def _start_of_functions(algorithm: EventAlgorithm, x0: torch.Tensor, gradients: dict[str, torch.Tensor]) -> NDArray:
+    """Return the variables `[rows, k, dim]` that the algorithm's `start` gives for x0 and these keyword arguments."""
+    variables = algorithm.in_round(0).start(x0, **gradients)
+    plain.refuse_missing(algorithm, "start", variables)
+    return torch.stack([variables[name].expand_as(x0) for name in algorithm.variables], dim=1).numpy()
 
 
 def _earlier(batch: Batch, time: float) -> int:

@@ -140,7 +140,7 @@ class Waves:
         self._counts.samples += n_samples
         self._begun = self._wave.begun[:n_begun].copy()
         if n_awaited:
-            first_bad = min(first_bad, self._answer(batch, n_awaited))
+            first_bad = min(first_bad, self._complete_awaited_events(batch, n_awaited))
         return left[:n_waiting], first_bad
 
     def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
@@ -151,23 +151,27 @@ class Waves:
     def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
         return _meet(self._nodes, batch, events, self._wave, inbox.message.reshape(-1), inbox.depth, slots)
 
-    def _answer(self, batch: Batch, awaited: int) -> int:
+    def _complete_awaited_events(self, batch: Batch, n_awaited: int) -> int:
         """Compute the awaited gradients, and complete their events. Return the first one that is not finite."""
-        rows = self._wave.row[:awaited]
-        points = torch.from_numpy(self._wave.point[:awaited])
-        is_exchange = batch.b[self._wave.event[:awaited]] != NO_PEER
-        answers = np.empty_like(self._wave.point[:awaited])
-        if not is_exchange.all():
-            is_gradient = ~is_exchange
-            gradient_rows = rows[is_gradient]
-            steps = self._state.gradients[gradient_rows]
-            answers[is_gradient] = self._gradients.primal(gradient_rows, points[torch.from_numpy(is_gradient)], steps)
-        if is_exchange.any():
-            answers[is_exchange] = self._gradients.dual(rows[is_exchange], points[torch.from_numpy(is_exchange)])
-        n_begun, first_bad = _finish(self._nodes, batch, self._wave, awaited, answers)
+        gradients = self._awaited_gradients(batch, n_awaited)
+        n_begun, first_bad = _finish(self._nodes, batch, self._wave, n_awaited, gradients)
         if n_begun:
             self._begun = self._wave.begun[:n_begun].copy()
         return first_bad
+
+    def _awaited_gradients(self, batch: Batch, n_awaited: int) -> NDArray:
+        """Return the gradients at the wave's points: primal ones for gradient events, and dual ones for exchanges."""
+        rows = self._wave.row[:n_awaited]
+        points = torch.from_numpy(self._wave.point[:n_awaited])
+        is_dual = batch.b[self._wave.event[:n_awaited]] != NO_PEER
+        is_primal = ~is_dual
+        gradients = np.empty_like(self._wave.point[:n_awaited])
+        if is_primal.any():
+            draws = self._state.gradients[rows[is_primal]]
+            gradients[is_primal] = self._gradients.primal(rows[is_primal], points[torch.from_numpy(is_primal)], draws)
+        if is_dual.any():
+            gradients[is_dual] = self._gradients.dual(rows[is_dual], points[torch.from_numpy(is_dual)])
+        return gradients
 
 
 def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover - compiled

@@ -12,12 +12,12 @@ one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from inspect import signature
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -38,6 +38,54 @@ Nodes = NDArray[np.int64]
 SAVED = "adversary."  # prefix of the last honest messages in a checkpoint
 
 
+class _Forgery(NamedTuple):
+    """The forged and the true messages that the node in one row of a block gets over some edges."""
+
+    row: int
+    edges: NDArray[np.int64]
+    forged: torch.Tensor
+    true: torch.Tensor
+
+
+def _gathered_with(forgeries: Iterator[_Forgery], honest_answer: Any) -> Any:
+    """Return the answer to a `Gather`, with forged messages in place of the true ones."""
+    values = honest_answer.values.clone()
+    for forgery in forgeries:
+        values[forgery.edges] = forgery.forged.to(values.device)
+    return replace(honest_answer, values=values)
+
+
+def _mixed_with(forgeries: Iterator[_Forgery], honest_mixture: torch.Tensor, edge_weights: NDArray) -> torch.Tensor:
+    """Return the answer to a `Mix`, corrected by the weighted differences between forged and true messages."""
+    mixture = honest_mixture.clone()
+    for forgery in forgeries:
+        changes = torch.from_numpy(edge_weights[forgery.edges])[:, None] * (forgery.forged - forgery.true)
+        mixture[forgery.row] += changes.sum(dim=0).to(mixture)
+    return mixture
+
+
+def _with_values(requests: list[Any], values: Sequence[Any], **changes: Any) -> list[Any]:
+    """Return the requests with other values. If they had packets, the new values keep the lengths of these."""
+    if not isinstance(requests[0].v, torch.Tensor):
+        values = [Decoded(v, request.v.lengths()) for v, request in zip(values, requests, strict=True)]
+    return [replace(request, v=v, **changes) for request, v in zip(requests, values, strict=True)]
+
+
+def _check_forged_shape(forged: Any, byzantine: torch.Tensor) -> None:
+    """Raise RunError unless a custom attack has returned a row for each Byzantine message, or one for all."""
+    allowed_shapes = (byzantine.shape, byzantine.shape[1:], byzantine[:1].shape)
+    if not isinstance(forged, torch.Tensor) or forged.shape not in allowed_shapes:
+        raise RunError(f"adversary.kind: the function must return a tensor {list(byzantine.shape)}, or one row for all")
+
+
+def _places_among(all_senders: Nodes, senders: Nodes) -> NDArray[np.int64]:
+    """Return the place of each item of this rank among those of all ranks, which are sorted by sender."""
+    # The items of a node keep their order. So each one follows its node's first item by the number of earlier ones.
+    order = np.argsort(senders, kind="stable")
+    earlier_of_node = np.arange(len(senders)) - senders[order].searchsorted(senders[order])
+    return all_senders.searchsorted(senders) + earlier_of_node[np.argsort(order)]
+
+
 class Adversary(Feature):
     """Carries out an attack. The file of a custom one is in the folder `base`."""
 
@@ -50,13 +98,13 @@ class Adversary(Feature):
         if callable(attack.kind) or ":" in attack.kind:
             self._function = registry.find("adversary", attack.kind, base)
         # The first three parameters of a custom attack may have any names.
-        self._wanted = [] if self._function is None else list(signature(self._function).parameters)[3:]
+        self._attack_keywords = [] if self._function is None else list(signature(self._function).parameters)[3:]
         self._round = -1
-        self._requests = 0  # that were attacked in this round
-        self._covered = 0  # number of following requests whose values have been attacked already
+        self._n_attacked = 0  # that were attacked in this round
+        self._n_already_forged = 0  # number of following requests whose values have been attacked already
         # What the attack needs of the last honest messages, by the place of their request in a round and their length.
-        self._known: dict[str, torch.Tensor] = {}
-        self._seen: dict[str, torch.Tensor] = {}  # the same for the current round
+        self._honest_of_earlier_rounds: dict[str, torch.Tensor] = {}
+        self._honest_of_this_round: dict[str, torch.Tensor] = {}  # the same for the current round
         self._has_statistics = False
         self._custom_method: str | None = None
         self._forges_uploads = False
@@ -71,8 +119,8 @@ class Adversary(Feature):
 
     def begin_round(self, k: int) -> None:
         self._round = k
-        self._requests = self._covered = 0
-        self._seen = {}
+        self._n_attacked = self._n_already_forged = 0
+        self._honest_of_this_round = {}
 
     def begin_blocks(self, oracles: Sequence[Any], cohort: Any) -> None:
         self._server = oracles[0].server if self._custom_method else None
@@ -85,14 +133,14 @@ class Adversary(Feature):
 
     def end_round(self) -> None:
         self._server = None
-        self._known |= self._seen
+        self._honest_of_earlier_rounds |= self._honest_of_this_round
 
     def save(self) -> Mapping[str, NDArray]:
-        return {SAVED + place: rows.numpy(force=True) for place, rows in self._known.items()}
+        return {SAVED + place: rows.numpy(force=True) for place, rows in self._honest_of_earlier_rounds.items()}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
         ours = {name.removeprefix(SAVED): rows for name, rows in saved.items() if name.startswith(SAVED)}
-        self._known = {place: torch.from_numpy(rows.copy()) for place, rows in ours.items()}
+        self._honest_of_earlier_rounds = {place: torch.from_numpy(rows.copy()) for place, rows in ours.items()}
 
     def notes(self) -> Sequence[str]:
         notes = []
@@ -111,41 +159,48 @@ class Adversary(Feature):
         first = requests[0]
         if not isinstance(first, WithValues):
             return pass_on(requests)
-        if isinstance(first, Serve) and first.at is not None and self._is_bad[first.at]:
-            raise Unsupported(f"adversary.nodes: node {first.at} is a part of the server. List other nodes")
+        self._refuse_byzantine_server(first)
         # `Attacked` has already forged the values of the next `covers` requests.
-        if self._covered and not isinstance(first, Attacked):
-            self._covered -= 1
+        if self._n_already_forged and not isinstance(first, Attacked):
+            self._n_already_forged -= 1
             return pass_on(requests)
-        self._covered = first.covers if isinstance(first, Attacked) else 0
-        self._requests += 1
+        self._n_already_forged = first.covers if isinstance(first, Attacked) else 0
+        self._n_attacked += 1
         if isinstance(first, Route):
             return pass_on(self._routed(requests))
+        return self._answer_with_forged_rows(requests, pass_on)
+
+    def _refuse_byzantine_server(self, request: WithValues) -> None:
+        """Raise Unsupported if a Byzantine node would be the server of this request."""
+        if isinstance(request, Serve) and request.at is not None and self._is_bad[request.at]:
+            raise Unsupported(f"adversary.nodes: node {request.at} is a part of the server. List other nodes")
+
+    def _answer_with_forged_rows(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
+        """Answer requests that have one row for each node, with forged rows in place of the Byzantine ones."""
+        first = requests[0]
         # A compressed difference updates the copies that neighbours keep, so the attack replaces these.
         values = [visible(request) for request in requests]
         if isinstance(first, ToServer) and self._look_like_models(values[0]):
             self._forges_uploads = True
-        if isinstance(first, Mix | Gather) and "receiver" in self._wanted:
+        if isinstance(first, Mix | Gather) and "receiver" in self._attack_keywords:
             return self._by_receiver(first, torch.cat(values), pass_on(requests))
         forged = self.replaced(torch.cat(values), self._network.nodes, self._sending(requests))
-        parts: Any = forged.split([len(v) for v in values])
-        if not isinstance(first.v, torch.Tensor):
-            parts = [Decoded(part, request.v.lengths()) for part, request in zip(parts, requests, strict=True)]
-        without_copies = {} if first.copies is None else {"copies": None}
-        return pass_on(
-            [replace(request, v=part, **without_copies) for request, part in zip(requests, parts, strict=True)]
-        )
+        changes = {} if first.copies is None else {"copies": None}
+        return pass_on(_with_values(requests, forged.split([len(v) for v in values]), **changes))
 
     def _sending(self, requests: list[Any]) -> NDArray[np.bool_]:
         """Return which rows send a message to the server. On a graph, the adversary also knows the others."""
         first = requests[0]
         nodes = self._network.nodes
+        sends = np.ones(len(nodes), bool)
         if not isinstance(first, Sum | Mean | Attacked):
-            return np.ones(len(nodes), bool)
-        sends = np.ones(len(nodes), bool) if first.rows is None else first.rows[nodes]
-        if first.weight is None:
             return sends
-        return sends & (torch.cat([request.weight for request in requests]) != 0).cpu().numpy()
+        if first.rows is not None:
+            sends &= first.rows[nodes]
+        if first.weight is not None:
+            weights = torch.cat([request.weight for request in requests])
+            sends &= (weights != 0).cpu().numpy()
+        return sends
 
     def controls(self, node: int) -> bool:
         """Return whether a node is Byzantine."""
@@ -165,27 +220,39 @@ class Adversary(Feature):
 
     def replaced(self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]) -> torch.Tensor:
         """Return the rows that these nodes send instead of `v [rows, dim]`. Rows outside `sends` are no messages."""
-        is_bad = self._is_bad[nodes]
-        bad = torch.from_numpy(is_bad)[:, None].to(v.device)
         if self._attack.kind == "sign_flip":
-            return torch.where(bad, -self._attack.strength * v, v)
-        if self._function is not None:
-            rows, senders = self._network.everyone(v[torch.from_numpy(sends)], nodes[sends])
-            forged = self._by_function(rows, senders, None)
-            if forged is rows:
-                return v
-            # Absent nodes get any row, because they send nothing.
-            places = senders.searchsorted(nodes).clip(max=len(rows) - 1)
-            return torch.where(bad, forged[places].to(v.device), v)
-        honest = self._statistics(v, sends & ~is_bad, self._network.total)
-        known = self._recalled(honest, v)
+            forged = -self._attack.strength * v
+        elif self._function is not None:
+            forged = self._rows_of_custom_attack(v, nodes, sends)
+        else:
+            forged = self._row_of_statistical_attack(v, nodes, sends)
+        if forged is None:
+            return v
+        is_bad = torch.from_numpy(self._is_bad[nodes])[:, None].to(v.device)
+        return torch.where(is_bad, forged, v)
+
+    def _rows_of_custom_attack(self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]) -> torch.Tensor | None:
+        """Return the rows of these nodes after the user's attack, or None if no Byzantine node of any rank sends."""
+        rows, senders = self._network.everyone(v[torch.from_numpy(sends)], nodes[sends])
+        forged = self._by_function(rows, senders, receiver=None)
+        if forged is rows:
+            return None
+        # Absent nodes get any row, because they send nothing.
+        places = senders.searchsorted(nodes).clip(max=len(rows) - 1)
+        return forged[places].to(v.device)
+
+    def _row_of_statistical_attack(
+        self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]
+    ) -> torch.Tensor | None:
+        """Return the row that `ipm` or `alie` has all Byzantine nodes send, or None if there is no message to go by."""
+        is_bad = self._is_bad[nodes]
+        of_honest_nodes = self._statistics(v, sends & ~is_bad, self._network.total)
+        statistics = self._stored_or_recalled(of_honest_nodes, v)
         # Without any honest message so far, the Byzantine nodes use the statistics of their own rows.
         # All ranks take the same branch, because statistics are sums over all of them.
-        if known is None:
-            known = self._statistics(v, sends & is_bad, self._network.total)
-        if known is None:
-            return v
-        return torch.where(bad, self._from_statistics(known.to(v.device)), v)
+        if statistics is None:
+            statistics = self._statistics(v, sends & is_bad, self._network.total)
+        return None if statistics is None else self._from_statistics(statistics.to(v.device))
 
     def _statistics(
         self, v: torch.Tensor, counted: NDArray[np.bool_], total: Callable[[torch.Tensor], torch.Tensor]
@@ -205,14 +272,14 @@ class Adversary(Feature):
             return -self._attack.strength * statistics[0]
         return statistics[0] - self._attack.strength * statistics[1]
 
-    def _place(self, v: torch.Tensor) -> str:
-        return f"{self._requests}.{v.shape[1]}"
+    def _key_of_request(self, v: torch.Tensor) -> str:
+        return f"{self._n_attacked}.{v.shape[1]}"
 
-    def _recalled(self, honest: torch.Tensor | None, v: torch.Tensor) -> torch.Tensor | None:
+    def _stored_or_recalled(self, honest: torch.Tensor | None, v: torch.Tensor) -> torch.Tensor | None:
         """Store and return `honest`. If it is None, return what an earlier round stored for the same request."""
         if honest is None:
-            return self._known.get(self._place(v))
-        self._seen[self._place(v)] = honest
+            return self._honest_of_earlier_rounds.get(self._key_of_request(v))
+        self._honest_of_this_round[self._key_of_request(v)] = honest
         return honest
 
     def _by_function(self, rows: torch.Tensor, senders: Nodes, receiver: int | None) -> torch.Tensor:
@@ -222,58 +289,53 @@ class Adversary(Feature):
         is_bad = self._is_bad[senders]
         bad = torch.from_numpy(is_bad)
         byzantine = rows[bad]
-        honest = self._recalled(None if is_bad.all() else rows[~bad], rows)
+        honest = self._stored_or_recalled(None if is_bad.all() else rows[~bad], rows)
         if not len(byzantine):
             return rows
         facts = {
             "round": self._round,
             "receiver": receiver,
             "nodes": senders[~is_bad],
-            "last": self._known.get(self._place(rows)),
+            "last": self._honest_of_earlier_rounds.get(self._key_of_request(rows)),
         }
         # The function may change its arguments, but the honest rows are needed again.
         known_rows = (byzantine if honest is None else honest).clone()
-        keywords = {name: facts[name] for name in self._wanted if name in facts}
+        keywords = {name: facts[name] for name in self._attack_keywords if name in facts}
         forged = self._function(known_rows, byzantine, self._attack.strength, **keywords)
-        allowed_shapes = (byzantine.shape, byzantine.shape[1:], byzantine[:1].shape)
-        if not isinstance(forged, torch.Tensor) or forged.shape not in allowed_shapes:
-            raise RunError(
-                f"adversary.kind: the function must return a tensor {list(byzantine.shape)}, or one row for all"
-            )
+        _check_forged_shape(forged, byzantine)
         result = rows.clone()
         result[bad] = forged.to(rows)
         return result
 
-    def _remember(self, rows: torch.Tensor, senders: Nodes) -> None:
+    def _remember_honest_messages(self, rows: torch.Tensor, senders: Nodes) -> None:
         """Store the honest ones among the messages of these senders, if there are any."""
         honest = rows[torch.from_numpy(~self._is_bad[senders])]
-        self._recalled(honest if len(honest) else None, rows)
+        self._stored_or_recalled(honest if len(honest) else None, rows)
 
     def _by_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
         """Return the honest answers with the messages that the attack forges for each receiver."""
         rows, senders = self._network.everyone(v)
         # A rank without a Byzantine neighbour must remember the same honest messages as the others.
-        self._remember(rows, senders)
+        self._remember_honest_messages(rows, senders)
         results = []
         by_block = zip(answers, self._network.senders(request), self._network.blocks, strict=True)
         for answer, neighbours, block in by_block:
-            values = (answer.values if isinstance(request, Gather) else answer).clone()
-            for row, receiver in enumerate(self._network.nodes[block].tolist()):
-                edges = np.arange(neighbours.offsets[row], neighbours.offsets[row + 1])
-                # Only the edges from Byzantine neighbours change.
-                edges = edges[self._is_bad[neighbours.nodes[edges]]]
-                if not len(edges):
-                    continue
-                places = senders.searchsorted(neighbours.nodes[edges])
-                forged = self._by_function(rows, senders, receiver)[places]
-                if isinstance(request, Gather):
-                    values[edges] = forged.to(values.device)
-                else:
-                    # The honest mixture is corrected by the weighted differences of the forged messages.
-                    changes = torch.from_numpy(neighbours.weights[edges])[:, None] * (forged - rows[places])
-                    values[row] += changes.sum(dim=0).to(values)
-            results.append(replace(answer, values=values) if isinstance(request, Gather) else values)
+            forgeries = self._forgeries(rows, senders, neighbours, receivers=self._network.nodes[block])
+            if isinstance(request, Gather):
+                results.append(_gathered_with(forgeries, answer))
+            else:
+                results.append(_mixed_with(forgeries, answer, neighbours.weights))
         return results
+
+    def _forgeries(self, rows: torch.Tensor, senders: Nodes, neighbours: Any, receivers: Nodes) -> Iterator[_Forgery]:
+        """Yield what each receiver gets from its Byzantine neighbours, given the true `rows` of all `senders`."""
+        for row, receiver in enumerate(receivers.tolist()):
+            edges = np.arange(neighbours.offsets[row], neighbours.offsets[row + 1])
+            bad_edges = edges[self._is_bad[neighbours.nodes[edges]]]
+            if len(bad_edges):
+                places = senders.searchsorted(neighbours.nodes[bad_edges])
+                forged = self._by_function(rows, senders, receiver)[places]
+                yield _Forgery(row, bad_edges, forged, true=rows[places])
 
     def _routed(self, requests: list[Any]) -> list[Any]:
         """Replace the items of Byzantine nodes. The honest messages are the items of all other nodes."""
@@ -287,34 +349,32 @@ class Adversary(Feature):
             forged = self.replaced(items.flatten(1), nodes, np.ones(len(nodes), bool))
         else:
             forged = self._forged_items(items.flatten(1), nodes, np.concatenate([request.to for request in requests]))
-        parts: Any = forged.view(items.shape).split([len(request.to) for request in requests])
-        if not isinstance(requests[0].v, torch.Tensor):
-            parts = [Decoded(part, request.v.lengths()) for part, request in zip(parts, requests, strict=True)]
-        return [replace(request, v=part) for request, part in zip(requests, parts, strict=True)]
+        return _with_values(requests, forged.view(items.shape).split([len(request.to) for request in requests]))
 
     def _forged_items(self, items: torch.Tensor, nodes: Nodes, receivers: Nodes) -> torch.Tensor:
-        """Return this rank's items after an attack that needs the items of all ranks."""
-        rows, senders = self._network.everyone(items, nodes)
-        is_bad = self._is_bad[nodes]
-        if not len(rows):
+        """Return this rank's items after an attack that needs the items of all ranks. `nodes` are their senders."""
+        all_items, senders = self._network.everyone(items, nodes)
+        if not len(all_items):
             return items
+        is_bad = self._is_bad[nodes]
         forged = items.clone()
         if self._function is None:
-            known = self._recalled(self._statistics(rows, ~self._is_bad[senders], tree_sum), rows)
-            if known is None:  # No honest node has ever sent an item.
-                known = self._statistics(rows, self._is_bad[senders], tree_sum)
-            assert known is not None
-            forged[torch.from_numpy(is_bad)] = self._from_statistics(known).to(items.device)
+            forged[torch.from_numpy(is_bad)] = self._item_of_statistical_attack(all_items, senders).to(items.device)
             return forged
-        # The items of a node keep their order among those of all ranks. So the place of an item in `rows` is that of
-        # its node's first item, plus the number of earlier items of this node.
-        order = np.argsort(nodes, kind="stable")
-        earlier_of_node = np.arange(len(nodes)) - nodes[order].searchsorted(nodes[order])
-        places = senders.searchsorted(nodes) + earlier_of_node[np.argsort(order)]
-        if "receiver" not in self._wanted:
-            return self._by_function(rows, senders, None)[places].to(items.device)
-        self._remember(rows, senders)
+        places = _places_among(senders, nodes)
+        if "receiver" not in self._attack_keywords:
+            return self._by_function(all_items, senders, receiver=None)[places].to(items.device)
+        self._remember_honest_messages(all_items, senders)
         for receiver in np.unique(receivers[is_bad]).tolist():
             chosen = is_bad & (receivers == receiver)
-            forged[chosen] = self._by_function(rows, senders, receiver)[places[chosen]].to(items.device)
+            forged[chosen] = self._by_function(all_items, senders, receiver)[places[chosen]].to(items.device)
         return forged
+
+    def _item_of_statistical_attack(self, items: torch.Tensor, senders: Nodes) -> torch.Tensor:
+        """Return the item that `ipm` or `alie` has all Byzantine nodes send, given the items of all ranks."""
+        is_bad = self._is_bad[senders]
+        statistics = self._stored_or_recalled(self._statistics(items, ~is_bad, tree_sum), items)
+        if statistics is None:  # No honest node has ever sent an item.
+            statistics = self._statistics(items, is_bad, tree_sum)
+        assert statistics is not None
+        return self._from_statistics(statistics)

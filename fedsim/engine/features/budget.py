@@ -65,37 +65,42 @@ class Budget:
             time: float64 `[events]` of this rank's events.
             costs: int64 `[events]` for every bounded count. An event is counted by one rank only.
         """
-        before = reduce_counts(counts.as_dict(), self._layout)
-        # Each row is an event of some rank: its time, and its cost for each bound.
-        of_rank = np.stack([time, *(costs[name].astype(np.float64) for name in self.bounds)], axis=1)
-        events = np.concatenate(self._layout.transport.gather(of_rank))
-        events = events[np.argsort(events[:, 0], kind="stable")]
-        times = events[:, 0]
+        spent_before = reduce_counts(counts.as_dict(), self._layout)
+        times, *cost_columns = self._events_of_all_ranks(time, costs).T
         ends = []
-        for column, (name, bound) in enumerate(self.bounds.items(), start=1):
-            spent = before[name] + np.cumsum(events[:, column])
-            reaching = np.flatnonzero(spent >= bound)
-            if not len(reaching):
-                continue
-            moment = times[reaching[0]]
-            # On a cluster, events can have the same time. The budget allows all of them or none.
-            last_at_moment = np.searchsorted(times, moment, side="right") - 1
-            # The run ends before all events if nothing is left, at `moment` if the bound is met exactly, and otherwise
-            # just before `moment`.
-            if before[name] >= bound:
-                end = -np.inf
-            elif spent[last_at_moment] == bound:
-                end = moment
-            else:
-                end = np.nextafter(moment, -np.inf)
-            ends.append((float(end), name))
-        return min(ends, key=lambda end: end[0], default=None)
+        for (name, bound), event_costs in zip(self.bounds.items(), cost_columns, strict=True):
+            end = _end_of_budget(bound, spent_before[name], times, event_costs)
+            if end is not None:
+                ends.append((end, name))
+        return min(ends, key=lambda time_and_name: time_and_name[0], default=None)
+
+    def _events_of_all_ranks(self, time: Reals, costs: Mapping[str, Ints]) -> Reals:
+        """Return a row for each event of any rank, in the order of time: its time, then its cost for each bound."""
+        cost_columns = [costs[name].astype(np.float64) for name in self.bounds]
+        of_this_rank = np.stack([time, *cost_columns], axis=1)
+        events = np.concatenate(self._layout.transport.gather(of_this_rank))
+        return events[np.argsort(events[:, 0], kind="stable")]
 
     def near(self, counts: Counts, most: Mapping[str, int]) -> bool:
         """Return whether a count could reach its bound if this rank's next events cost at most `most`."""
         possible = Counts()
         possible.restore({name: counts.as_dict()[name] + most[name] for name in self.bounds})
         return self.reached(possible) is not None
+
+
+def _end_of_budget(bound: float, spent_before: int, times: Reals, costs: Reals) -> float | None:
+    """Return the last time up to which a bound allows events of these times and costs; None: it is not reached."""
+    spent = spent_before + np.cumsum(costs)
+    reaching = np.flatnonzero(spent >= bound)
+    if not len(reaching):
+        return None
+    if spent_before >= bound:
+        return -np.inf
+    moment = times[reaching[0]]
+    # On a cluster, events can have the same time. The budget allows all of them or none.
+    last_at_moment = np.searchsorted(times, moment, side="right") - 1
+    is_met_exactly = spent[last_at_moment] == bound
+    return float(moment if is_met_exactly else np.nextafter(moment, -np.inf))
 
 
 class CountBudget(Feature):
@@ -111,6 +116,6 @@ class CountBudget(Feature):
         counts = self._run.costs.after(self._run.counts)
         exceeded = self._budget.passed(counts)
         if exceeded:
-            return Bound(exceeded, True)
+            return Bound(exceeded, exceeded=True)
         reached = self._budget.reached(counts)
-        return Bound(reached, False) if reached else None
+        return Bound(reached, exceeded=False) if reached else None

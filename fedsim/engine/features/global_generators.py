@@ -31,7 +31,7 @@ class GlobalGenerators(Feature):
 
     def join(self, run: Run) -> None:
         self._run = run
-        self._first = 0
+        self._first_step = 0
         self._seeds = list[int]()  # the seeds of some steps from the first one on
 
     def advancing(self) -> AbstractContextManager[None]:
@@ -39,11 +39,15 @@ class GlobalGenerators(Feature):
 
     def playing(self, step: int) -> AbstractContextManager[None]:
         if self.is_active:
-            # Seeds are computed for `AHEAD` rounds at once, from round `_first` on.
-            if not 0 <= step - self._first < len(self._seeds):
-                nodes = np.full(AHEAD, self._run.layout.lo)
-                steps = step + np.arange(AHEAD)
-                self._first = step
-                self._seeds = self._run.oracles[0].streams.seeds("global generators", nodes, steps).tolist()
-            follow(self._seeds[step - self._first])
+            follow(self._seed_of(step))
         return nullcontext()
+
+    def _seed_of(self, step: int) -> int:
+        """Return the seed of a round. Seeds are computed for `AHEAD` rounds at once."""
+        is_computed = 0 <= step - self._first_step < len(self._seeds)
+        if not is_computed:
+            nodes = np.full(AHEAD, self._run.layout.lo)
+            steps = step + np.arange(AHEAD)
+            self._first_step = step
+            self._seeds = self._run.oracles[0].streams.seeds("global generators", nodes, steps).tolist()
+        return self._seeds[step - self._first_step]

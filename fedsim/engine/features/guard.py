@@ -84,21 +84,25 @@ class Guard(Feature):
         self.seconds = 0.0
         self.rough_until: float | None = None
         # The last round in which noise was added to rows, and the requests that have sent data without any noise.
-        self._perturbed = -1
+        self._last_perturbed_round = -1
         self._is_releasing = False
         self._unprotected = set[str]()
-        self._spent: set[tuple[int, Charge]] = set()
+        self._reserved_charges: set[tuple[int, Charge]] = set()
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
         # The samples of the latest round, in their order, and the releases that had a rate but no sample.
         self._samples: list[Subsample] = []
         self._unsampled = set[str]()
         if privacy is not None:
-            if privacy.trust == "local":
-                exposure = np.ones(layout.n)
-            else:
-                exposure = self._unit_weights / self._unit_weights.max()
-            self.ledger = Ledger(privacy.delta, privacy.relation, exposure.tolist(), fresh=privacy.secure_noise)
+            self.ledger = self._new_ledger(privacy)
+
+    def _new_ledger(self, privacy: Privacy) -> Ledger:
+        """Return an empty ledger. Unless trust is local, a sum exposes each worker by the weight of its unit."""
+        if privacy.trust == "local":
+            exposure = np.ones(self._layout.n)
+        else:
+            exposure = self._unit_weights / self._unit_weights.max()
+        return Ledger(privacy.delta, privacy.relation, exposure.tolist(), fresh=privacy.secure_noise)
 
     @property
     def _unit_weights(self) -> NDArray[np.float64]:
@@ -112,17 +116,13 @@ class Guard(Feature):
         self._run = run
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        """Return each block's answer to its private request."""
+        """Return each block's answer to its private request. Other requests are passed on."""
         first = requests[0]
         if not isinstance(first, PrivateRequest):
-            # A request needs no noise of its own if it is the sum inside a release, only marks values for an attack,
-            # or follows a `Perturb` of this round.
-            is_covered = self._is_releasing or isinstance(first, Attacked) or self._run.round <= self._perturbed
-            if not is_covered:
-                self._unprotected.add(type(first).__name__)
+            self._note_if_unprotected(first)
             return pass_on(requests)
         if isinstance(first, Spend):
-            self._spend(first)
+            self._reserve_budget(first)
             return [None] * len(requests)
         if isinstance(first, Subsample):
             return self._subsample(first)
@@ -131,7 +131,14 @@ class Guard(Feature):
         assert isinstance(first, Release)
         return self._release(first, requests)
 
-    def _spend(self, request: Spend) -> None:
+    def _note_if_unprotected(self, request: Any) -> None:
+        """Remember the kind of an ordinary request if it may send data without any noise."""
+        only_marks_values = isinstance(request, Attacked)
+        follows_perturbation = self._run.round <= self._last_perturbed_round
+        if not (self._is_releasing or only_marks_values or follows_perturbation):
+            self._unprotected.add(type(request).__name__)
+
+    def _reserve_budget(self, request: Spend) -> None:
         """Write the charges of a round to the ledger before anything is released, unless they exceed the budget."""
         if self.ledger is None:
             return
@@ -142,7 +149,7 @@ class Guard(Feature):
             self.refusal = f"epsilon: round {request.round} ({names}) would exceed the budget of {self.budget:g}"
             raise PrivacyBudgetExceeded("epsilon", f"{self.budget:g}", self.refusal)
         self.ledger.write(entries)
-        self._spent = {(request.round, charge) for charge in request.charges}
+        self._reserved_charges = {(request.round, charge) for charge in request.charges}
         self.seconds += time.perf_counter() - started
 
     def _entry(self, number: int, charge: Charge) -> Entry:
@@ -151,15 +158,15 @@ class Guard(Feature):
         z = self.multipliers[charge.name]
         return Entry(number, charge.name, charge.step, z, charge.rate, charge.worker, self._key)
 
-    def _paid(self, request: Release | Perturb) -> None:
+    def _use_reserved_charge(self, request: Release | Perturb) -> None:
         """Reject a release without reserved budget. Each charge allows one release: two would reveal the noise."""
         place = request.round, request.charge
-        if self.ledger is not None and place not in self._spent:
+        if self.ledger is not None and place not in self._reserved_charges:
             raise RunError(
                 f"release {request.charge.name!r} of round {request.round} has no budget reserved. Await Spend"
                 " first, with one charge (name, step, worker) for each release"
             )
-        self._spent.discard(place)
+        self._reserved_charges.discard(place)
         if self.privacy is not None and not self.privacy.secure_noise:
             self._refuse_repetition(request.round, request.charge)
 
@@ -178,14 +185,17 @@ class Guard(Feature):
         charge = request.charge
         if self.privacy is None or charge.rate == 1:
             return
-        sampled = {sample.of for sample in self._samples if (sample.round, sample.charge) == (request.round, charge)}
-        # `sampled` holds the kinds of samples that were drawn for this charge. A release without any is noted.
-        if not sampled:
+        samples = [sample for sample in self._samples if (sample.round, sample.charge) == (request.round, charge)]
+        if not samples:
             self._unsampled.add(charge.name)
-        if "workers" not in sampled or self.privacy.trust != "local":
-            return
-        senders = self._network.participants(request.rows if isinstance(request, Release) else None)
-        if senders < self._layout.n:
+        has_sampled_workers = any(sample.of == "workers" for sample in samples)
+        if has_sampled_workers and self.privacy.trust == "local":
+            self._refuse_visible_sample(request)
+
+    def _refuse_visible_sample(self, request: Release | Perturb) -> None:
+        """Raise RunError if only some workers send, because a server that is not trusted then sees their sample."""
+        n_senders = self._network.participants(request.rows if isinstance(request, Release) else None)
+        if n_senders < self._layout.n:
             raise RunError(
                 "privacy.trust: with local, the server sees which workers send, so their sample is not secret. Use"
                 " trust: central, or a charge with the rate 1"
@@ -221,30 +231,43 @@ class Guard(Feature):
 
     def _release(self, first: Release, requests: list[Any]) -> list[torch.Tensor]:
         """Return the noisy weighted sum for each block. The workers or the server add the noise, as `trust` says."""
-        self._paid(first)
+        self._use_reserved_charge(first)
         self._check_sampling(first)
-        network = self._network
-        values = [r.v for r in requests]
+        values = [request.v for request in requests]
         trust = None if self.privacy is None else self.privacy.trust
         if trust in ("secagg", "local"):
             self._refuse_missing_workers(first)
             values = self._with_own_noise(first, values)
+        total = self._weighted_sum(values, first.rows)
+        if trust == "central":
+            total = self._with_server_noise(first, total)
+        for tap in self.taps:
+            observed = torch.cat(values) if trust == "local" else total
+            tap(first, observed.double().numpy())
+        return [total] * len(requests)
+
+    def _weighted_sum(self, values: list[torch.Tensor], senders: NDArray[np.bool_] | None) -> torch.Tensor:
+        """Return the sum of the senders' rows (None: all rows), weighted by their shares of the objective."""
+        network = self._network
         weights = [torch.from_numpy(self._shares[network.nodes[rows]]) for rows in network.blocks]
         # The sum is a request like any other, so the features that follow see it, too.
-        sums: list[Request] = [Sum(v, weight=w, rows=first.rows) for v, w in zip(values, weights, strict=True)]
+        sums: list[Request] = [Sum(v, weight=w, rows=senders) for v, w in zip(values, weights, strict=True)]
         self._is_releasing = True
         total = network.answer(sums)[0]
         self._is_releasing = False
-        if trust == "central":
-            drawn = self.noise.common_normal(first.charge.name, self._step(first), total.shape[1])
-            total = total + (self.deviation(first.charge, first.radius) * torch.from_numpy(drawn)).to(total.dtype)
-        for tap in self.taps:
-            tap(first, (torch.cat(values) if trust == "local" else total).double().numpy())
-        return [total] * len(requests)
+        return total
+
+    def _with_server_noise(self, request: Release, total: torch.Tensor) -> torch.Tensor:
+        """Return a sum with the noise that a trusted server adds."""
+        drawn = self.noise.common_normal(request.charge.name, self._noise_counter(request), total.shape[1])
+        deviation = self.deviation(request.charge, request.radius)
+        return total + (deviation * torch.from_numpy(drawn)).to(total.dtype)
 
     def _with_own_noise(self, request: Release, values: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return the messages of each block with the noise that every worker adds itself."""
-        drawn = self.noise.normal(request.charge.name, self._step(request), values[0].shape[1], self._network.nodes)
+        drawn = self.noise.normal(
+            request.charge.name, self._noise_counter(request), values[0].shape[1], self._network.nodes
+        )
         noise = torch.from_numpy(self.message_deviations(request.charge, request.radius)[:, None] * drawn)
         parts = noise.to(values[0].dtype).split([len(v) for v in values])
         return [v + part for v, part in zip(values, parts, strict=True)]
@@ -265,22 +288,28 @@ class Guard(Feature):
 
     def _perturb(self, first: Perturb, requests: list[Any]) -> list[torch.Tensor]:
         """Return each block's rows with noise that every worker adds to its own."""
-        self._paid(first)
+        self._use_reserved_charge(first)
         self._check_sampling(first)
+        values = [request.v for request in requests]
         if self.privacy is None:
-            return [r.v for r in requests]
+            return values
         if first.charge.worker is None and self.privacy.trust != "local":
             raise RunError("privacy.trust: every worker adds noise to its own row in this method. Set trust: local")
-        self._perturbed = self._run.round
-        v = torch.cat([r.v for r in requests])
-        radius = torch.cat([r.radius for r in requests])
-        whole = Perturb(first.round, v, first.charge, radius)
-        drawn = self.noise.normal(first.charge.name, self._step(first), first.v.shape[1], self._network.nodes)
-        noise = torch.from_numpy(self.row_deviations(first.charge, whole.radius)[:, None] * drawn)
-        noisy = whole.v + noise.to(first.v.dtype)
+        self._last_perturbed_round = self._run.round
+        radii = torch.cat([request.radius for request in requests])
+        of_all_blocks = Perturb(first.round, torch.cat(values), first.charge, radii)
+        noisy = self._noisy_rows(of_all_blocks)
         for tap in self.taps:
-            tap(whole, noisy.double().numpy())
-        return list(noisy.split([len(r.v) for r in requests]))
+            tap(of_all_blocks, noisy.double().numpy())
+        return list(noisy.split([len(v) for v in values]))
+
+    def _noisy_rows(self, request: Perturb) -> torch.Tensor:
+        """Return the values of a request that has all rows of this rank, with each worker's noise added."""
+        drawn = self.noise.normal(
+            request.charge.name, self._noise_counter(request), request.v.shape[1], self._network.nodes
+        )
+        noise = self.row_deviations(request.charge, request.radius)[:, None] * drawn
+        return request.v + torch.from_numpy(noise).to(request.v.dtype)
 
     def row_deviations(self, charge: Charge, radius: torch.Tensor) -> NDArray[np.float64]:
         """Return the standard deviation of the noise in each row of a `Perturb`, `[rows]`; 0 for other workers."""
@@ -305,7 +334,9 @@ class Guard(Feature):
         if first.of == "workers":
             return [self._draws_of_workers(first) < charge.rate] * len(blocks)
         records = self._records[self._network.nodes][:, None]
-        drawn = self.noise.uniform(f"batch {charge.name}", self._step(first), self._longest, self._network.nodes)
+        drawn = self.noise.uniform(
+            f"batch {charge.name}", self._noise_counter(first), self._longest, self._network.nodes
+        )
         is_sampled = (drawn < charge.rate) & (np.arange(self._longest) < records)
         weights = is_sampled / (charge.rate * records)
         return [weights[rows] for rows in blocks]
@@ -315,10 +346,10 @@ class Guard(Feature):
         first_of_round = next(sample for sample in self._samples if sample.of == "workers")
         if request.charge == first_of_round.charge:
             return self.noise.common_uniform("workers", request.round, self._layout.n)
-        return self.noise.common_uniform(f"workers {request.charge.name}", self._step(request), self._layout.n)
+        return self.noise.common_uniform(f"workers {request.charge.name}", self._noise_counter(request), self._layout.n)
 
     @staticmethod
-    def _step(request: Release | Perturb | Subsample) -> int:
+    def _noise_counter(request: Release | Perturb | Subsample) -> int:
         """Return a unique number for the round and the step of a release.
 
         Raises:
@@ -378,38 +409,42 @@ class Guard(Feature):
             return
         guarantee = {name: field_values(self.privacy)[name] for name in ("unit", "relation", "trust", "delta")}
         header = {**guarantee, "exposure": self.ledger.exposure.tolist()}
-        if self._layout.rank == 0:
-            text = self.ledger.open(folder, again)
-        else:
-            text = ""
-        text = self._layout.transport.broadcast_object(text)
+        is_writer = self._layout.rank == 0
+        existing_text = self._layout.transport.broadcast_object(self.ledger.open(folder, again) if is_writer else "")
         try:
-            if text:
-                self._refuse_another(read(text)[0], header, folder / FILE)
-            self.ledger.merge(text, **_counted(saved))
+            if existing_text:
+                self._refuse_other_ledger(read(existing_text)[0], header, folder / FILE)
+            self.ledger.merge(existing_text, **_counted(saved))
         except RunError:
             # A rejected ledger must not stay open.
             self.close()
             raise
-        if not text and self._layout.rank == 0:
+        if is_writer and not existing_text:
             self.ledger.begin(header)
-        # The ledger must explain at least the epsilon that the metrics already show.
-        recorded = observed("epsilon")
+        self._refuse_missing_releases(observed("epsilon"), folder / FILE)
+
+    def _refuse_missing_releases(self, recorded_epsilon: float, file: Path) -> None:
+        """Raise RunError unless the ledger explains at least the epsilon that the metrics already show."""
+        assert self.ledger is not None
         of_ledger = self.ledger.epsilon() if self.rough_until is None else self.ledger.rough_epsilon(so_far=False)
-        if of_ledger < recorded * (1 - 1e-9):
+        if of_ledger < recorded_epsilon * (1 - 1e-9):
             raise RunError(
-                f"{folder / FILE}: the ledger contains epsilon = {self.ledger.epsilon():.6g}, but the run had used"
-                f" {recorded:.6g}, so some releases are missing. Restore the ledger, or start a new run and count both"
+                f"{file}: the ledger contains epsilon = {self.ledger.epsilon():.6g}, but the run had used"
+                f" {recorded_epsilon:.6g}, so some releases are missing. Restore the ledger, or start a new run and"
+                " count both"
             )
 
     @staticmethod
-    def _refuse_another(begun: dict[str, Any], header: dict[str, Any], file: Path) -> None:
+    def _refuse_other_ledger(stored_header: dict[str, Any], header: dict[str, Any], file: Path) -> None:
         """Reject a ledger with another privacy guarantee or other weights, since the costs depend on both."""
-        exposures = np.asarray(begun.pop("exposure", ())), np.asarray(header["exposure"])
-        now = {name: value for name, value in header.items() if name != "exposure"}
-        if begun != now:
-            raise RunError(f"{file}: started under {begun}, but the scenario now says {now}. Start a new run")
-        if exposures[0].shape != exposures[1].shape or not np.allclose(*exposures, rtol=1e-12, atol=0):
+        old_guarantee, new_guarantee = dict(stored_header), dict(header)
+        old_exposure = np.asarray(old_guarantee.pop("exposure", ()))
+        new_exposure = np.asarray(new_guarantee.pop("exposure"))
+        if old_guarantee != new_guarantee:
+            raise RunError(
+                f"{file}: started under {old_guarantee}, but the scenario now says {new_guarantee}. Start a new run"
+            )
+        if old_exposure.shape != new_exposure.shape or not np.allclose(old_exposure, new_exposure, rtol=1e-12, atol=0):
             raise RunError(f"{file}: numbers or weights of records have changed since the start. Start a new run")
 
     def save(self) -> dict[str, NDArray]:

@@ -57,6 +57,51 @@ class _Concatenations(TorchFunctionMode):
         return result
 
 
+class _ServerWithoutLayers:
+    """The server function of a `Serve` or `Collect`, for messages without local numbers.
+
+    A part of its result is treated like the uploaded part of the same shape, preferably at the same place.
+
+    Attributes:
+        pieces: the pieces of each uploaded part.
+        matching_uploads: for each part of the result, the place of this uploaded part, or None if there is none.
+    """
+
+    def __init__(self, request: Any, pieces: Sequence[Pieces]) -> None:
+        self._request = request
+        self._upload_shapes = [dense(part).shape[1:] for part in _parts(request.v)]
+        self.pieces = pieces
+        self.matching_uploads: list[int | None] = []
+
+    def compute(self, uploads: Any, *nodes: Any) -> Any:
+        """Call the algorithm's server function on uploads padded with zeros, and shorten its result again."""
+        padded = [_filled(part, pieces, own=None) for part, pieces in zip(_parts(uploads), self.pieces, strict=True)]
+        result = self._request.of(_packed_like(uploads, padded), *nodes)
+        if isinstance(self._request, Collect):
+            return self._shortened_vectors(result)
+        replies, memory = result
+        return (None if replies is None else self._shortened_rows(replies)), memory
+
+    def _shortened_vectors(self, result: Any) -> Any:
+        """Return a result without local numbers. Each part is a vector, and is treated as a single row."""
+        return _packed_like(
+            result, [self._shortened_part(part[None], place)[0] for place, part in enumerate(_parts(result))]
+        )
+
+    def _shortened_rows(self, result: Any) -> Any:
+        return _packed_like(result, [self._shortened_part(part, place) for place, part in enumerate(_parts(result))])
+
+    def _shortened_part(self, part: Any, place: int) -> Any:
+        """Cut a part of the result like the uploaded part that matches it, and record which one this is."""
+        candidates = [upload for upload, shape in enumerate(self._upload_shapes) if shape == dense(part).shape[1:]]
+        if not candidates:
+            self.matching_uploads.append(None)
+            return part
+        upload = place if place in candidates else candidates[0]
+        self.matching_uploads.append(upload)
+        return _without_local_numbers(part, self.pieces[upload])
+
+
 class LocalLayers(Feature):
     """Local layers of nodes that keep their own models."""
 
@@ -64,7 +109,7 @@ class LocalLayers(Feature):
 
     def join(self, run: Run) -> None:
         self._run = run
-        self._model = _Piece(run.problem.dim, run.problem.dim - run.problem.local_dim)
+        self._model_piece = _Piece(run.problem.dim, run.problem.dim - run.problem.local_dim)
         self._concatenations = _Concatenations()
         self._has_guessed = False
         run.network.joins_parts = False
@@ -90,19 +135,24 @@ class LocalLayers(Feature):
         if not isinstance(first, WithValues):
             return pass_on(requests)
         pieces = self._pieces(first)
-        if not any(pieces):
-            return _passed_on(requests, pass_on)
+        has_local_numbers = any(pieces)
+        if not has_local_numbers:
+            return _pass_on_joined(requests, pass_on)
         self._refuse_unsupported(first)
         shortened = [self._shortened(request, pieces) for request in requests]
         if isinstance(first, Serve | Collect):
             return self._through_server(requests, shortened, pieces, pass_on)
-        pairs = zip(_passed_on(shortened, pass_on), requests, strict=True)
-        if isinstance(first, Attacked):
+        pairs = zip(_pass_on_joined(shortened, pass_on), requests, strict=True)
+        return [self._with_local_numbers(answer, request, pieces) for answer, request in pairs]
+
+    def _with_local_numbers(self, answer: Any, request: Any, pieces: Sequence[Pieces]) -> Any:
+        """Put the local numbers that were cut from a block's request back into its answer."""
+        if isinstance(request, Attacked):
             # Subclasses complete averages differently, but a forged message is no average.
-            return [LocalLayers._completed(self, answer, pieces, _own(request)) for answer, request in pairs]
-        if isinstance(first, Gather | Route):
-            return [self._received(answer, request, pieces) for answer, request in pairs]
-        return [self._completed(answer, pieces, _own(request)) for answer, request in pairs]
+            return LocalLayers._completed(self, answer, pieces, _rows_with_local_numbers(request))
+        if isinstance(request, Gather | Route):
+            return self._received(answer, request, pieces)
+        return self._completed(answer, pieces, _rows_with_local_numbers(request))
 
     def _refuse_unsupported(self, request: Any) -> None:
         if isinstance(request, Sum):
@@ -119,7 +169,7 @@ class LocalLayers(Feature):
     def _pieces(self, request: Any) -> list[Pieces]:
         """Return the pieces of each part of a request: one for a model, and none for a part without local numbers."""
         parts = _parts(request.v)
-        dim = self._model.width
+        dim = self._model_piece.width
         # Declared models come first. Otherwise, a part counts as a model if it has the length of one.
         has_its_shape = [dense(part).shape[1:] == (dim,) for part in parts]
         if request.models is not None:
@@ -131,15 +181,15 @@ class LocalLayers(Feature):
         return [self._joined_pieces(request)]
 
     def _one_piece_where(self, are_models: Sequence[bool]) -> list[Pieces]:
-        return [[self._model] if is_model else [] for is_model in are_models]
+        return [[self._model_piece] if is_model else [] for is_model in are_models]
 
     def _joined_pieces(self, request: Any) -> Pieces:
         """Return the pieces of a single tensor that is longer than a model."""
-        dim = self._model.width
+        dim = self._model_piece.width
         # If the tensor is a result of `torch.cat`, the recorded widths of its parts show which of them are models.
         widths = self._concatenations.widths.get(dense(request.v)) or []
         if dim in widths:
-            return [self._model if width == dim else _Piece(width, width) for width in widths]
+            return [self._model_piece if width == dim else _Piece(width, width) for width in widths]
         # Otherwise, fedsim guesses that the tensor consists of whole models.
         n_models, leftover = divmod(dense(request.v).shape[1], dim)
         if leftover or not n_models:
@@ -149,17 +199,17 @@ class LocalLayers(Feature):
                 f" which of them are models of {dim} parameters. Send a tuple of parts, as in `await {what}((x, u))`"
             )
         self._has_guessed = True
-        return [self._model] * n_models
+        return [self._model_piece] * n_models
 
     def _shortened(self, request: Any, pieces: Sequence[Pieces]) -> Any:
         """Return the request without the local numbers."""
-        copies = {} if request.copies is None else {"copies": _cut(request.copies, pieces[0])}
-        parts = [_cut(part, own) for part, own in zip(_parts(request.v), pieces, strict=True)]
-        return replace(request, v=_like(request.v, parts), **copies)
+        copies = {} if request.copies is None else {"copies": _without_local_numbers(request.copies, pieces[0])}
+        parts = [_without_local_numbers(part, own) for part, own in zip(_parts(request.v), pieces, strict=True)]
+        return replace(request, v=_packed_like(request.v, parts), **copies)
 
     def _completed(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
         """Return the answer with the local numbers of the parts `own` in their places."""
-        return _like(answer, [_filled(*part) for part in zip(_parts(answer), pieces, own, strict=True)])
+        return _packed_like(answer, [_filled(*part) for part in zip(_parts(answer), pieces, own, strict=True)])
 
     def _received(self, answer: Any, request: Any, pieces: Sequence[Pieces]) -> Any:
         """Return the answer to `Gather` or `Route`. Every item gets the local numbers of the node that receives it."""
@@ -169,60 +219,28 @@ class LocalLayers(Feature):
         of_receivers = _own_of_receivers(request, receivers)
         for received, of_part, rows in zip(_parts(answer), pieces, of_receivers, strict=True):
             completed.append(replace(received, values=_filled(received.values, of_part, rows)))
-        return _like(answer, completed)
+        return _packed_like(answer, completed)
 
     def _through_server(
         self, requests: list[Any], shortened: list[Any], pieces: Sequence[Pieces], pass_on: PassOn
     ) -> list[Any]:
-        """Answer `Serve` or `Collect`. The server sees zeros for the local numbers, and does not send these.
+        """Answer `Serve` or `Collect`. The server sees zeros for the local numbers, and does not send these."""
+        server = _ServerWithoutLayers(requests[0], pieces)
+        answers = _pass_on_joined([replace(request, of=server.compute) for request in shortened], pass_on)
+        pairs = zip(answers, requests, strict=True)
+        if isinstance(requests[0], Collect):
+            return [self._completed_reply(answer, request, server) for answer, request in pairs]
+        return [(self._completed_reply(reply, request, server), memory) for (reply, memory), request in pairs]
 
-        A part of its result is treated like the uploaded part of the same length, preferably at the same place.
-        """
-        first = requests[0]
-        uploaded = [dense(part).shape[1:] for part in _parts(first.v)]
-        # For each part of the result, the uploaded part of the same shape, which shows where the local numbers are.
-        places: list[int | None] = []
-
-        def without_local(part: Any, number: int) -> Any:
-            candidates = [place for place, shape in enumerate(uploaded) if shape == dense(part).shape[1:]]
-            if not candidates:
-                places.append(None)
-                return part
-            place = number if number in candidates else candidates[0]
-            places.append(place)
-            return _cut(part, pieces[place])
-
-        def cut(result: Any, is_vector: bool) -> Any:
-            """Return a result of the server without local numbers. A vector is treated as a single row."""
-            if is_vector:
-                parts = [without_local(part[None], number)[0] for number, part in enumerate(_parts(result))]
-            else:
-                parts = [without_local(part, number) for number, part in enumerate(_parts(result))]
-            return _like(result, parts)
-
-        def server(uploads: Any, *nodes: Any) -> Any:
-            """Call the algorithm's server function on uploads padded with zeros, and shorten its result again."""
-            padded = [_filled(part, of_part, None) for part, of_part in zip(_parts(uploads), pieces, strict=True)]
-            result = first.of(_like(uploads, padded), *nodes)
-            if isinstance(first, Collect):
-                return cut(result, is_vector=True)
-            replies, memory = result
-            if replies is None:
-                return None, memory
-            return cut(replies, is_vector=False), memory
-
-        def completed(result: Any, request: Any) -> Any:
-            """Return the server's shortened result with the local numbers of the block that made the request."""
-            if result is None:
-                return None
-            local_rows = [None if place is None else _own(request)[place] for place in places]
-            result_pieces = [() if place is None else pieces[place] for place in places]
-            return self._completed(result, result_pieces, local_rows)
-
-        answers = _passed_on([replace(request, of=server) for request in shortened], pass_on)
-        if isinstance(first, Collect):
-            return [completed(answer, request) for answer, request in zip(answers, requests, strict=True)]
-        return [(completed(reply, request), memory) for (reply, memory), request in zip(answers, requests, strict=True)]
+    def _completed_reply(self, reply: Any, request: Any, server: _ServerWithoutLayers) -> Any:
+        """Return the server's shortened reply, if any, with the local numbers of the block that made the request."""
+        if reply is None:
+            return None
+        local_rows = [
+            None if upload is None else _rows_with_local_numbers(request)[upload] for upload in server.matching_uploads
+        ]
+        reply_pieces = [() if upload is None else server.pieces[upload] for upload in server.matching_uploads]
+        return self._completed(reply, reply_pieces, local_rows)
 
 
 class ServerLayers(LocalLayers):
@@ -237,7 +255,7 @@ class ServerLayers(LocalLayers):
         return super()._completed(answer, pieces, [None] * len(own))
 
 
-def _passed_on(requests: list[Any], pass_on: PassOn) -> list[Any]:
+def _pass_on_joined(requests: list[Any], pass_on: PassOn) -> list[Any]:
     """Pass the requests on, with their parts joined."""
     if isinstance(requests[0].v, tuple) or isinstance(requests[0], Serve | Collect):
         return answered_together(requests, pass_on)
@@ -248,12 +266,12 @@ def _parts(v: Any) -> tuple[Any, ...]:
     return v if isinstance(v, tuple) else (v,)
 
 
-def _like(v: Any, parts: Sequence[Any]) -> Any:
+def _packed_like(v: Any, parts: Sequence[Any]) -> Any:
     """Return the parts as a tuple if v is one, and otherwise the only part."""
     return tuple(parts) if isinstance(v, tuple) else parts[0]
 
 
-def _own(request: Any) -> list[torch.Tensor]:
+def _rows_with_local_numbers(request: Any) -> list[torch.Tensor]:
     """Return the rows from which each part of the answer gets its local numbers."""
     return [dense(part) for part in _parts(request.v)] if request.copies is None else [request.copies]
 
@@ -261,7 +279,7 @@ def _own(request: Any) -> list[torch.Tensor]:
 def _own_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
     """Return, for each part and received item, the receiver's own row, which has its local numbers."""
     if isinstance(request, Gather):
-        return [rows[receivers] for rows in _own(request)]
+        return [rows[receivers] for rows in _rows_with_local_numbers(request)]
     if request.own is not None:
         return [rows[receivers] for rows in _parts(request.own)]
     # Without `own`, the first item that a receiver has sent stands for its row.
@@ -271,10 +289,10 @@ def _own_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]
             "problem.local: a node receives a model by Route and sends none, so its own personal layers are not known."
             " Pass the rows that have them, as in Route(v, to, source, own=x)"
         )
-    return [items[first_items[senders.searchsorted(receivers)]] for items in _own(request)]
+    return [items[first_items[senders.searchsorted(receivers)]] for items in _rows_with_local_numbers(request)]
 
 
-def _cut(part: Any, pieces: Pieces) -> Any:
+def _without_local_numbers(part: Any, pieces: Pieces) -> Any:
     """Return a part without its local numbers.
 
     Raises:

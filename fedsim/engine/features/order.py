@@ -142,24 +142,23 @@ class Features:
     def __init__(self, run: Run, chosen: Iterable[Feature] = ()) -> None:
         self._run = run
         self._active: dict[str, Feature] = {feature.name: feature for feature in chosen}
-        unlisted = self._active.keys() - {entry.name for entry in FEATURES}
-        if unlisted:
-            raise ValueError(
-                f"{', '.join(sorted(unlisted))}: no such feature in fedsim/engine/features/order.py; add a line"
-            )
+        _refuse_unlisted(self._active)
         self.hooks = FeatureCalls()
         run.features = self
         run.network.hooks = self.hooks
         for oracle in run.oracles:
             oracle.hooks = self.hooks
-        # Some features are not chosen by the scenario, but by what the run uses. Others wait for their first call.
-        for entry in FEATURES:
-            if entry.used and entry.name not in self._active and entry.used(run):
-                self._active[entry.name] = load(entry)()
-        self._waiting = {e.name: e for e in FEATURES if e.waits_for and e.name not in self._active}
+        self._add_needed_features()
+        self._waiting = {entry.name: entry for entry in FEATURES if entry.waits_for and entry.name not in self._active}
         self._connect()
         for feature in self._active.values():
             feature.join(run)
+
+    def _add_needed_features(self) -> None:
+        """Create the features that the run needs although the scenario does not name them."""
+        for entry in FEATURES:
+            if entry.used and entry.name not in self._active and entry.used(self._run):
+                self._active[entry.name] = load(entry)()
 
     def get(self, name: str) -> Any:
         """Return the feature of this name; None if the run does not use it."""
@@ -171,22 +170,27 @@ class Features:
         return self._active.keys()
 
     def _connect(self) -> None:
-        """Fill `hooks` with the methods that the features define."""
+        """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods."""
         self._active = {entry.name: self._active[entry.name] for entry in FEATURES if entry.name in self._active}
         if self._active:
             for hook in HOOKS:
-                methods = [getattr(feature, hook) for feature in self._active.values() if _defines(feature, hook)]
-                setattr(self.hooks, hook, tuple(methods))
+                setattr(self.hooks, hook, self._implementations(hook))
         # The hook that a feature waits for gets a substitute, which makes the feature join at the first call.
         for entry in self._waiting.values():
             assert entry.waits_for is not None
             setattr(self.hooks, entry.waits_for, (partial(self._join_late, entry),))
-        # Each feature passes a request on to the next one, and the last one to the network.
+        self._chain_answers()
+
+    def _implementations(self, hook: str) -> Called:
+        """Return the methods of the active features that override a hook."""
+        return tuple(getattr(feature, hook) for feature in self._active.values() if _defines(feature, hook))
+
+    def _chain_answers(self) -> None:
+        """Have each feature that answers requests pass them on to the next one, and the last one to the network."""
         answer = self._run.network.respond
-        for feature in reversed(self._active.values()):
-            if _defines(feature, "answer"):
-                answer = partial(feature.answer, pass_on=answer)
-                self.hooks.answer = answer
+        for feature_answer in reversed(self._implementations("answer")):
+            answer = partial(feature_answer, pass_on=answer)
+            self.hooks.answer = answer
 
     def _join_late(self, entry: Entry, *arguments: Any) -> Any:
         """Add a feature at the first call of the hook that it waits for, and answer this call."""
@@ -283,6 +287,14 @@ def _standalone_values(*arguments: Any) -> torch.Tensor:
 STANDALONE = FeatureCalls()
 """For oracles that do not belong to a run, or only observe one. They answer queries, and other features ignore them."""
 STANDALONE.query = (_standalone_values,)
+
+
+def _refuse_unlisted(names: Collection[str]) -> None:
+    """Raise ValueError if any of these features has no entry in `FEATURES`."""
+    unlisted = set(names) - {entry.name for entry in FEATURES}
+    if unlisted:
+        listing = ", ".join(sorted(unlisted))
+        raise ValueError(f"{listing}: no such feature in fedsim/engine/features/order.py; add a line")
 
 
 def _defines(feature: Feature, hook: str) -> bool:

@@ -54,57 +54,37 @@ class Queries:
         return twin
 
     def allowed(self, mask: NDArray[np.bool_] | None, count: int) -> Ints:
-        """Return the number of points, at most `count`, that each node of the mask may still query, `[n]`.
-
-        If the budget ends within a call, nodes get one point each in turn, in the order of their numbers.
-        """
-        if mask is None:
-            taking_part = np.ones(len(self.asked), dtype=bool)
-        else:
-            taking_part = mask
-        wanted = np.where(taking_part, count, 0)
+        """Return the number of points, at most `count`, that each node of the mask may still query, `[n]`."""
+        takes_part = np.ones(len(self.asked), dtype=bool) if mask is None else mask
+        wanted = np.where(takes_part, count, 0)
         if self._limit is None:
-            remaining = np.inf
-        else:
-            remaining = self._limit - int(self.asked.sum())
-        if wanted.sum() <= remaining:
             return wanted
-        points_per_node, n_extra = divmod(int(remaining), int(taking_part.sum()))
-        allowed = np.where(taking_part, points_per_node, 0)
-        allowed[np.flatnonzero(taking_part)[:n_extra]] += 1
-        return allowed
+        remaining = self._limit - int(self.asked.sum())
+        return wanted if wanted.sum() <= remaining else _dealt_out(remaining, takes_part)
 
     def forget(self, counts: Ints, nodes: Ints) -> None:
         """Remove the last `counts [n]` values of every node from the count, and those of `nodes` from the log."""
         if counts.any():
             self.asked -= counts
         for node in nodes[counts[nodes] > 0].tolist():
-            n_to_remove = int(counts[node])
-            # An entry of the log holds the values of one call, so the last one to be removed may remain in part.
-            log = self.log[node]
-            while n_to_remove:
-                number, values, points = log.pop()
-                n_kept = max(len(values) - n_to_remove, 0)
-                n_to_remove -= len(values) - n_kept
-                if n_kept:
-                    log.append((number, values[:n_kept], None if points is None else points[:n_kept]))
+            _drop_last_values(self.log[node], int(counts[node]))
 
     def columns(self, nodes: Ints, dim: int) -> dict[str, NDArray]:
         """Return the log of some nodes: node, number (from 0, per node), round, value, and x `[queries, dim]`."""
-        parts: list[dict[str, NDArray]] = []
-        for node in nodes.tolist():
-            log = self.log.get(node, [])
-            by_call = [values for _, values, _ in log]
-            values = np.concatenate(by_call) if log else np.empty(0)
-            round_of_call = [number for number, _, _ in log]
-            rounds = np.repeat(round_of_call, [len(of_call) for of_call in by_call]).astype(np.int64)
-            count = len(values)
-            part = {"node": np.full(count, node), "number": np.arange(count), "round": rounds, "value": values}
-            if dim <= POINTS_UP_TO:
-                points = [p for _, _, p in log if p is not None]
-                part["x"] = np.concatenate(points) if points else np.empty((0, dim))
-            parts.append(part)
-        return {name: np.concatenate([p[name] for p in parts]) for name in parts[0]}
+        return _stacked_tables([self._columns_of(node, dim) for node in nodes.tolist()])
+
+    def _columns_of(self, node: int, dim: int) -> dict[str, NDArray]:
+        """Return the log of one node as a table with a row for each value."""
+        log = self.log.get(node, [])
+        values_by_call = [values for _, values, _ in log]
+        values = np.concatenate(values_by_call) if log else np.empty(0)
+        round_of_call = [number for number, _, _ in log]
+        rounds = np.repeat(round_of_call, [len(of_call) for of_call in values_by_call]).astype(np.int64)
+        table = {"node": np.full(len(values), node), "number": np.arange(len(values)), "round": rounds, "value": values}
+        if dim <= POINTS_UP_TO:
+            points_by_call = [points for _, _, points in log if points is not None]
+            table["x"] = np.concatenate(points_by_call) if points_by_call else np.empty((0, dim))
+        return table
 
 
 class FunctionValues(Feature):
@@ -174,34 +154,28 @@ class FunctionValues(Feature):
         self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, chosen: Ints, batch: Minibatch | None
     ) -> torch.Tensor:
         """Evaluate `points [chosen, count, dim]` for some rows of the block, add noise, and log the values."""
-        problem = oracle.problem
         nodes = oracle.nodes[chosen]
         count = points.shape[1]
         if batch is None:
-            # Users' functions may draw from the global generators. Their seed depends on the run, the node and the
-            # number of the value.
-            numbers = queries.asked[nodes][:, None] + np.arange(count)
-            seeds = oracle.streams.seeds("user function", np.repeat(nodes, count), numbers.reshape(-1))
-            problem.follow(seeds.reshape(numbers.shape))
-            values, failures = problem.answers(points, nodes)
+            _seed_user_functions(oracle, nodes, queries.asked[nodes], count)
+            values, failures = oracle.problem.answers(points, nodes)
         else:
-            values = problem.sampled_values(points, nodes, batch.of(chosen))
-            failures = 0
+            values, failures = oracle.problem.sampled_values(points, nodes, batch.of(chosen)), 0
         values = values.double()
-        round_number = -1 if self._run is None else self._run.round
-        for place, node in enumerate(nodes.tolist()):
-            if problem.noise:
-                asked_before = int(queries.asked[node])
-                noise = oracle.streams.normal("query noise", nodes[place : place + 1], asked_before, count)[0]
-                values[place] += problem.noise * torch.from_numpy(noise)
-            if problem.dim <= POINTS_UP_TO:
-                logged_points = points[place].numpy().astype(np.float64)
-            else:
-                logged_points = None
-            queries.log.setdefault(node, []).append((round_number, values[place].numpy().copy(), logged_points))
+        if oracle.problem.noise:
+            _add_query_noise(values, oracle, nodes, queries.asked[nodes])
+        self._log_values(queries, nodes, points, values)
         oracle.spend(chosen, count, count * oracle.records_in(batch)[chosen], queries=count)
         oracle.counts.charge(failures=failures)
         return values
+
+    def _log_values(self, queries: Queries, nodes: Ints, points: torch.Tensor, values: torch.Tensor) -> None:
+        """Add an entry to the log of each node: the round, its values, and its points if these are short."""
+        round_number = -1 if self._run is None else self._run.round
+        are_points_logged = points.shape[2] <= POINTS_UP_TO
+        for place, node in enumerate(nodes.tolist()):
+            logged_points = points[place].numpy().astype(np.float64) if are_points_logged else None
+            queries.log.setdefault(node, []).append((round_number, values[place].numpy().copy(), logged_points))
 
     @property
     def asked(self) -> Ints:
@@ -213,8 +187,7 @@ class FunctionValues(Feature):
         """Return the log of this rank's nodes; see `Queries.columns`."""
         assert self._run is not None
         dim = self._run.problem.dim
-        parts = [self.of(oracle).columns(oracle.nodes, dim) for oracle in self._run.oracles]
-        return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+        return _stacked_tables([self.of(oracle).columns(oracle.nodes, dim) for oracle in self._run.oracles])
 
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, NDArray]]:
         """Return the log even of a run that failed, since its values may have been expensive.
@@ -227,9 +200,9 @@ class FunctionValues(Feature):
         log = self.log()
         if "x" in log:
             points = self._run.problem.in_user_units(torch.from_numpy(log["x"]))
-        else:
-            points = None
-        return {"queries": log if points is None else {**log, "x": points.numpy()}}
+            if points is not None:
+                log["x"] = points.numpy()
+        return {"queries": log}
 
     def facts(self) -> Mapping[str, Any]:
         if not self.asked.any():
@@ -247,11 +220,7 @@ class FunctionValues(Feature):
         saved: dict[str, NDArray] = {"query.asked": self.asked[None]}
         for name in LOGGED:
             if name in log:
-                padded = np.zeros((len(nodes), longest, *log[name].shape[1:]), log[name].dtype)
-                for row, node in enumerate(nodes):
-                    values = log[name][log["node"] == node]
-                    padded[row, : len(values)] = values
-                saved[f"query.{name}"] = padded
+                saved[f"query.{name}"] = _padded_by_node(log[name], log["node"], nodes, longest)
         return saved
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
@@ -266,6 +235,51 @@ class FunctionValues(Feature):
             for node in oracle.nodes.tolist():
                 queries.log[node] = _restored(saved, row, int(counts[node]))
                 row += 1
+
+
+def _dealt_out(n_points: int, takes_part: NDArray[np.bool_]) -> Ints:
+    """Return how many points each node gets if those that take part get one in turn, in the order of their numbers."""
+    points_per_node, n_extra = divmod(int(n_points), int(takes_part.sum()))
+    shares = np.where(takes_part, points_per_node, 0)
+    shares[np.flatnonzero(takes_part)[:n_extra]] += 1
+    return shares
+
+
+def _drop_last_values(log: list[Logged], count: int) -> None:
+    """Remove the last `count` values from a node's log. An entry holds those of one call, and may remain in part."""
+    while count:
+        round_number, values, points = log.pop()
+        n_kept = max(len(values) - count, 0)
+        count -= len(values) - n_kept
+        if n_kept:
+            log.append((round_number, values[:n_kept], None if points is None else points[:n_kept]))
+
+
+def _seed_user_functions(oracle: BlockOracle, nodes: Ints, asked_before: Ints, count: int) -> None:
+    """Give the problem a seed for each of the next `count` values of these nodes, for the global generators."""
+    value_numbers = asked_before[:, None] + np.arange(count)
+    seeds = oracle.streams.seeds("user function", np.repeat(nodes, count), value_numbers.reshape(-1))
+    oracle.problem.follow(seeds.reshape(value_numbers.shape))
+
+
+def _add_query_noise(values: torch.Tensor, oracle: BlockOracle, nodes: Ints, asked_before: Ints) -> None:
+    """Add the problem's noise to `values [nodes, count]`. A node's noise depends on its number of earlier values."""
+    for place, n_earlier in enumerate(asked_before.tolist()):
+        noise = oracle.streams.normal("query noise", nodes[place : place + 1], n_earlier, values.shape[1])[0]
+        values[place] += oracle.problem.noise * torch.from_numpy(noise)
+
+
+def _stacked_tables(tables: list[dict[str, NDArray]]) -> dict[str, NDArray]:
+    return {name: np.concatenate([table[name] for table in tables]) for name in tables[0]}
+
+
+def _padded_by_node(column: NDArray, node_of_entry: Ints, nodes: Ints, length: int) -> NDArray:
+    """Return a column of the log as `[nodes, length, ...]`: the entries of each node, followed by zeros."""
+    padded = np.zeros((len(nodes), length, *column.shape[1:]), column.dtype)
+    for row, node in enumerate(nodes):
+        entries = column[node_of_entry == node]
+        padded[row, : len(entries)] = entries
+    return padded
 
 
 def _restored(saved: Mapping[str, NDArray], row: int, count: int) -> list[Logged]:

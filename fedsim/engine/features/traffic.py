@@ -29,28 +29,28 @@ class Traffic(Feature):
     def join(self, run: Run) -> None:
         topology = run.layout.topology
         self._n = topology.n
-        self._total = np.zeros(topology.m)
+        self._bytes_by_edge = np.zeros(topology.m)
         keys = self._keys(*topology.edges.T)
-        self._order = np.argsort(keys, kind="stable")
-        self._sorted = keys[self._order]
-        self._round: list[tuple[Ends, Ints]] = []
+        self._edges_by_key = np.argsort(keys, kind="stable")
+        self._sorted_keys = keys[self._edges_by_key]
+        self._exchanges_of_round: list[tuple[Ends, Ints]] = []
         # Exchanges since the last total, and how often each has occurred, by the addresses of its arrays.
         self._accepted: dict[tuple[int, int], tuple[Ends, Ints, int]] = {}
         # The edges of recent senders and receivers, by the address of the pair. The number m stands for no edge.
         self._edges: dict[int, tuple[Ends, Ints]] = {}
 
     def exchanged(self, ends: Ends, sizes: Ints) -> None:
-        self._round.append((ends, sizes))
+        self._exchanges_of_round.append((ends, sizes))
 
     def discard_steps(self) -> None:
-        self._round.clear()
+        self._exchanges_of_round.clear()
 
     def end_round(self) -> None:
-        for ends, sizes in self._round:
+        for ends, sizes in self._exchanges_of_round:
             key = (id(ends), id(sizes))
-            repetitions = self._accepted[key][2] if key in self._accepted else 0
+            _, _, repetitions = self._accepted.get(key, (ends, sizes, 0))
             self._accepted[key] = ends, sizes, repetitions + 1
-        self._round.clear()
+        self._exchanges_of_round.clear()
         if len(self._accepted) > PATTERNS:
             self.total()
 
@@ -65,14 +65,16 @@ class Traffic(Feature):
             _, edges = known[address]
             sent_bytes = np.full(len(edges), repetitions * sizes, float)
             # The last bin collects the messages between nodes without an edge.
-            self._total += np.bincount(edges, sent_bytes, len(self._total) + 1)[:-1]
+            self._bytes_by_edge += np.bincount(edges, sent_bytes, len(self._bytes_by_edge) + 1)[:-1]
         self._accepted.clear()
-        return self._total
+        return self._bytes_by_edge
 
     def _edges_of(self, ends: Ends) -> Ints:
+        """Return the edge between each sender and receiver, or the number of all edges if they are no neighbours."""
         keys = self._keys(*ends)
-        places = np.minimum(np.searchsorted(self._sorted, keys), len(self._sorted) - 1)
-        return np.where(self._sorted[places] == keys, self._order[places], len(self._total))
+        places = np.minimum(np.searchsorted(self._sorted_keys, keys), len(self._sorted_keys) - 1)
+        is_edge = self._sorted_keys[places] == keys
+        return np.where(is_edge, self._edges_by_key[places], len(self._bytes_by_edge))
 
     def _keys(self, first: Ints, second: Ints) -> Ints:
         return np.minimum(first, second).astype(np.int64) * self._n + np.maximum(first, second)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from types import FrameType
 from typing import Any, ClassVar
 
 import numpy as np
@@ -14,6 +15,13 @@ from fedsim.engine.feature import Feature, Run
 
 COSTLY = ("gradient", "hessian_product", "dual_gradient", "local_prox", "loss", "values")
 ADVICE = "Call the oracle `f` instead, or count the work by f.charge(gradients, samples)"
+
+
+def _bypasses_oracle(frame: FrameType) -> bool:
+    """Return whether a frame's nearest caller in the engine is the loop over the coroutines, and not the oracle."""
+    while frame.f_back is not None and not frame.f_globals.get("__name__", "").startswith("fedsim.engine."):
+        frame = frame.f_back
+    return frame.f_globals.get("__name__") == "fedsim.engine.rounds.coroutines"
 
 
 class UncountedWork(Feature):
@@ -56,11 +64,7 @@ class UncountedWork(Feature):
         """Return a wrapper of `method` that sets `_seen[number]` if the algorithm calls it directly."""
 
         def call(*arguments: Any, **named: Any) -> Any:
-            # If the oracle has not made the call, the nearest caller in the engine is the loop over the coroutines.
-            frame = sys._getframe(1)
-            while frame.f_back is not None and not frame.f_globals.get("__name__", "").startswith("fedsim.engine."):
-                frame = frame.f_back
-            if frame.f_globals.get("__name__") == "fedsim.engine.rounds.coroutines":
+            if _bypasses_oracle(sys._getframe(1)):
                 self._seen[number] = 1
             return method(*arguments, **named)
 
