@@ -116,7 +116,7 @@ class CrossRankExchanges:
         self._open_exchanges: Ints = np.flatnonzero(crossing)
         owner = self._owner[batch.edge[self._open_exchanges]]
         peer = np.where(batch.a[self._open_exchanges] == REMOTE, owner[:, 0], owner[:, 1])
-        # `_events_with[r]` lists the events shared with rank r. The place of an event in this list, `_exchange_number`, is its number.
+        # `_events_with[r]` lists the events shared with rank r. An event's place in this list is its number.
         self._events_with = {int(r): self._open_exchanges[peer == r] for r in np.unique(peer)}
         self._peer_of_event, self._exchange_number = np.full((2, len(batch.time)), -1, np.int64)
         self._peer_of_event[self._open_exchanges] = peer

@@ -88,7 +88,7 @@ class Events(Runner):
         node_rates: Reals | None = None,
     ) -> None:
         self._node_rates = node_rates
-        self._sent_dim = problem.dim - problem.local_dim
+        self._travels = problem.dim - problem.local_dim
         self.counts = Counts()
         self.spent: str | None = None
         self._budget = Budget(stop or {}, layout)
@@ -207,10 +207,10 @@ class Events(Runner):
         self.counts.charge_sum(rows, rows, gradient.nbytes, gradient.nbytes)
         self.counts.exchanges += 2
         mean = (total(gradient, self._layout) / self._layout.n)[None]
-        if self._sent_dim == self._problem.dim:
+        if self._travels == self._problem.dim:
             return mean
         # Personal layers keep their own gradient.
-        return torch.cat([mean[:, : self._sent_dim].expand(rows, -1), gradient[:, self._sent_dim :]], dim=1)
+        return torch.cat([mean[:, : self._travels].expand(rows, -1), gradient[:, self._travels :]], dim=1)
 
     def _make_player(self) -> Callable[[Batch], int]:
         """Return a function that runs a batch and returns the first event with a non-finite value (-1: none)."""
@@ -235,14 +235,14 @@ class Events(Runner):
     def _rules(self) -> tuple[plain.Rules, RowGradients, kernel.State]:
         if self._table is None:
             assert isinstance(self._algorithm, EventAlgorithm)
-            return plain.FunctionRules(self._algorithm, self._sent_dim), self._gradients, self.state
-        rules = plain.TableRules(self._table, self._flow, self._gradients, self._sent_dim)
+            return plain.FunctionRules(self._algorithm, self._travels), self._gradients, self.state
+        rules = plain.TableRules(self._table, self._flow, self._gradients, self._travels)
         return rules, self._gradients, self.state
 
     def _arrays(self) -> kernel.Nodes:
         """Return the state and the table for compiled code, with new working memory."""
         assert self._table is not None
-        table = kernel.table(self._table, self._flow, self._sent_dim)
+        table = kernel.table(self._table, self._flow, self._travels)
         flat = self.state.v.reshape(-1)
         return kernel.Nodes(self.state._replace(v=flat), table, kernel.scratch(self.state.v))
 
@@ -308,7 +308,7 @@ class Events(Runner):
         """Return the costs of each event, by name of the count. `samples_of(rows)` gives the records of gradients."""
         is_gradient = events.b == NO_PEER
         is_exchange = ~is_gradient
-        message_bytes = self._sent_dim * self.state.v.itemsize
+        message_bytes = self._travels * self.state.v.itemsize
         costs = {name: np.zeros(len(events.time), np.int64) for name in NAMES}
         costs["gradients"] = is_gradient.astype(np.int64)
         costs["dual_gradients"] = 2 * self._is_dual * is_exchange
@@ -388,7 +388,7 @@ class Events(Runner):
     def _count_exchanges(self, edges: Ints) -> None:
         """Count one exchange for each entry of `edges`."""
         counts = self.counts
-        size = self._sent_dim * self.state.v.itemsize
+        size = self._travels * self.state.v.itemsize
         np.add.at(self._traffic, edges, 2.0 * size)
         counts.communications += len(edges)
         counts.messages += 2 * len(edges)

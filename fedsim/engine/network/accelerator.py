@@ -32,6 +32,7 @@ from fedsim.engine.sums import finish, intervals
 
 if TYPE_CHECKING:
     from fedsim.columns import Account
+    from fedsim.engine.cohort import Cohort
     from fedsim.parallel.layout import Layout
     from fedsim.parallel.transport import Links
 
@@ -74,7 +75,7 @@ class DeviceNetwork(LocalNetwork):
     def _routes(self) -> Routes:
         return DeviceRoutes(self._layout, self._blocks, self._counts, self._links)
 
-    def _there(self, plan: Plan) -> _OnDevice:
+    def _plan_on_device(self, plan: Plan) -> _OnDevice:
         """Return the parts of a plan on the device."""
         if plan.on_device is None:
             rows = np.arange(self._layout.rows)
@@ -89,8 +90,8 @@ class DeviceNetwork(LocalNetwork):
 
     def _mix(self, requests: list[Any], plan: Plan) -> list[torch.Tensor]:
         """Mix the inner rows, which need no ghosts, while the ghosts are on their way, and then the outer ones."""
-        parts = self._there(plan)
-        everything, wait = self._bring(requests, plan)
+        parts = self._plan_on_device(plan)
+        everything, wait = self._rows_and_ghosts(requests, plan)
         out = torch.empty_like(everything[: self._layout.rows])
         parts.inner.write(out, everything)
         wait()
@@ -100,76 +101,87 @@ class DeviceNetwork(LocalNetwork):
         return [out[rows] for rows in self._blocks]
 
     def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
-        everything, wait = self._bring(requests, plan)
+        everything, wait = self._rows_and_ghosts(requests, plan)
         wait()
         return self._neighbours(plan, lambda chosen: everything[torch.from_numpy(chosen).to(self._device)])
 
-    def _bring(self, requests: list[Any], plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
+    def _rows_and_ghosts(self, requests: list[Any], plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
         """Return this process's rows followed by the ghosts, and a function that waits for the ghosts."""
-        values = [visible(r).detach() for r in requests]
+        values = [visible(request).detach() for request in requests]
         self._charge_edges(requests, values, plan)
-        if len(values) > 1:
-            local = torch.cat(values)
-        else:
-            local = values[0].contiguous()
-        ghosts = plan.ghosts
+        local = torch.cat(values) if len(values) > 1 else values[0].contiguous()
         if self._layout.size == 1:
             return local, lambda: None
-        # Compressed rows are encoded and decoded on the CPU.
-        if not isinstance(requests[0].v, torch.Tensor):
-            on_cpu = [value.cpu() for value in values]
-            base, addresses = self._addresses(on_cpu)
-            far = self._send(requests, on_cpu, base, addresses, plan)
-            assert far is not None
-            far.finish()
-            ghost_rows = rows_at(far.addresses, on_cpu[0]).to(self._device)
-            return torch.cat([local, ghost_rows]), lambda: None
+        is_compressed = not isinstance(requests[0].v, torch.Tensor)
+        if is_compressed:
+            return torch.cat([local, self._decoded_ghosts(requests, values, plan)]), lambda: None
+        return self._start_device_exchange(local, plan)
+
+    def _decoded_ghosts(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> torch.Tensor:
+        """Exchange compressed rows through the CPU, which encodes and decodes them. Return the ghosts on the device."""
+        on_cpu = [value.cpu() for value in values]
+        base, addresses = self._addresses(on_cpu)
+        underway = self._send(requests, on_cpu, base, addresses, plan)
+        assert underway is not None
+        underway.finish()
+        return rows_at(underway.addresses, on_cpu[0]).to(self._device)
+
+    def _start_device_exchange(self, local: torch.Tensor, plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
+        """Start to send rows between devices. Return `local` with room for the ghosts, and a function that waits."""
+        ghosts = plan.ghosts
         ghosts.compare(local[:1].nbytes)
-        everything = local.new_empty(len(local) + len(ghosts.positions), local.shape[1])
-        everything[: len(local)] = local
-        received = everything[len(local) :]
-        sends = {peer: local[rows] for peer, rows in self._there(plan).sent.items()}
-        receives = {peer: received[place] for peer, place in ghosts.came.items()}
-        return everything, self._links.start(sends, receives)
+        all_rows = local.new_empty(len(local) + len(ghosts.positions), local.shape[1])
+        all_rows[: len(local)] = local
+        ghost_rows = all_rows[len(local) :]
+        sends = {peer: local[rows] for peer, rows in self._plan_on_device(plan).sent.items()}
+        receives = {peer: ghost_rows[place] for peer, place in ghosts.came.items()}
+        return all_rows, self._links.start(sends, receives)
 
     def total(self, terms: torch.Tensor) -> torch.Tensor:
         """Return the sum of the rows of all ranks. Each rank first adds its own tiles of the tree of sums."""
+        if self._cohort is not None:
+            return self._total_of_cohort(terms, self._cohort)
+        return self._total_of_all_nodes(terms)
+
+    def _total_of_cohort(self, terms: torch.Tensor, cohort: Cohort) -> torch.Tensor:
+        """Return the sum of the rows of all participating clients. The terms are overwritten."""
+        levels, roots = cohort.additions
+        for into, other in levels:
+            terms[into] += terms[other]
+        tile_sums = terms[roots]
+        reduced = self._all_reduced(tile_sums)
+        if reduced is not None:
+            return reduced
+        if self._layout.size > 1:
+            tile_sums = torch.cat(self._links.all_gather(tile_sums, cohort.counts()))
+        return cohort.whole(tile_sums)
+
+    def _total_of_all_nodes(self, terms: torch.Tensor) -> torch.Tensor:
+        """Return the sum of the rows of all nodes: by an all-reduce if there is one, or else from all ranks' tiles."""
         layout = self._layout
-        cohort = self._cohort
-        # Both branches sum this rank's tiles. Unless `_reduced` returns the total, the ranks gather and add all tiles.
-        if cohort is not None:
-            levels, roots = cohort.additions
-            for into, other in levels:
-                terms[into] += terms[other]
-            sums = terms[roots]
-            reduced = self._reduced(sums)
-            if reduced is not None:
-                return reduced
-            if layout.size > 1:
-                sums = torch.cat(self._links.all_gather(sums, cohort.counts()))
-            return cohort.whole(sums)
-        tiles = [intervals(int(a), int(b), layout.n) for a, b in pairwise(layout.ranges)]
-        sums = torch.stack([_tree(terms[_rows(tile, layout)]) for tile in tiles[layout.rank]])
-        reduced = self._reduced(sums)
+        tiles_by_rank = [intervals(int(lo), int(hi), layout.n) for lo, hi in pairwise(layout.ranges)]
+        tile_sums = torch.stack([_tree_sum(terms[_rows_of_tile(tile, layout)]) for tile in tiles_by_rank[layout.rank]])
+        reduced = self._all_reduced(tile_sums)
         if reduced is not None:
             return reduced
         if layout.size > 1:
-            sums = torch.cat(self._links.all_gather(sums, [len(part) for part in tiles]))
-        return finish([tile for part in tiles for tile in part], sums, layout.n).clone()
+            tile_sums = torch.cat(self._links.all_gather(tile_sums, [len(tiles) for tiles in tiles_by_rank]))
+        all_tiles = [tile for tiles in tiles_by_rank for tile in tiles]
+        return finish(all_tiles, tile_sums, layout.n).clone()
 
-    def _reduced(self, sums: torch.Tensor) -> torch.Tensor | None:
+    def _all_reduced(self, sums: torch.Tensor) -> torch.Tensor | None:
         """Return the sum of all processes' rows by an all-reduce between the devices, or None without one."""
         if self._layout.size == 1 or self._device.type == "cpu":
             return None
         return self._links.all_reduce(sums.sum(dim=0))
 
 
-def _rows(tile: tuple[int, int], layout: Layout) -> slice:
+def _rows_of_tile(tile: tuple[int, int], layout: Layout) -> slice:
     height, index = tile
     return slice((index << height) - layout.lo, min((index + 1) << height, layout.n) - layout.lo)
 
 
-def _tree(values: torch.Tensor) -> torch.Tensor:
+def _tree_sum(values: torch.Tensor) -> torch.Tensor:
     """Return the sum of the rows of one interval, added along its tree."""
     while len(values) > 1:
         n_paired = len(values) // 2 * 2

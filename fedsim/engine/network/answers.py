@@ -69,6 +69,23 @@ def _senders(weight: torch.Tensor | None, mask: NDArray[np.bool_] | None) -> NDA
     return has_weight if mask is None else mask & has_weight
 
 
+def _only_among(present: NDArray[np.bool_], requests: list[Any]) -> list[Any]:
+    """Return the requests with the absent nodes removed from their mask of participating rows."""
+    mask = requests[0].rows
+    taking_part = present if mask is None else mask & present
+    return [replace(request, rows=taking_part) for request in requests]
+
+
+def _divided(total: torch.Tensor, mass: float, request: Mean) -> torch.Tensor:
+    """Return the mean, given the sum and the total weight. A sum of real numbers is divided in place."""
+    if mass == 0.0:
+        raise RunError(
+            f"{describe(request)}: no node takes part with a positive weight. Check problem.weights, or"
+            " the numbers of samples that algorithm.client returns"
+        )
+    return total.div_(mass) if total.is_floating_point() else total.double() / mass
+
+
 class LocalNetwork:
     """The network of the rows of one process.
 
@@ -134,52 +151,61 @@ class LocalNetwork:
             RunError: blocks make different requests, or a request does not fit its block.
         """
         first = requests[0]
-        answer = self.hooks.answer or self.respond
-        # Features act on the messages of nodes, and a download has none.
-        if isinstance(first, Serve) and first.v is None:
+        is_download = isinstance(first, Serve) and first.v is None
+        if is_download:  # Features act on the messages of nodes, and a download has none.
             return answered_together(requests, self.respond)
+        answer = self.hooks.answer or self.respond
         if not isinstance(first, WithValues):
             return answer(requests)
+        self._check_requests(requests)
+        may_have_parts = isinstance(first.v, tuple) or isinstance(first, Serve | Collect)
+        if self.joins_parts and may_have_parts:
+            return answered_together(requests, answer)
+        return answer(requests)
+
+    def _check_requests(self, requests: list[Any]) -> None:
+        """Raise RunError unless each request fits its block, all have one type, and all or none of them have parts."""
         for request, rows in zip(requests, self._blocks, strict=True):
             refuse_misfit(request, rows.stop - rows.start, self._layout.n)
         if len(requests) > 1:
             forms = {(type(request), isinstance(getattr(request, "v", None), tuple)) for request in requests}
             if len(forms) > 1:
                 refuse_disagreement(requests)
-        if self.joins_parts and (isinstance(first.v, tuple) or isinstance(first, Serve | Collect)):
-            return answered_together(requests, answer)
-        return answer(requests)
 
     def respond(self, requests: list[Any]) -> list[Any]:
         """Return the network's own answers, after all features have seen the requests."""
         if isinstance(requests[0], Attacked):
             return [request.v for request in requests]
-        # Absent nodes are removed from the mask of participating rows.
         if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
-            if requests[0].rows is None:
-                taking_part = self.here
-            else:
-                taking_part = requests[0].rows & self.here
-            requests = [replace(request, rows=taking_part) for request in requests]
+            requests = _only_among(self.here, requests)
         if len(requests) > 1:
             refuse_disagreement(requests)
-        first = requests[0]
         if self._layout.size > 1:
-            self._layout.transport.next_request(describe(first))
-        if isinstance(first, Sum | Mean):
-            return self._sum(requests, mean=isinstance(first, Mean))
-        if isinstance(first, Serve):
-            return self._serve(requests, first)
-        if isinstance(first, Collect):
-            return self._collect(requests, first.of)
-        if isinstance(first, Mix | Gather | Route) and self._cohort is not None:
+            self._layout.transport.next_request(describe(requests[0]))
+        if isinstance(requests[0], Mix | Gather | Route):
+            return self._respond_between_nodes(requests)
+        return self._respond_as_server(requests)
+
+    def _respond_between_nodes(self, requests: list[Any]) -> list[Any]:
+        """Answer `Mix`, `Gather` or `Route`."""
+        first = requests[0]
+        if self._cohort is not None:
             raise Unsupported(f"{describe(first)}: clients communicate with the server only; use Sum, Mean or Serve")
         if isinstance(first, Mix):
             return self._mix(requests, self._plan(first))
         if isinstance(first, Gather):
             return self._gather(requests, self._plans.of("row", first.rows))
-        if isinstance(first, Route):
-            return self._route(requests)
+        return self._route(requests)
+
+    def _respond_as_server(self, requests: list[Any]) -> list[Any]:
+        """Answer `Sum`, `Mean`, `Serve` or `Collect`. Raise Unsupported for any other request."""
+        first = requests[0]
+        if isinstance(first, Sum | Mean):
+            return self._sum(requests)
+        if isinstance(first, Serve):
+            return self._serve(requests, first)
+        if isinstance(first, Collect):
+            return self._collect(requests, first.of)
         raise Unsupported(f"request {type(first).__name__} is not answered by this engine")
 
     def at_round(self, k: int) -> None:
@@ -275,42 +301,33 @@ class LocalNetwork:
         rows = np.logical_and.reduce(masks) if masks else None
         return self._neighbours(self._plans.of(request.matrix or "row", rows), torch.from_numpy)
 
-    def _sum(self, requests: list[Any], mean: bool) -> list[torch.Tensor]:
+    def _sum(self, requests: list[Any]) -> list[torch.Tensor]:
         """Return the weighted sum or mean `[1, dim]` of the participating rows for each block, and count it."""
-        values = [_summable(dense(r.v)) for r in requests]
-        if requests[0].weight is None:
-            weight = None
-        else:
-            weight = _summable(torch.cat([r.weight for r in requests]))
-        if requests[0].rows is None:
-            mask = None
-        else:
-            mask = requests[0].rows[self.nodes]
-        has_one_node_per_rank = 1 < self._layout.size == self._layout.n
-        # A rank's only row needs no weighted copy.
-        if weight is None and mask is None and has_one_node_per_rank and self._sums_in_place(values):
-            total = self.total(values[0])[None]
-        else:
-            n_nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
-            rows_per_rank = max(1, n_nodes // self._layout.size)
-            senders = _senders(weight, mask)
-            total = sum_columns(values, lambda part: self.total(weighted(part, weight, senders)), rows_per_rank)
+        first = requests[0]
+        values = [_summable(dense(request.v)) for request in requests]
+        weight = None if first.weight is None else _summable(torch.cat([request.weight for request in requests]))
+        mask = None if first.rows is None else first.rows[self.nodes]
+        result = self._weighted_total(values, weight, mask)
+        if isinstance(first, Mean):
+            result = _divided(result, self._mass(weight, mask, first.rows), first)
         # The answer is counted in the type of the messages, even if the sum was computed in another one.
-        total_bytes = total.numel() * dense(requests[0].v).element_size()
-        if mean:
-            mass = self._mass(weight, mask, requests[0].rows)
-            if mass == 0.0:
-                raise RunError(
-                    f"{describe(requests[0])}: no node takes part with a positive weight. Check problem.weights, or"
-                    " the numbers of samples that algorithm.client returns"
-                )
-            if total.is_floating_point():
-                total = total.div_(mass)
-            else:
-                total = total.double() / mass
-        length = requests[0].length
-        self._charge_sum(requests, weight, mask, total_bytes if length is None else length(total))
-        return [total] * len(requests)
+        result_bytes = result.numel() * dense(first.v).element_size() if first.length is None else first.length(result)
+        self._charge_sum(requests, weight, mask, result_bytes)
+        return [result] * len(requests)
+
+    def _weighted_total(
+        self, values: list[torch.Tensor], weight: torch.Tensor | None, mask: NDArray[np.bool_] | None
+    ) -> torch.Tensor:
+        """Return the sum `[1, dim]` over all ranks of the blocks' rows that are in the mask, times their weights."""
+        is_plain_sum = weight is None and mask is None
+        has_one_node_per_rank = 1 < self._layout.size == self._layout.n
+        if is_plain_sum and has_one_node_per_rank and self._sums_in_place(values):
+            # A rank's only row needs no weighted copy.
+            return self.total(values[0])[None]
+        n_nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
+        rows_per_rank = max(1, n_nodes // self._layout.size)
+        senders = _senders(weight, mask)
+        return sum_columns(values, lambda columns: self.total(weighted(columns, weight, senders)), rows_per_rank)
 
     def _sums_in_place(self, values: list[torch.Tensor]) -> bool:
         """Return whether `total` can read the only row of each rank without a copy. A cohort would overwrite it."""
@@ -327,37 +344,42 @@ class LocalNetwork:
 
     def _serve(self, requests: list[Any], first: Serve) -> list[tuple[torch.Tensor | None, Any]]:
         """Return the replies to each block with the memory of the server, and count every message."""
-        if first.v is None:
-            sent = torch.zeros(len(self.nodes), 1)
-        else:
-            sent = torch.cat([dense(r.v) for r in requests])
+        has_uploads = first.v is not None
+        sent = torch.cat([dense(r.v) for r in requests]) if has_uploads else torch.zeros(len(self.nodes), 1)
         uploads, clients = self.everyone(sent)
-        replies, memory = served(first, None if first.v is None else uploads.to(sent.device), clients)
-        present = np.isin(self.nodes, clients)
-        # A node that hosts the server sends and receives nothing. `up` and `down` are bytes by present node.
-        is_remote = self.nodes != first.at
-        if first.v is None:
-            up = None
+        replies, memory = served(first, uploads.to(sent.device) if has_uploads else None, clients)
+        bytes_up = lengths(requests) if has_uploads else None
+        if replies is None:
+            answers, bytes_down = [None] * len(requests), None
         else:
-            up = (lengths(requests) * is_remote)[present]
-        answers = [None] * len(requests)
-        down = None
-        if replies is not None:
-            values = dense(replies)
-            # Absent nodes get any row, because the engine discards their new state.
-            place = np.searchsorted(clients, self.nodes).clip(max=len(values) - 1)
-            answers = [values[place[rows]] for rows in self._blocks]
-            down = (lengths_of(replies)[place] * is_remote)[present]
-        bytes_up = np.zeros(0, np.int64) if up is None else up
-        bytes_down = np.zeros(0, np.int64) if down is None else down
-        messages = int(np.count_nonzero(bytes_up)), int(np.count_nonzero(bytes_down))
-        self._counts.charge_sum(*messages, int(bytes_up.sum()), int(bytes_down.sum()))
-        for note in self.hooks.served:
-            note(up, down, self.nodes[present])
-        if self._layout.rank == 0:
-            directions = sum(of_direction is not None for of_direction in (up, down))
-            self._counts.charge(exchanges=directions)
+            answers, bytes_down = self._replies_by_block(replies, clients)
+        self._charge_serving(bytes_up, bytes_down, clients, host=first.at)
         return [(answer, memory) for answer in answers]
+
+    def _replies_by_block(self, replies: Any, clients: NDArray[np.int64]) -> tuple[list[torch.Tensor], NDArray]:
+        """Return each block's rows of the server's replies to `clients`, and the bytes of the reply to each node."""
+        values = dense(replies)
+        # Absent nodes get any row, because the engine discards their new state.
+        place = np.searchsorted(clients, self.nodes).clip(max=len(values) - 1)
+        return [values[place[rows]] for rows in self._blocks], lengths_of(replies)[place]
+
+    def _charge_serving(self, up: NDArray | None, down: NDArray | None, clients: NDArray, host: int | None) -> None:
+        """Count the messages between a server and its clients.
+
+        Args:
+            up, down: the bytes that each of this rank's nodes would send and receive; None: no step in this direction.
+            host: the node that hosts the server, if any. It sends and receives nothing.
+        """
+        is_client = np.isin(self.nodes, clients)
+        is_remote = self.nodes != host
+        up, down = (None if sizes is None else (sizes * is_remote)[is_client] for sizes in (up, down))
+        bytes_up, bytes_down = (np.zeros(0, np.int64) if sizes is None else sizes for sizes in (up, down))
+        n_up, n_down = int(np.count_nonzero(bytes_up)), int(np.count_nonzero(bytes_down))
+        self._counts.charge_sum(n_up, n_down, int(bytes_up.sum()), int(bytes_down.sum()))
+        for note in self.hooks.served:
+            note(up, down, self.nodes[is_client])
+        if self._layout.rank == 0:
+            self._counts.charge(exchanges=sum(sizes is not None for sizes in (up, down)))
 
     def everyone(
         self, values: torch.Tensor, nodes: NDArray[np.int64] | None = None
@@ -369,15 +391,19 @@ class LocalNetwork:
         rows = values.detach().cpu()
         nodes = self.nodes if nodes is None else nodes
         if self._layout.size > 1:
-            gather = self._layout.transport.all_gather
-            array = np.ascontiguousarray(rows.numpy())
-            nodes = np.concatenate([part.view(np.int64) for part in gather(as_bytes(nodes))])
-            parts = [part.view(array.dtype).reshape(-1, array.shape[1]) for part in gather(as_bytes(array))]
-            rows = torch.from_numpy(np.concatenate(parts))
+            rows, nodes = self._of_all_ranks(rows, nodes)
         order = np.argsort(nodes, kind="stable")
         if self.here is not None:
             order = order[self.here[nodes[order]]]
         return rows[torch.from_numpy(order)], nodes[order]
+
+    def _of_all_ranks(self, rows: torch.Tensor, nodes: NDArray[np.int64]) -> tuple[torch.Tensor, NDArray[np.int64]]:
+        """Return the rows and the node numbers that all ranks pass in, one rank after the other."""
+        gather = self._layout.transport.all_gather
+        array = np.ascontiguousarray(rows.numpy())
+        all_nodes = np.concatenate([part.view(np.int64) for part in gather(as_bytes(nodes))])
+        rows_by_rank = [part.view(array.dtype).reshape(-1, array.shape[1]) for part in gather(as_bytes(array))]
+        return torch.from_numpy(np.concatenate(rows_by_rank)), all_nodes
 
     def _route(self, requests: list[Any]) -> list[Any]:
         if not self.routes_anywhere:
@@ -434,31 +460,25 @@ class LocalNetwork:
             self._counts.charge(communications=plan.pairs, exchanges=1)
 
     def _charge_sum(
-        self,
-        requests: list[Any],
-        weight: torch.Tensor | None,
-        mask: NDArray[np.bool_] | None,
-        size: int,
+        self, requests: list[Any], weight: torch.Tensor | None, mask: NDArray[np.bool_] | None, result_bytes: int
     ) -> None:
-        """Count a message to the server from every node with a weight above 0, and `size` bytes to all participants."""
+        """Count a message to the server from every node with a weight above 0, and the result to all participants."""
         sizes = lengths(requests)
-        taking_part = np.ones(len(sizes), bool) if mask is None else mask
-        if weight is None:
-            sending = taking_part
-        else:
-            sending = taking_part & (weight.cpu().numpy() != 0)
-        n_up = int(sending.sum())
-        n_down = int(taking_part.sum())
+        takes_part = np.ones(len(sizes), bool) if mask is None else mask
+        sends = takes_part if weight is None else takes_part & (weight.cpu().numpy() != 0)
+        sizes_up = sizes[sends]
+        bytes_up = int(sizes_up.sum())
         # Late clients receive the answer as well, before their next round.
-        if self._cohort is not None and self.here is not None:
-            n_down = len(sizes)
-        sizes_up = sizes[sending]
-        size_down = size
-        if requests[0].forward:
-            # The server passes on all packets instead of their sum, if they are shorter.
-            size_down = int(min(reduce_counts({"up": int(sizes_up.sum())}, self._layout)["up"], size))
-        self._counts.charge_sum(n_up, n_down, int(sizes_up.sum()), n_down * size_down)
+        may_have_late_clients = self._cohort is not None and self.here is not None
+        n_receivers = len(sizes) if may_have_late_clients else int(takes_part.sum())
+        size_down = self._shorter_reply(bytes_up, result_bytes) if requests[0].forward else result_bytes
+        self._counts.charge_sum(len(sizes_up), n_receivers, bytes_up, n_receivers * size_down)
         for note in self.hooks.summed:
-            note(self.nodes[sending], sizes_up, self.nodes[taking_part], size_down, requests[0].behind)
+            note(self.nodes[sends], sizes_up, self.nodes[takes_part], size_down, requests[0].behind)
         if self._layout.rank == 0:
             self._counts.charge(exchanges=2)
+
+    def _shorter_reply(self, bytes_up: int, result_bytes: int) -> int:
+        """Return the bytes of the reply of a server that passes on all ranks' packets if their sum would be longer."""
+        all_packets = reduce_counts({"up": bytes_up}, self._layout)["up"]
+        return int(min(all_packets, result_bytes))

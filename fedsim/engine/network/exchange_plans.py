@@ -48,7 +48,7 @@ class Plan:
         return self.ghosts.inner(self.csr)
 
     @cached_property
-    def _apart(self) -> tuple[Ints, Ints]:
+    def _message_ends(self) -> tuple[Ints, Ints]:
         """Receivers and senders of all messages between nodes, by position."""
         offsets, columns, _ = self._whole
         rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
@@ -58,13 +58,13 @@ class Plan:
     @cached_property
     def pairs(self) -> int:
         """Number of pairs of nodes that exchange messages."""
-        receivers, senders = self._apart
+        receivers, senders = self._message_ends
         return len(np.unique(np.minimum(receivers, senders) * self._layout.n + np.maximum(receivers, senders)))
 
     @cached_property
     def receivers(self) -> Ints:
         """int64 `[rows]`, number of other nodes that receive each row of this rank."""
-        return np.bincount(self._apart[1], minlength=self._layout.n)[self._layout.lo : self._layout.hi]
+        return np.bincount(self._message_ends[1], minlength=self._layout.n)[self._layout.lo : self._layout.hi]
 
     @cached_property
     def messages(self) -> int:
@@ -74,7 +74,7 @@ class Plan:
     @cached_property
     def told(self) -> tuple[Ints, Ints]:
         """Node numbers of the senders and receivers of these messages, by position of the sender, then the receiver."""
-        receivers, senders = self._apart
+        receivers, senders = self._message_ends
         sent_here = np.flatnonzero((senders >= self._layout.lo) & (senders < self._layout.hi))
         sent_here = sent_here[np.argsort(senders[sent_here], kind="stable")]
         order = self._layout.topology.order
@@ -104,14 +104,14 @@ class Plans:
         if "W" in given and not isinstance(given["W"], WeightSequence):
             self._given["W"] = WeightSequence.in_turn([Weights.of(given["W"])])
         self._round = 0
-        self._lasting: dict[tuple[str, int | bytes], Plan] = {}
+        self._plans_of_run: dict[tuple[str, int | bytes], Plan] = {}
         # Plans that are only used in this round, as the matrix or the participating nodes change.
-        self._passing: dict[tuple[str, int | bytes], Plan] = {}
+        self._plans_of_round: dict[tuple[str, int | bytes], Plan] = {}
 
     def at_round(self, k: int) -> None:
         """Use the matrices of round k from now on."""
         if k != self._round:
-            self._passing.clear()
+            self._plans_of_round.clear()
         self._round = k
 
     def of(self, name: str, awake: NDArray[np.bool_] | None = None) -> Plan:
@@ -120,20 +120,19 @@ class Plans:
         Raises:
             Unsupported: the scenario has no such matrix.
         """
-        if name in NAMES and "W" in self._given:
-            period = self._given["W"].period
-        else:
-            period = 1
+        period = self._given["W"].period if self._is_mixing_matrix(name) else 1
         # Matrices that return after a period keep their plans for the whole run, and all others for this round.
         if awake is None and period is not None:
-            plans = self._lasting
-            key = (name, self._round % period)
+            cache, key = self._plans_of_run, (name, self._round % period)
         else:
-            plans = self._passing
-            key = (name, b"" if awake is None else awake.tobytes())
-        if key not in plans:
-            plans[key] = Plan(self._layout, by_position(self._matrix(name, awake), self._layout.topology))
-        return plans[key]
+            cache, key = self._plans_of_round, (name, b"" if awake is None else awake.tobytes())
+        if key not in cache:
+            cache[key] = Plan(self._layout, by_position(self._matrix(name, awake), self._layout.topology))
+        return cache[key]
+
+    def _is_mixing_matrix(self, name: str) -> bool:
+        """Return whether the sequence of weights `W` provides the matrix of this name."""
+        return name in NAMES and "W" in self._given
 
     @property
     def change(self) -> bool:
@@ -142,30 +141,34 @@ class Plans:
 
     def forget(self) -> None:
         """Remove all plans, together with their copies of other ranks' rows."""
-        self._lasting.clear()
-        self._passing.clear()
+        self._plans_of_run.clear()
+        self._plans_of_round.clear()
 
     def _matrix(self, name: str, awake: NDArray[np.bool_] | None) -> Any:
         """Return this round's matrix of a name, without the edges of nodes outside the mask `awake`."""
-        if name in NAMES and "W" in self._given:
-            weights = self._given["W"].at(self._round)
-            if awake is not None:
-                weights = weights.only(_between(awake))
-            matrix = weights.named(name)
-            if matrix is None:
-                sums = "rows and columns" if name == "W" else f"{name}s"
-                raise Unsupported(
-                    f"Mix needs weights whose {sums} sum to 1, but those of round {self._round} do not. The edges are"
-                    " directed, or some nodes skip the round and the weights are not symmetric. Use matrix='row' to"
-                    " average received values, or matrix='column' to split sent ones"
-                )
-            return matrix
+        if self._is_mixing_matrix(name):
+            return self._mixing_matrix(name, awake)
         if name not in self._given:
-            have = ", ".join(self._given) or "none: without edges there are Sum, Mean and Collect"
-            raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {have})")
+            available = ", ".join(self._given) or "none: without edges there are Sum, Mean and Collect"
+            raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {available})")
         if awake is None:
             return self._given[name]
         return without(self._given[name], _between(awake), 0)
+
+    def _mixing_matrix(self, name: str, awake: NDArray[np.bool_] | None) -> Any:
+        """Return this round's weights among the nodes `awake`, whose rows, columns or both (`W`) must sum to 1."""
+        weights = self._given["W"].at(self._round)
+        if awake is not None:
+            weights = weights.only(_between(awake))
+        matrix = weights.named(name)
+        if matrix is None:
+            sums = "rows and columns" if name == "W" else f"{name}s"
+            raise Unsupported(
+                f"Mix needs weights whose {sums} sum to 1, but those of round {self._round} do not. The edges are"
+                " directed, or some nodes skip the round and the weights are not symmetric. Use matrix='row' to"
+                " average received values, or matrix='column' to split sent ones"
+            )
+        return matrix
 
 
 def _between(awake: NDArray[np.bool_]) -> Callable[[Ints, Ints], NDArray[np.bool_]]:

@@ -21,7 +21,7 @@ real nodes would have stored them.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -84,16 +84,16 @@ class Ghosts:
 
     def __init__(self, layout: Layout, csr: Csr) -> None:
         self._layout = layout
-        receivers, senders = _elsewhere(csr, layout)
+        receivers, senders = _crossing_entries(csr, layout)
         is_received_here = (receivers >= layout.lo) & (receivers < layout.hi)
         self.positions: Ints = np.unique(senders[is_received_here])
         self.nodes: Ints = layout.topology.order[self.positions]
         owners = layout.owner(self.positions)
         # Places among the ghosts of those that each rank holds, and the own rows that each rank needs.
-        self._places = {int(r): np.flatnonzero(owners == r) for r in np.unique(owners)}
+        self._places_of_peer = {int(r): np.flatnonzero(owners == r) for r in np.unique(owners)}
         receiving_ranks = layout.owner(receivers[~is_received_here])
         sent_rows = senders[~is_received_here] - layout.lo
-        self._to = {int(r): np.unique(sent_rows[receiving_ranks == r]) for r in np.unique(receiving_ranks)}
+        self._rows_for_peer = {int(r): np.unique(sent_rows[receiving_ranks == r]) for r in np.unique(receiving_ranks)}
         self.copies: dict[str, NDArray] = {}
         self._messages: dict[int, Messages] = {}  # for the width of the last request
 
@@ -129,12 +129,12 @@ class Ghosts:
     @property
     def sent(self) -> dict[int, Ints]:
         """The rows of this rank that every peer needs."""
-        return self._to
+        return self._rows_for_peer
 
     @property
     def came(self) -> dict[int, slice]:
         """Places of each peer's rows among the ghosts."""
-        return {peer: slice(int(place[0]), int(place[-1]) + 1) for peer, place in self._places.items()}
+        return {peer: slice(int(place[0]), int(place[-1]) + 1) for peer, place in self._places_of_peer.items()}
 
     def compare(self, width: int) -> None:
         """Compare the requests of neighbouring ranks if the rows, of `width` bytes each, travel between devices.
@@ -143,8 +143,8 @@ class Ghosts:
             RunError: as `Underway.finish`.
         """
         head = header(self._layout.transport, width)
-        theirs = {peer: np.empty(HEADER * 8, np.uint8) for peer in self._places}
-        self._layout.transport.exchange(dict.fromkeys(self._to, head), theirs)
+        theirs = {peer: np.empty(HEADER * 8, np.uint8) for peer in self._places_of_peer}
+        self._layout.transport.exchange(dict.fromkeys(self._rows_for_peer, head), theirs)
         for peer, message in theirs.items():
             refuse_another(self._layout.transport, peer, message, head)
 
@@ -167,7 +167,7 @@ class Ghosts:
         # A message is a header of int64, followed by the rows.
         for peer, message in messages.sends.items():
             message[: HEADER * 8] = head
-            copy_rows(places[self._to[peer]], like.nbytes, message.ctypes.data + HEADER * 8)
+            copy_rows(places[self._rows_for_peer[peer]], like.nbytes, message.ctypes.data + HEADER * 8)
         wait = self._layout.transport.start(messages.sends, messages.receives)
 
         def finish() -> None:
@@ -182,18 +182,18 @@ class Ghosts:
         self.compare(row.nbytes)
         messages = self._messages.get(row.nbytes)
         if messages is None:
-            receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._places}
+            receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._places_of_peer}
             messages = Messages({}, receives, np.array([part.ctypes.data for part in receives.values()], np.int64))
             self._messages = {row.nbytes: messages}
-        wait = self._layout.transport.start(dict.fromkeys(self._to, as_bytes(row)), messages.receives)
+        wait = self._layout.transport.start(dict.fromkeys(self._rows_for_peer, as_bytes(row)), messages.receives)
         return Underway(messages.addresses, wait)
 
     def _buffers(self, width: int) -> Messages:
         """Return memory for messages with rows of `width` bytes, and the address at which each ghost will arrive."""
-        sends = {peer: np.empty(HEADER * 8 + len(rows) * width, np.uint8) for peer, rows in self._to.items()}
+        sends = {peer: np.empty(HEADER * 8 + len(rows) * width, np.uint8) for peer, rows in self._rows_for_peer.items()}
         receives = {}
         addresses = np.empty(len(self.positions), np.int64)
-        for peer, place in self._places.items():
+        for peer, place in self._places_of_peer.items():
             message = receives[peer] = np.empty(HEADER * 8 + len(place) * width, np.uint8)
             addresses[place] = message.ctypes.data + HEADER * 8 + np.arange(len(place)) * width
         return Messages(sends, receives, addresses)
@@ -211,17 +211,11 @@ class Ghosts:
         """
         if self._layout.size == 1:
             return None
-        bodies = {rank: [_body(packets, blocks, int(row)) for row in rows] for rank, rows in self._to.items()}
-        # Packets differ in length, so receivers must know the lengths before they can allocate memory.
-        # The first message is the header, followed by the length of each packet, all as int64.
-        # The width -1 says that the rows have no common length.
-        head = header(self._layout.transport, -1)
-        sizes = {rank: np.array([*head.view(np.int64), *map(len, parts)], np.int64) for rank, parts in bodies.items()}
-        received_sizes = {rank: np.empty(8 * (HEADER + len(place)), np.uint8) for rank, place in self._places.items()}
-        self._layout.transport.exchange({rank: as_bytes(size) for rank, size in sizes.items()}, received_sizes)
-        lengths = {rank: message.view(np.int64)[HEADER:] for rank, message in received_sizes.items()}
-        for peer, message in received_sizes.items():
-            refuse_another(self._layout.transport, peer, message[: HEADER * 8], head)
+        bodies = {
+            rank: [_encoded_row(packets, blocks, int(row)) for row in rows]
+            for rank, rows in self._rows_for_peer.items()
+        }
+        lengths = self._exchange_lengths(bodies)
         sends = {rank: np.frombuffer(b"".join(parts), np.uint8) for rank, parts in bodies.items()}
         receives = {rank: np.empty(int(length.sum()), np.uint8) for rank, length in lengths.items()}
         wait = self._layout.transport.start(sends, receives)
@@ -231,14 +225,27 @@ class Ghosts:
         def finish() -> None:
             wait()
             for peer, body in receives.items():
-                ends = np.cumsum(lengths[peer])
-                for place, end, length in zip(self._places[peer], ends, lengths[peer], strict=True):
-                    ghost_rows[place] = packets[0].decode(body[end - length : end].tobytes())
+                for place, encoded in zip(self._places_of_peer[peer], _split_bytes(body, lengths[peer]), strict=True):
+                    ghost_rows[place] = packets[0].decode(encoded)
             if onto is not None:
                 np.add(onto, ghost_rows, out=ghost_rows)
                 self.copies[name] = ghost_rows
 
         return Underway(addresses_of(ghost_rows), finish)
+
+    def _exchange_lengths(self, bodies: dict[int, list[bytes]]) -> dict[int, Ints]:
+        """Tell each peer the lengths of its packets, so that it can allocate memory. Return those that peers send."""
+        transport = self._layout.transport
+        # A message is the header, followed by the length of each packet, all as int64.
+        head = header(transport, width=-1)  # The rows have no common width.
+        sent = {peer: np.array([*head.view(np.int64), *map(len, parts)], np.int64) for peer, parts in bodies.items()}
+        received = {
+            peer: np.empty(8 * (HEADER + len(places)), np.uint8) for peer, places in self._places_of_peer.items()
+        }
+        transport.exchange({peer: as_bytes(message) for peer, message in sent.items()}, received)
+        for peer, message in received.items():
+            refuse_another(transport, peer, message[: HEADER * 8], head)
+        return {peer: message.view(np.int64)[HEADER:] for peer, message in received.items()}
 
     def send_copies(
         self, name: str, places: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
@@ -287,7 +294,7 @@ def refuse_another(transport: Transport, peer: int, theirs: Bytes, mine: Bytes) 
     )
 
 
-def _elsewhere(csr: Csr, layout: Layout) -> tuple[Ints, Ints]:
+def _crossing_entries(csr: Csr, layout: Layout) -> tuple[Ints, Ints]:
     """Return (row, column) of the entries that connect a row of this rank with one of another rank."""
     if layout.size == 1:
         return np.empty(0, np.int64), np.empty(0, np.int64)
@@ -299,6 +306,12 @@ def _elsewhere(csr: Csr, layout: Layout) -> tuple[Ints, Ints]:
     return rows[crosses], columns[crosses]
 
 
-def _body(packets: Sequence[Packet], blocks: Sequence[slice], row: int) -> bytes:
+def _split_bytes(message: Bytes, lengths: Ints) -> Iterator[bytes]:
+    """Yield the consecutive parts of a message that have these lengths."""
+    for end, length in zip(np.cumsum(lengths), lengths, strict=True):
+        yield message[end - length : end].tobytes()
+
+
+def _encoded_row(packets: Sequence[Packet], blocks: Sequence[slice], row: int) -> bytes:
     block = next(b for b, rows in enumerate(blocks) if row < rows.stop)
     return packets[block].encode(row - blocks[block].start)

@@ -79,7 +79,7 @@ def _prefetch(write: int) -> Any:
     return fetch
 
 
-_fetch, _claim = _prefetch(0), _prefetch(1)
+_fetch, _fetch_for_writing = _prefetch(0), _prefetch(1)
 
 
 @intrinsic
@@ -98,7 +98,7 @@ def _stream(_context: Any, _to: Any, _source: Any = None) -> Any:
 
 
 @intrinsic
-def _settle(_context: Any = None) -> Any:
+def _fence(_context: Any = None) -> Any:
     """Make the values of `_stream` visible to other threads before any later write."""
 
     def code(context: Any, builder: Any, _signature: Any, _args: Any) -> Any:
@@ -152,7 +152,7 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
             for line in range(0, prefetched_bytes, 64):
                 _fetch(begin + addresses[first + row] + n * size + line)
             for line in range(0, claimed_bytes, 64):
-                _claim(written + (row + 2) * dim * size + line)
+                _fetch_for_writing(written + (row + 2) * dim * size + line)
             p = offsets[first + row]
             end = offsets[first + row + 1]
             target = written + row * dim * size + shift
@@ -163,7 +163,7 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
                 c = _pointer(begin + addresses[columns[p + 2]], out)
                 d = _pointer(begin + addresses[columns[p + 3]], out)
                 e = _pointer(begin + addresses[columns[p + 4]], out)
-                _first_five(
+                _write_five(
                     n, total, a, b, c, d, e, weights[p], weights[p + 1], weights[p + 2], weights[p + 3], weights[p + 4]
                 )
                 p += 5
@@ -171,7 +171,7 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
                 a = _pointer(begin + addresses[columns[p]], out)
                 b = _pointer(begin + addresses[columns[p + 1]], out)
                 c = _pointer(begin + addresses[columns[p + 2]], out)
-                _three(n, total, a, b, c, weights[p], weights[p + 1], weights[p + 2])
+                _write_three(n, total, a, b, c, weights[p], weights[p + 1], weights[p + 2])
                 p += 3
             else:
                 _clear(n, total)
@@ -186,13 +186,13 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
                 _add(n, total, _pointer(begin + addresses[columns[p]], out), weights[p])
                 p += 1
             if streams:
-                _release(piece, n, target)
+                _stream_to_memory(piece, n, target)
     if streams:
-        _settle()
+        _fence()
 
 
 @njit(error_model="numpy")
-def _release(piece, count, target):  # pragma: no cover - compiled
+def _stream_to_memory(piece, count, target):  # pragma: no cover - compiled
     """Copy `count` numbers to the target. Complete cache lines are written directly to memory."""
     size = piece.itemsize
     source = piece.ctypes.data
@@ -215,13 +215,13 @@ def _clear(count, total):  # pragma: no cover - compiled
 
 
 @njit(error_model="numpy")
-def _first_five(count, total, a, b, c, d, e, wa, wb, wc, wd, we):  # pragma: no cover - compiled
+def _write_five(count, total, a, b, c, d, e, wa, wb, wc, wd, we):  # pragma: no cover - compiled
     for i in range(count):
         total[i] = ((((0.0 + wa * a[i]) + wb * b[i]) + wc * c[i]) + wd * d[i]) + we * e[i]
 
 
 @njit(error_model="numpy")
-def _three(count, total, a, b, c, wa, wb, wc):  # pragma: no cover - compiled
+def _write_three(count, total, a, b, c, wa, wb, wc):  # pragma: no cover - compiled
     """Write the sum of three rows, rounded after every term as by `_add`."""
     for i in range(count):
         x = a[i]

@@ -40,20 +40,29 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
     if isinstance(first, Collect):
         return _collected(requests, forms, answer)
     assert forms is not None
+    return _split_answers(requests, forms, answer)
+
+
+def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
+    """Answer requests with joined parts and without a server function. Split each answer into parts again."""
+    first = requests[0]
     if first.copies is not None:
         raise RunError("Mix: got copies for a message with several parts. Use one request for each packet")
     if isinstance(first, Gather | Route):
-        answers = answer(requests)
-        return [tuple(replace(one, values=part) for part in _split(one.values, forms)) for one in answers]
-    if not isinstance(first, Sum | Attacked):
-        # Averages of integers are real numbers.
+        return [_split_received(received, forms) for received in answer(requests)]
+    is_average = not isinstance(first, Sum | Attacked)
+    if is_average:
         forms = _with_integers_as(torch.float64, forms)
     if isinstance(first, Sum | Mean):
-        requests[0] = replace(requests[0], length=_length(first.length, forms))
+        requests[0] = replace(first, length=_length(first.length, forms))
     # Sums of integers need a wide type. This follows `_length`, so that the costs are not those of int64.
     if isinstance(first, Sum):
         forms = _with_integers_as(torch.int64, forms)
-    return [_split(one, forms) for one in answer(requests)]
+    return [_split(joined, forms) for joined in answer(requests)]
+
+
+def _split_received(received: Any, forms: Sequence[_Form]) -> tuple[Any, ...]:
+    return tuple(replace(received, values=part) for part in _split(received.values, forms))
 
 
 def _with_integers_as(dtype: torch.dtype, forms: Sequence[_Form]) -> list[_Form]:

@@ -47,23 +47,35 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
 def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_part: bool, rows: int, n: int) -> None:
     """Raise an error if the values, the weights or the mask of a request do not fit `rows` of n nodes."""
     name = type(request).__name__
-    weight = request.weight
-    mask = request.rows
-    if values.shape[:1] != (rows,) or not (is_part or values.ndim == 2):
+    has_allowed_axes = is_part or values.ndim == 2
+    if values.shape[:1] != (rows,) or not has_allowed_axes:
         raise RunError(
             f"{name} got the shape {tuple(values.shape)}. Give it [rows, dim], with the {rows} rows of this block"
         )
     if name == "Mix" and values.dtype not in NUMPY:
         raise RunError(f"Mix got {values.dtype}. Give it float64 or float32; Sum and Gather accept other types, too")
-    if weight is not None and tuple(weight.shape) != (rows,):
+    if request.weight is not None:
+        _refuse_misfit_weights(name, request.weight, values)
+    if request.behind < 0:
+        raise RunError(f"{name} got behind={request.behind}. Give it a number of gradients, 0 or more")
+    if request.rows is not None:
+        _refuse_misfit_mask(name, request.rows, n)
+
+
+def _refuse_misfit_weights(name: str, weight: torch.Tensor, values: torch.Tensor) -> None:
+    """Raise an error unless there is one weight for each row, and integer values have integer weights."""
+    rows = len(values)
+    if tuple(weight.shape) != (rows,):
         raise RunError(f"{name} got weights of shape {tuple(weight.shape)}. Give it one weight for each row, ({rows},)")
-    if weight is not None and not values.is_floating_point() and bool((weight != weight.to(values.dtype)).any()):
+    if not values.is_floating_point() and bool((weight != weight.to(values.dtype)).any()):
         raise RunError(
             f"{name} of {values.dtype} got weights that are not integers. Convert the values with v.double()"
         )
-    if request.behind < 0:
-        raise RunError(f"{name} got behind={request.behind}. Give it a number of gradients, 0 or more")
-    if mask is not None and (mask.dtype != np.bool_ or mask.shape != (n,)):
+
+
+def _refuse_misfit_mask(name: str, mask: NDArray, n: int) -> None:
+    """Raise an error unless the mask of a request has one truth value for each of n nodes."""
+    if mask.dtype != np.bool_ or mask.shape != (n,):
         raise RunError(
             f"{name} got rows of type {mask.dtype} and shape {mask.shape}. Give it a boolean mask of all nodes, ({n},)"
         )
@@ -112,28 +124,30 @@ def lengths_of(v: torch.Tensor | Packet) -> NDArray[np.int64]:
 
 def describe(request: Request) -> str:
     """Describe the kind of a request. All blocks and ranks must make the same kind of request at the same time."""
-    if isinstance(request, OfRows | Route):
-        v = request.v
-    else:
-        v = None
-    matrix = request.matrix
     name = type(request).__name__
-    parts = [f"{name}[{matrix}]" if matrix else name]
-    if isinstance(v, tuple):
-        parts.append(f"of {len(v)} parts")
-    elif v is not None:
-        packed = "" if isinstance(v, torch.Tensor) else " packed"
-        parts.append(f"of {tuple(dense(v).shape[1:])} {str(dense(v).dtype).removeprefix('torch.')}{packed}")
+    words = [f"{name}[{request.matrix}]" if request.matrix else name]
+    if isinstance(request, OfRows | Route) and request.v is not None:
+        words.append(_describe_values(request.v))
     if request.copies is not None:
-        parts.append(f"onto copies {request.name!r}")
+        words.append(f"onto copies {request.name!r}")
     if request.weight is not None:
-        parts.append("with weights")
+        words.append("with weights")
     if request.behind:
-        parts.append(f"behind {request.behind} gradients")
-    mask = request.rows
-    if mask is not None:
-        parts.append(f"over {int(np.count_nonzero(mask))} nodes (mask {zlib.crc32(np.packbits(mask).tobytes()):08x})")
-    return " ".join(parts)
+        words.append(f"behind {request.behind} gradients")
+    if request.rows is not None:
+        checksum = zlib.crc32(np.packbits(request.rows).tobytes())
+        words.append(f"over {int(np.count_nonzero(request.rows))} nodes (mask {checksum:08x})")
+    return " ".join(words)
+
+
+def _describe_values(v: Any) -> str:
+    """Describe the values of a request: the number of parts, or the shape and the type of a row."""
+    if isinstance(v, tuple):
+        return f"of {len(v)} parts"
+    values = dense(v)
+    type_name = str(values.dtype).removeprefix("torch.")
+    packed = "" if isinstance(v, torch.Tensor) else " packed"
+    return f"of {tuple(values.shape[1:])} {type_name}{packed}"
 
 
 def refuse_disagreement(requests: list[Any]) -> None:

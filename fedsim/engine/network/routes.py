@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -85,42 +85,50 @@ class Routes:
     def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
         """Return the items of this rank's nodes, ordered, with their counts `[rows, n]` and all node numbers.
 
-        Items that stay on this rank but had to be sorted are copied once, directly to their final place. The others are
-        packed, sent, and then put in place.
+        `order` sorts the items to send (None: they are sorted), and `table` counts them by destination and source.
         """
-        layout = self._layout
-        width = _width(values)
-        nodes = np.concatenate(self._sources)
-        tables = self._tables(table, width)
-        bounds = [int(table[:first_node].sum()) for first_node in layout.ranges]  # of the items for each rank
-        # If the items must be reordered anyway, those for this rank are read where they are, and are not sent.
-        is_transported = np.ones(layout.size, bool)
-        is_transported[layout.rank] = order is None
-        # Order of the ranks in `places` below: first the received items, then those that stayed.
-        ranks = [*np.flatnonzero(is_transported), *np.flatnonzero(~is_transported)]
-        sources = np.concatenate([self._sources[rank] for rank in ranks])
-        item_order, counts = merged([tables[rank] for rank in ranks], np.argsort(sources))
-        send = [
-            width * int(count) if is_sent else 0 for count, is_sent in zip(np.diff(bounds), is_transported, strict=True)
-        ]
-        receive = [
-            width * int(of_rank.sum()) if is_sent else 0
-            for of_rank, is_sent in zip(tables, is_transported, strict=True)
-        ]
-        staying = slice(bounds[layout.rank], bounds[layout.rank + 1])
+        tables = self._tables(table, _width(values))
+        bounds = [int(table[:first_node].sum()) for first_node in self._layout.ranges]  # of the items for each rank
         if order is None:
-            packed = values
+            items, counts = self._exchange_sorted(values, bounds, tables)
         else:
-            packed = taken(values, np.delete(order, staying))
-        raw = layout.transport.all_to_all(as_bytes(packed.numpy()), send, receive)
-        arrived = torch.from_numpy(raw.view(values.numpy().dtype).reshape(-1, *values.shape[1:]))
-        if order is None:
-            ordered = arrived if item_order is None else taken(arrived, item_order)
-            return ordered, counts, np.sort(nodes)
-        places = np.concatenate([addresses_of(arrived.numpy()), addresses_of(values.numpy())[order[staying]]])
+            items, counts = self._exchange_unsorted(values, order, bounds, tables)
+        return items, counts, np.sort(np.concatenate(self._sources))
+
+    def _exchange_sorted(self, items: torch.Tensor, bounds: list[int], tables: list[Ints]) -> tuple[torch.Tensor, Ints]:
+        """Send each rank its range of the items, as they are. Return the received ones in order, with their counts."""
+        item_order, counts = merged(tables, np.argsort(np.concatenate(self._sources)))
+        arrived = self._all_to_all(items, np.diff(bounds), [table.sum() for table in tables])
+        return (arrived if item_order is None else taken(arrived, item_order)), counts
+
+    def _exchange_unsorted(
+        self, items: torch.Tensor, order: Ints, bounds: list[int], tables: list[Ints]
+    ) -> tuple[torch.Tensor, Ints]:
+        """Send each other rank its range of `items[order]`. Return this rank's items in order, with their counts.
+
+        Items that stay on this rank are copied once, directly to their final place.
+        """
+        rank = self._layout.rank
+        # `places` below has the received items first, and then those that stayed.
+        ranks = [peer for peer in range(self._layout.size) if peer != rank] + [rank]
+        sources = np.concatenate([self._sources[r] for r in ranks])
+        item_order, counts = merged([tables[r] for r in ranks], np.argsort(sources))
+        n_sent, n_received = np.diff(bounds), [table.sum() for table in tables]
+        n_sent[rank] = n_received[rank] = 0
+        staying = slice(bounds[rank], bounds[rank + 1])
+        arrived = self._all_to_all(taken(items, np.delete(order, staying)), n_sent, n_received)
+        places = np.concatenate([addresses_of(arrived.numpy()), addresses_of(items.numpy())[order[staying]]])
         if item_order is not None:
             places = places[item_order]
-        return rows_at(places, values), counts, np.sort(nodes)
+        return rows_at(places, items), counts
+
+    def _all_to_all(self, items: torch.Tensor, n_sent: Iterable[Any], n_received: Iterable[Any]) -> torch.Tensor:
+        """Send the given numbers of consecutive items to the ranks, and return those that arrive, rank by rank."""
+        width = _width(items)
+        sent_bytes = [width * int(count) for count in n_sent]
+        received_bytes = [width * int(count) for count in n_received]
+        received = self._layout.transport.all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
+        return torch.from_numpy(received.view(items.numpy().dtype).reshape(-1, *items.shape[1:]))
 
     def _tables(self, table: Ints, width: int) -> list[Ints]:
         """Exchange the numbers of items. Return, for every rank, those that it sends here: `[own rows, its rows]`.
@@ -173,29 +181,32 @@ class Routes:
 
 def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: Layout) -> None:
     """Raise a RunError if an item is sent between two nodes that have no edge in this direction."""
-    topology = layout.topology
-    n = layout.n
     for request, rows in zip(requests, blocks, strict=True):
         to = np.asarray(request.to, np.int64)
         source = np.asarray(request.source, np.int64)
         if len(to) != len(source):
             return  # `Routes` explains this error.
         _refuse_outside("source", source, rows.stop - rows.start, "rows in its block")
-        _refuse_outside("to", to, n, "nodes")
+        _refuse_outside("to", to, layout.n, "nodes")
         senders = layout.nodes[rows][source]
-        if topology.arcs is not None and topology.one_way:
-            # A pair of nodes is encoded as one number.
-            linked = np.isin(senders * n + to, topology.arcs[:, 0] * n + topology.arcs[:, 1])
-        elif topology.m:
-            linked = edge_numbers(topology.edges, n, senders, to) >= 0
-        else:
-            linked = np.zeros(len(to), bool)
-        missing = np.flatnonzero(~linked & (senders != to))
+        missing = np.flatnonzero(~_are_linked(senders, to, layout) & (senders != to))
         if len(missing):
             raise RunError(
                 f"Route: there is no edge from node {senders[missing[0]]} to node {to[missing[0]]}. Send along the"
                 " edges, with one Route for each step, or use a topology that has this edge, such as complete"
             )
+
+
+def _are_linked(senders: Ints, receivers: Ints, layout: Layout) -> NDArray[np.bool_]:
+    """Return for each pair of nodes whether the topology has an edge from the sender to the receiver."""
+    topology, n = layout.topology, layout.n
+    if topology.arcs is not None and topology.one_way:
+        # A pair of nodes is encoded as one number.
+        tails, heads = topology.arcs.T
+        return np.isin(senders * n + receivers, tails * n + heads)
+    if not topology.m:
+        return np.zeros(len(receivers), bool)
+    return edge_numbers(topology.edges, n, senders, receivers) >= 0
 
 
 def taken(values: torch.Tensor, order: Ints) -> torch.Tensor:
@@ -254,12 +265,7 @@ def merged(tables: list[Ints], by_node: Ints) -> tuple[Ints | None, Ints]:
         The order, or None if the items are already sorted, and the counts `[rows, sources]` by ascending node number.
     """
     # The items with one destination and source form a group, which stays together.
-    starts_by_rank = []
-    n_items = 0
-    for table in tables:
-        offsets = np.cumsum(np.concatenate([[0], table.ravel()]))
-        starts_by_rank.append(n_items + offsets[:-1].reshape(table.shape))
-        n_items += int(offsets[-1])
+    starts_by_rank, n_items = _group_starts(tables)
     counts = np.concatenate(tables, axis=1)[:, by_node]
     # From here on, the groups are in the wanted order.
     group_sizes = counts.ravel()
@@ -268,6 +274,17 @@ def merged(tables: list[Ints], by_node: Ints) -> tuple[Ints | None, Ints]:
         return None, counts
     new_starts = np.cumsum(group_sizes) - group_sizes
     return np.arange(n_items) + np.repeat(old_starts - new_starts, group_sizes), counts
+
+
+def _group_starts(tables: list[Ints]) -> tuple[list[Ints], int]:
+    """Return the first place of each group of items that the tables count in turn, and the number of all items."""
+    starts_by_table = []
+    n_items = 0
+    for table in tables:
+        offsets = np.cumsum(np.concatenate([[0], table.ravel()]))
+        starts_by_table.append(n_items + offsets[:-1].reshape(table.shape))
+        n_items += int(offsets[-1])
+    return starts_by_table, n_items
 
 
 def _width(values: torch.Tensor) -> int:

@@ -27,6 +27,7 @@ from fedsim.engine.streams import RoundDraws, Streams
 if TYPE_CHECKING:
     from fedsim.api.algorithm import SyncAlgorithm
     from fedsim.engine.feature import Run
+    from fedsim.engine.oracle import BlockOracle
 
 # Bytes of one variable in a block. Blocks are larger than those of decentralised methods, because clients take many
 # steps between requests.
@@ -87,17 +88,8 @@ class Clients:
             needs_old: whether `state` may be needed again. Otherwise, clients can reuse its memory.
         """
         layout = self._layout
-        no_nodes = np.empty(0, np.int64)
-        # Clients that are held out for evaluation have the last numbers, and are never sampled.
-        n = layout.n - self._everybody.problem.unseen_clients
-        draws = RoundDraws(self._streams, no_nodes, k, scope="cohort")
-        shared = {"s": shared_fields(state)} if self._cohort_needs_state else {}
-        chosen = drive_one(algorithm.cohort(k, n, draws, **shared), self._network)
-        if chosen is None:
-            members = np.arange(n)
-        else:
-            members = checked_members(chosen, n)
-        members = members if here is None else members[here[members]]
+        sampled = self._sample_clients(algorithm, state, k)
+        members = sampled if here is None else sampled[here[sampled]]
         # `idle` starts as None, and is true as long as every round was without clients.
         self.idle = not len(members) and self.idle is not False
         if len(members) < algorithm.min_clients:
@@ -123,6 +115,15 @@ class Clients:
             self._network.here = None
             self._everybody.may_overwrite = False
 
+    def _sample_clients(self, algorithm: SyncAlgorithm, state: Any, k: int) -> NDArray[np.int64]:
+        """Return the clients that the algorithm selects for round k."""
+        # Clients that are held out for evaluation have the last numbers, and are never sampled.
+        n = self._layout.n - self._everybody.problem.unseen_clients
+        draws = RoundDraws(self._streams, nodes=np.empty(0, np.int64), step=k, scope="cohort")
+        shared = {"s": shared_fields(state)} if self._cohort_needs_state else {}
+        chosen = drive_one(algorithm.cohort(k, n, draws, **shared), self._network)
+        return np.arange(n) if chosen is None else checked_members(chosen, n)
+
     def _play(
         self,
         cohort: Cohort,
@@ -141,40 +142,45 @@ class Clients:
         Raises:
             TooFewClients: too many clients were late.
         """
-        layout = self._layout
-        network = self._network
-        everybody = self._everybody
         self.played = (), ()  # This frees the states of the last round.
-        block_bytes = BLOCK_BYTES
-        if before is None:
-            # All clients start at once, so the start has larger blocks.
-            row_bytes = self._x0[:1].numel() * self._x0.element_size()
-            block_bytes = max(block_bytes, len(cohort.nodes) * row_bytes // BLOCKS_AT_START)
-        blocks = blocks_of(len(cohort.nodes), self._x0, self._block, block_bytes, everybody.problem.rows_at_once())
-        if len(cohort.members) < layout.n:
-            members = cohort.members
-        else:
-            members = None
-        oracles = [everybody.among(cohort.nodes[rows], members) for rows in blocks]
-        if before is not None:
-            for oracle in oracles:
-                oracle.server = getattr(shared_fields(before), "x", None)
-        for prepare in network.hooks.begin_blocks:
-            prepare(oracles, cohort)
+        is_start = before is None
+        blocks = self._blocks_of(cohort, self._block_bytes_at_start(cohort) if is_start else BLOCK_BYTES)
+        oracles = self._prepare_oracles(cohort, blocks, before)
         try:
-            with network.serving(cohort, blocks):
+            with self._network.serving(cohort, blocks):
                 states = self._player.play(step, begin, arguments(blocks), oracles)
-                for finish in network.hooks.end_blocks:
+                for finish in self._network.hooks.end_blocks:
                     finish(oracles, cohort)
         finally:
-            everybody.take_over(oracles[0])
+            self._everybody.take_over(oracles[0])
         share(states)
         for oracle in oracles:
             oracle.server = None  # This frees the old model.
-        self.played = states, [f.nodes for f in oracles]
+        self.played = states, [oracle.nodes for oracle in oracles]
         # Late clients keep the state that they had before the round.
-        if network.here is None:
-            in_time = None
-        else:
-            in_time = network.here[layout.nodes[cohort.rows]]
-        return merged(states, before, cohort, in_time)
+        return merged(states, before, cohort, changes=self._in_time(cohort))
+
+    def _block_bytes_at_start(self, cohort: Cohort) -> int:
+        """Return the bytes of one variable in a block at the start. It is larger, since all clients compute."""
+        row_bytes = self._x0[:1].numel() * self._x0.element_size()
+        return max(BLOCK_BYTES, len(cohort.nodes) * row_bytes // BLOCKS_AT_START)
+
+    def _blocks_of(self, cohort: Cohort, block_bytes: int) -> list[slice]:
+        least_rows = self._everybody.problem.rows_at_once()
+        return blocks_of(len(cohort.nodes), self._x0, self._block, block_bytes, least_rows)
+
+    def _prepare_oracles(self, cohort: Cohort, blocks: Sequence[slice], state: Any) -> list[BlockOracle]:
+        """Return the view of the problem for each block. After the start, it has the server's model of `state`."""
+        members = cohort.members if len(cohort.members) < self._layout.n else None
+        oracles = [self._everybody.among(cohort.nodes[rows], members) for rows in blocks]
+        if state is not None:
+            for oracle in oracles:
+                oracle.server = getattr(shared_fields(state), "x", None)
+        for prepare in self._network.hooks.begin_blocks:
+            prepare(oracles, cohort)
+        return oracles
+
+    def _in_time(self, cohort: Cohort) -> NDArray[np.bool_] | None:
+        """Return which of `cohort.rows` belong to clients that were not late; None: all of them."""
+        present = self._network.here
+        return None if present is None else present[self._layout.nodes[cohort.rows]]

@@ -99,23 +99,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player) -> list[Any]:
         return [drive_one(blocks[0], network)]
     answers: list[Any] = [None] * len(blocks)
     while True:
-        requests: list[Any] = []
-        results: list[Any] = []
-        budget_ends: list[Spent] = []
-        for block, answer in zip(blocks, answers, strict=True):
-            try:
-                requests.append(block.send(answer))
-            except StopIteration as end:
-                results.append(end.value)
-            except Spent as end:
-                budget_ends.append(end)
-            except BaseException:
-                # Python would warn of the blocks that have not started.
-                for other in blocks:
-                    other.close()
-                raise
-        if len(budget_ends) == len(blocks):
-            raise budget_ends[0]
+        requests, results = _resume_all(blocks, answers)
         if not requests:
             return results
         if results:
@@ -124,6 +108,31 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player) -> list[Any]:
                 " Control flow may depend on the round and on shared values, but not on rows"
             )
         answers = network.answer(requests)
+        del requests  # Their values can be freed while the blocks compute.
+
+
+def _resume_all(blocks: Sequence[Block], answers: list[Any]) -> tuple[list[Any], list[Any]]:
+    """Send each block its answer. Return the next requests of the blocks that wait, and the results of the others.
+
+    Raises:
+        Spent: a budget has ended for all blocks.
+    """
+    requests, results, budget_ends = [], [], []
+    for block, answer in zip(blocks, answers, strict=True):
+        try:
+            requests.append(block.send(answer))
+        except StopIteration as end:
+            results.append(end.value)
+        except Spent as end:
+            budget_ends.append(end)
+        except BaseException:
+            # Python would warn of the blocks that have not started.
+            for other in blocks:
+                other.close()
+            raise
+    if len(budget_ends) == len(blocks):
+        raise budget_ends[0]
+    return requests, results
 
 
 def drive_one(block: Block, network: LocalNetwork | Player) -> Any:

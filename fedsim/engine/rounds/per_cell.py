@@ -32,24 +32,22 @@ class PerCell:
     def _combined(self, operation: Callable[[Any, Any], Any], is_left: bool, other: Any) -> Any:
         """Apply an operator with this number on its left or right, if every cell gets the same bits as alone."""
         if isinstance(other, torch.Tensor):
-            # torch divides a number by a tensor with the reciprocal, and has special cases for powers.
-            is_exact = operation is not operator.pow and not (operation is operator.truediv and is_left)
-            if not (is_exact and other.dtype is torch.float64 and other.shape[:-1] == self._column.shape[:1]):
-                return NotImplemented
-            if is_left:
-                return operation(self._column, other)
-            return operation(other, self._column)
+            return self._combined_with_tensor(operation, is_left, other)
         if not isinstance(other, PerCell | int | float):
             return NotImplemented
-        if isinstance(other, PerCell):
-            others = other.values
-        else:
-            others = [other] * len(self.values)
-        if is_left:
-            pairs = (self.values, others)
-        else:
-            pairs = (others, self.values)
-        return PerCell(list(map(operation, *pairs)), self._n)
+        others = other.values if isinstance(other, PerCell) else [other] * len(self.values)
+        left, right = (self.values, others) if is_left else (others, self.values)
+        return PerCell(list(map(operation, left, right)), self._n)
+
+    def _combined_with_tensor(self, operation: Callable[[Any, Any], Any], is_left: bool, rows: torch.Tensor) -> Any:
+        """Apply an operator to each row and the value of its cell, unless the rounding would differ from a number's."""
+        # torch divides a number by a tensor with the reciprocal, and has special cases for powers.
+        divides_by_tensor = operation is operator.truediv and is_left
+        if divides_by_tensor or operation is operator.pow:
+            return NotImplemented
+        if rows.dtype is not torch.float64 or rows.shape[:-1] != self._column.shape[:1]:
+            return NotImplemented
+        return operation(self._column, rows) if is_left else operation(rows, self._column)
 
     __add__ = partialmethod(_combined, operator.add, True)
     __radd__ = partialmethod(_combined, operator.add, False)

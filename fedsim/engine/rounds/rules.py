@@ -92,34 +92,41 @@ class CheckedPlayer(Player):
 
     def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
         """Play the step as `Player` does. Watch the tensors meanwhile, and check the new states afterwards."""
-        self._look_after_observations()
-        self._when = "at the start" if step == START else f"in round {step}"
-        self._watch_given(given)
-        for f in oracles:
-            f.remark = self._note
-        self._watch_weights(oracles)
-        self._downloads = self._downloads_of(given[0], oracles[0])
+        self._begin_watching(step, given, oracles)
         try:
             with self._downloads.watching() if self._downloads else nullcontext():
                 states = super().play(step, begin, given, oracles)
         except RuntimeError as error:
-            # A field of the wrong type is the likely cause of an error in torch.
-            causes = [note for key, note in self.violations.items() if key.startswith("type of field")]
-            if not causes:
-                raise
-            raise RunError(f"algorithm: {causes[0]}. It has failed {self._when}: {error}") from error
+            self._blame_field_type(error)
+            raise
         else:
             self._look_for_changes()
         finally:
             self._watched = []
-        self._check_fields(states, oracles, step == START)
+        self._check_fields(states, oracles, is_start=step == START)
         self._check_downloads(states[0])
         self._compare_shared_fields(states[0])
         self._has_played = step != START
         self._watch_given(states)
         return states
 
-    def _look_after_observations(self) -> None:
+    def _begin_watching(self, step: int, given: list[Any], oracles: Sequence[BlockOracle]) -> None:
+        """Prepare the checks of a step, whose blocks get the states or start points `given`."""
+        self._note_changes_by_observations()
+        self._when = "at the start" if step == START else f"in round {step}"
+        self._watch_given(given)
+        for oracle in oracles:
+            oracle.remark = self._note
+        self._watch_weights(oracles)
+        self._downloads = self._downloads_of(given[0], oracles[0])
+
+    def _blame_field_type(self, error: RuntimeError) -> None:
+        """If a field has had the wrong type, raise a RunError that names it as the likely cause of an error."""
+        causes = [note for key, note in self.violations.items() if key.startswith("type of field")]
+        if causes:
+            raise RunError(f"algorithm: {causes[0]}. It has failed {self._when}: {error}") from error
+
+    def _note_changes_by_observations(self) -> None:
         """Note changes of the state since the last round. Only observations run code of the algorithm in between."""
         changed = [watched.name for watched in self._watched if watched.counter._version != watched.version]
         for name in dict.fromkeys(changed):
@@ -255,22 +262,33 @@ class CheckedPlayer(Player):
     def _check_fields(self, states: Sequence[Any], oracles: Sequence[BlockOracle], is_start: bool) -> None:
         """Note fields of another type than the model, and shared fields that depend on the nodes."""
         for name, value, is_rows in parts_of(states[0]):
-            field = f"{type(states[0]).__name__}.{name}"
             if self._is_other_type(value):
+                field = f"{type(states[0]).__name__}.{name}"
                 self._note(f"type of field {name}", f"{field} has {self._types(value)}. Convert it with .to(x0)")
-            if is_rows:
-                continue
-            if not all(_is_same(value, getattr(state, name)) for state in states[1:]):
-                # `x0[:1]` is the usual way to start all nodes from the point of the first one.
-                if not is_start:
-                    raise BrokenRule(f"algorithm: {field} differs between blocks of nodes {self._when}. {self._advice}")
-                self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
-            # Other fields may be tables of the server. In several blocks, the rows of nodes would have differed.
-            n_rows = _rows_in(value)
-            has_row_per_client = len(states) == 1 and n_rows == len(oracles[0].nodes) and n_rows < oracles[0].n
-            if (name == "x" or has_row_per_client) and n_rows > 1:
-                text = f"{field} has {len(value)} rows {self._when}, which only works with a single block of nodes"
-                self._note(f"rows of {name}", f"{text}. {self._advice}")
+            if not is_rows:
+                self._check_same_in_all_blocks(states, name, is_start)
+                self._note_rows_in_shared_field(states, name, oracles[0])
+
+    def _check_same_in_all_blocks(self, states: Sequence[Any], name: str, is_start: bool) -> None:
+        """Raise BrokenRule if a shared field differs between the states of blocks. At the start, only note it."""
+        value = getattr(states[0], name)
+        if all(_is_same(value, getattr(state, name)) for state in states[1:]):
+            return
+        field = f"{type(states[0]).__name__}.{name}"
+        if not is_start:
+            raise BrokenRule(f"algorithm: {field} differs between blocks of nodes {self._when}. {self._advice}")
+        # `x0[:1]` is the usual way to start all nodes from the point of the first one.
+        self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
+
+    def _note_rows_in_shared_field(self, states: Sequence[Any], name: str, first_oracle: BlockOracle) -> None:
+        """Note a shared field that seems to have a row for each node: x with several rows, or a row per client."""
+        n_rows = _rows_in(getattr(states[0], name))
+        # Other fields may be tables of the server. In several blocks, the rows of nodes would have differed.
+        has_row_per_client = len(states) == 1 and n_rows == len(first_oracle.nodes) and n_rows < first_oracle.n
+        if n_rows > 1 and (name == "x" or has_row_per_client):
+            field = f"{type(states[0]).__name__}.{name}"
+            text = f"{field} has {n_rows} rows {self._when}, which only works with a single block of nodes"
+            self._note(f"rows of {name}", f"{text}. {self._advice}")
 
     @property
     def _advice(self) -> str:
@@ -289,12 +307,15 @@ class CheckedPlayer(Player):
         checksums = np.array([part.view(np.int64) for part in transport.all_gather(as_bytes(of_rank))])
         for (name, value), by_rank in zip(shared.items(), checksums.T, strict=True):
             if (by_rank != by_rank[0]).any():
-                first, *others = transport.gather_objects(_one_row(value))
-                if not all(_is_same(first, other) for other in others):
-                    field = f"{type(state).__name__}.{name}"
-                    error = BrokenRule(f"algorithm: {field} differs between processes {self._when}. {self._advice}")
-                    error.on_all_ranks = True
-                    raise error
+                self._check_same_on_all_ranks(f"{type(state).__name__}.{name}", value)
+
+    def _check_same_on_all_ranks(self, field: str, value: Any) -> None:
+        """Raise BrokenRule on all ranks if their values of a shared field differ by more than rounding."""
+        first, *others = self._run.layout.transport.gather_objects(_one_row(value))
+        if not all(_is_same(first, other) for other in others):
+            error = BrokenRule(f"algorithm: {field} differs between processes {self._when}. {self._advice}")
+            error.on_all_ranks = True
+            raise error
 
     def compare_processes(self, state: Any) -> None:
         """Let every rank know the violations that the others have found. All ranks call this."""
@@ -337,21 +358,29 @@ def _is_same(first: Any, other: Any) -> bool:
     """Return whether two blocks have the same shared value, apart from rounding and from repetitions of one row."""
     if first is other:
         return True
-    if not (isinstance(first, torch.Tensor) and isinstance(other, torch.Tensor)):
-        are_numbers = isinstance(first, float) and isinstance(other, float)
-        return bool(np.array_equal(first, other, equal_nan=are_numbers))
-    if first.shape == other.shape and torch.equal(first, other):
-        return True
+    if isinstance(first, torch.Tensor) and isinstance(other, torch.Tensor):
+        return _are_same_tensors(first, other)
+    are_floats = isinstance(first, float) and isinstance(other, float)
+    return bool(np.array_equal(first, other, equal_nan=are_floats))
+
+
+def _are_same_tensors(first: torch.Tensor, other: torch.Tensor) -> bool:
+    """Return whether two tensors are equal, apart from rounding and from how often they repeat a single row."""
+    if first.shape == other.shape:
+        return torch.equal(first, other) or _are_close(first, other)
     if first.shape[1:] != other.shape[1:]:
         return False
-    if first.shape != other.shape:
-        # The blocks have different numbers of rows, so all rows must equal the first one.
-        other = torch.cat([first, other])
-        first = first[:1].expand_as(other)
+    all_rows = torch.cat([first, other])
+    return _are_close(first[:1].expand_as(all_rows), all_rows)
+
+
+def _are_close(first: torch.Tensor, other: torch.Tensor) -> bool:
+    """Return whether tensors of one shape differ by at most 16 rounding errors of the first one's largest number."""
     if not first.is_floating_point():
         return torch.equal(first, other)
-    rounding = 16 * torch.finfo(first.dtype).eps * float(first.nan_to_num(0.0, 0.0, 0.0).abs().max())
-    return torch.allclose(first, other.to(first), rtol=0, atol=rounding, equal_nan=True)
+    largest = float(first.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0).abs().max())
+    tolerance = 16 * torch.finfo(first.dtype).eps * largest
+    return torch.allclose(first, other.to(first), rtol=0, atol=tolerance, equal_nan=True)
 
 
 def _rows_in(value: Any) -> int:

@@ -38,7 +38,7 @@ from fedsim.engine.rounds.coroutines import Player
 from fedsim.engine.rounds.outputs import Outputs
 from fedsim.engine.rounds.per_cell import is_built_in
 from fedsim.engine.rounds.rules import CheckedPlayer
-from fedsim.engine.rounds.stack import SMALL, TRIAL, Siblings, Stack, play_together
+from fedsim.engine.rounds.stack import SMALL, TRIAL, Played, Siblings, Stack, play_together
 from fedsim.engine.rounds.state_blocks import fields_in_blocks
 from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor
 from fedsim.engine.runner import Runner
@@ -97,18 +97,8 @@ class Rounds(Runner):
         if algorithm.declared_batch is not None:
             check(algorithm.declared_batch, problem)
         by_cohort = algorithm.plays_in_cohorts
-        # Federated methods keep all clients in one block. `Clients` forms the blocks of each round's participants.
-        if by_cohort:
-            self._blocks = [slice(0, layout.rows)]
-        else:
-            least_rows = max(2, problem.rows_at_once())
-            self._blocks = states.blocks_of(layout.rows, x0, block, problem.block_bytes, least_rows)
-        if links is None:
-            self._network = LocalNetwork(layout, self._blocks, matrices, self._costs)
-        else:
-            self._network = DeviceNetwork(layout, self._blocks, matrices, self._costs, x0.device, links)
-        self._network.routes_anywhere = algorithm.routes_anywhere
-        self._network.dtype = problem.dtype
+        self._blocks = self._make_blocks(problem, block)
+        self._network = self._make_network(matrices, links, problem.dtype)
         nodes = [layout.nodes[rows] for rows in self._blocks]
         self._oracles = [oracle(problem, part, self._streams, self._costs) for part in nodes]
         self._run = Run(
@@ -131,7 +121,25 @@ class Rounds(Runner):
             rounds = play_together(self._siblings.algorithms, problem, layout, matrices, x0.clone(), seed)
             self._siblings.stack = Stack(rounds)
         self._stacked_cells = 0
-        self._is_checked = False
+        self._is_known_finite = False
+
+    def _make_blocks(self, problem: Problem, block: int | Literal["auto"]) -> list[slice]:
+        """Return the rows of each block, given the wanted number of rows per block."""
+        # Federated methods keep all clients in one block. `Clients` forms the blocks of each round's participants.
+        if self._algorithm.plays_in_cohorts:
+            return [slice(0, self._layout.rows)]
+        least_rows = max(2, problem.rows_at_once())
+        return states.blocks_of(self._layout.rows, self._x0, block, problem.block_bytes, least_rows)
+
+    def _make_network(self, matrices: dict[str, Any], links: Links | None, dtype: torch.dtype) -> LocalNetwork:
+        """Return the network that answers the blocks: between devices if there are links, and otherwise on the CPU."""
+        if links is None:
+            network = LocalNetwork(self._layout, self._blocks, matrices, self._costs)
+        else:
+            network = DeviceNetwork(self._layout, self._blocks, matrices, self._costs, self._x0.device, links)
+        network.routes_anywhere = self._algorithm.routes_anywhere
+        network.dtype = dtype
+        return network
 
     def feature(self, name: str) -> Any:
         """Return a feature of this run by its name; None if the run does not use it."""
@@ -196,7 +204,7 @@ class Rounds(Runner):
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
         # The check is skipped if the stack has already found this round's values to be finite.
-        if not self._is_checked:
+        if not self._is_known_finite:
             if self._clients:
                 played = self._clients.played
             else:
@@ -235,57 +243,62 @@ class Rounds(Runner):
                     self._play_round(k)
         except Spent as end:
             self._features.call("discard_steps")
-            self._check_bounds(before)
+            self._undo_if_exceeded(before)
             self.spent = end.bound
             self.reason = end.reason
             return False
-        is_undone = has_bounds and self._check_bounds(before)
+        is_undone = has_bounds and self._undo_if_exceeded(before)
         return not is_undone
 
     def _take_round(self, k: int, siblings: Siblings) -> bool:
         """Take round k from the stack of the siblings. Return False if this run must continue alone."""
         assert siblings.stack is not None
         begun = time.perf_counter()
-        stack = siblings.stack
-        (f,) = self._oracles
-        played = stack.after(k)
-        if played and not self._stacked_cells:
-            # Before its first stacked round, a run checks that the stack has computed the same so far.
-            before = stack.after(k - 1)
-            assert before is not None
-            # A resumed run also compares its state, which then has the effect of all earlier rounds.
-            has_same_costs = (before.counts, before.draws) == (vars(self.counts), f.draws)
-            is_same = has_same_costs and states.are_identical(before.states[siblings.cell], self._states[0])
-            played = played if is_same else None
-        if played is None:
+        played = siblings.stack.after(k)
+        if played is None or not self._can_trust_stack(siblings.stack, siblings.cell, k):
             self._siblings = None
-            self._is_checked = False
+            self._is_known_finite = False
             return False
-        self._states = [played.states[siblings.cell]]
-        f.draws = played.draws
-        self._stacked_cells = len(played.states)
-        self._is_checked = played.is_finite
-        self._costs.charge(**played.costs)
-        for note in self._hooks.exchanged:
-            for ends, sizes in played.exchanges:
-                note(ends, sizes)
+        self._adopt_round(played, siblings.cell)
         # The run is charged its share of the stack's time, instead of the time that this call took.
         self.shared_seconds += played.seconds - (time.perf_counter() - begun)
         return True
 
+    def _can_trust_stack(self, stack: Stack, cell: int, k: int) -> bool:
+        """Return whether the stack had the same costs and state as this run before round k. It is checked once."""
+        has_taken_rounds = self._stacked_cells > 0
+        if has_taken_rounds:
+            return True
+        before = stack.after(k - 1)
+        assert before is not None
+        has_same_costs = (before.counts, before.draws) == (vars(self.counts), self._oracles[0].draws)
+        return has_same_costs and states.are_identical(before.states[cell], self._states[0])
+
+    def _adopt_round(self, played: Played, cell: int) -> None:
+        """Continue with the state, the costs and the exchanges that a stack has computed for this cell."""
+        (oracle,) = self._oracles
+        self._states = [played.states[cell]]
+        oracle.draws = played.draws
+        self._stacked_cells = len(played.states)
+        self._is_known_finite = played.is_finite
+        self._costs.charge(**played.costs)
+        for note in self._hooks.exchanged:
+            for ends, sizes in played.exchanges:
+                note(ends, sizes)
+
     def _play_round(self, k: int) -> None:
         """Run round k with the nodes that are available. The others keep their state."""
         algorithm = self.player.for_round(k)
-        if self._hooks.present:
-            here = self._features.present()
-        else:
-            here = None
-        # If this round can be undone, or if nodes skip it, the old state is needed again.
-        needs_old = here is not None or bool(self._hooks.check_bounds or self._hooks.answer)
-        needs_old = needs_old or "queries" in self._run.stop
+        here = self._features.present() if self._hooks.present else None
+        can_be_undone = bool(self._hooks.check_bounds or self._hooks.answer) or "queries" in self._run.stop
+        needs_old = can_be_undone or here is not None
         if self._clients:
             self._states = [self._clients.round(algorithm, self._states[0], k, here, needs_old)]
-            return
+        else:
+            self._play_blocks(algorithm, k, here, needs_old)
+
+    def _play_blocks(self, algorithm: SyncAlgorithm, k: int, here: NDArray[np.bool_] | None, needs_old: bool) -> None:
+        """Run round k on all blocks, for the nodes `here` (None: all). With `needs_old`, the old states stay intact."""
         # Algorithms may delete fields of the state that they get, to free memory.
         before = self._states
         if needs_old:
@@ -308,7 +321,7 @@ class Rounds(Runner):
         for part in (self._network, *self._oracles):
             part.here = here
 
-    def _check_bounds(self, state: list[Any]) -> bool:
+    def _undo_if_exceeded(self, state: list[Any]) -> bool:
         """If the round exceeds a bound, restore the state before it. Return whether it does."""
         bound = self._features.reached_bound()
         self.spent = None if bound is None else bound.name

@@ -138,14 +138,7 @@ def play_together(
     streams = Streams(seed)
     f = _StackedOracle(problem, layout.nodes.repeat(len(cells)), streams, counts)
     network = _StackedNetwork(layout, matrices, counts, len(cells))
-    sent = []
-
-    def note_exchange(ends: Any, sizes: Any) -> None:
-        # A stacked message holds those of all cells.
-        sent.append((ends, same_size(int(sizes[0]) // len(cells))))
-
-    network.hooks = FeatureCalls()
-    network.hooks.exchanged = (note_exchange,)
+    sent = _record_exchanges(network, len(cells))
     algorithm = merged([cell.in_round(0) for cell in cells], n)
     x0 = x0.repeat_interleave(len(cells), dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
@@ -171,32 +164,54 @@ def play_together(
         yield Played(by_cell, totals, costs, f.draws, [*sent], is_finite, (time.perf_counter() - begun) / len(cells))
 
 
+def _record_exchanges(network: LocalNetwork, cells: int) -> list[tuple[Any, Any]]:
+    """Return a list to which the network adds the ends and the size of one cell's messages in every exchange."""
+    exchanges = []
+
+    def note_exchange(ends: Any, sizes: Any) -> None:
+        # A stacked message holds those of all cells.
+        exchanges.append((ends, same_size(int(sizes[0]) // cells)))
+
+    network.hooks = FeatureCalls()
+    network.hooks.exchanged = (note_exchange,)
+    return exchanges
+
+
 def _of_one_cell(counts: Counts, cells: int) -> dict[str, int]:
     return {name: count if name in PER_EXCHANGE else count // cells for name, count in vars(counts).items()}
 
 
 def _by_cell(state: Any, cells: int, n: int) -> tuple[list[Any], list[torch.Tensor]]:
     """Return the state of each cell, and the tensors in them. These are copies, which no later round can change."""
-    by_field = dict[str, Sequence[Any]]()
-    copies = dict[int, tuple[torch.Tensor, Sequence[torch.Tensor]]]()
+    cell_states = [object.__new__(type(state)) for _ in range(cells)]
+    # Both are indexed by the id of the original, so that fields that are the same tensor remain so.
+    copies = dict[int, torch.Tensor]()
+    rows_by_cell = dict[int, Sequence[torch.Tensor]]()
     for name, value, is_rows in states.parts_of(state):
         if isinstance(value, torch.Tensor) and is_rows:
             if id(value) not in copies:
-                # The rows are ordered by node and then by cell. Fields that are the same tensor remain so.
-                stored = value.unflatten(0, (n, cells)).transpose(0, 1).clone(memory_format=torch.contiguous_format)
-                copies[id(value)] = stored, stored.unbind()
-            by_field[name] = copies[id(value)][1]
-        elif isinstance(value, PerCell):
-            by_field[name] = value.values
-        elif value is None or isinstance(value, int | float):
-            by_field[name] = [value] * cells
+                copies[id(value)] = _copy_by_cell(value, cells, n)
+                rows_by_cell[id(value)] = copies[id(value)].unbind()
+            values = rows_by_cell[id(value)]
         else:
-            raise TypeError("the cells can only share numbers")
-    parts = [object.__new__(type(state)) for _ in range(cells)]
-    for name, values in by_field.items():
-        for part, of_cell in zip(parts, values, strict=True):
-            object.__setattr__(part, name, of_cell)
-    return parts, [stored for stored, _ in copies.values()]
+            values = _number_of_each_cell(value, cells)
+        for cell_state, of_cell in zip(cell_states, values, strict=True):
+            object.__setattr__(cell_state, name, of_cell)
+    return cell_states, list(copies.values())
+
+
+def _copy_by_cell(rows: torch.Tensor, cells: int, n: int) -> torch.Tensor:
+    """Return a copy `[cells, n, ...]` of rows that are ordered by node and then by cell."""
+    return rows.unflatten(0, (n, cells)).transpose(0, 1).clone(memory_format=torch.contiguous_format)
+
+
+def _number_of_each_cell(value: Any, cells: int) -> Sequence[Any]:
+    """Return each cell's value of a field without rows. Raise TypeError unless it is a number or None."""
+    if isinstance(value, PerCell):
+        return value.values
+    if value is None or isinstance(value, int | float):
+        return [value] * cells
+    raise TypeError("the cells can only share numbers")
 
 
 @dataclass
