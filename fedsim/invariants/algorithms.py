@@ -84,22 +84,25 @@ class _Trials:
         self.prepared = self._prepared(engine)
         runner = self.prepared.runner()
         if isinstance(runner, Rounds):
-            # The trials must see whether the algorithm uses the global generators, so these are not seeded.
-            global_generators = runner.feature("global_generators")
-            if global_generators:
-                global_generators.is_active = False
-            if self._is_strict:
-                _watch_for_changes(runner.player)
+            self._expose_violations(runner)
         x0: Any = vars(runner)["_x0"]
         # Rows of different sizes reveal results that depend on other rows.
         if self.start == "normal":
-            x0.mul_(torch.from_numpy(_sizes(len(self.nodes))[self.nodes]).to(x0))
+            x0.mul_(torch.from_numpy(_row_scales(len(self.nodes))[self.nodes]).to(x0))
         before = _bits(x0)
         with _guarded():
             runner.start()
         if self._is_strict and _bits(x0) != before:
             raise AssertionError("start modified the points x0 that it was given; they are read-only")
         return runner
+
+    def _expose_violations(self, rounds: Rounds) -> None:
+        """Let a run show whether it uses the global generators and, in strict trials, whether it changes tensors."""
+        global_generators = rounds.feature("global_generators")
+        if global_generators:
+            global_generators.is_active = False  # Seeding them would hide their use.
+        if self._is_strict:
+            _watch_for_changes(rounds.player)
 
     def states(self, length: int, **engine: Any) -> list[State]:
         """Return state, output and counts at the start and after every unit of length, until the run diverges."""
@@ -125,7 +128,7 @@ class _Trials:
         return self.states(length)
 
 
-def _sizes(n: int) -> NDArray[np.float64]:
+def _row_scales(n: int) -> NDArray[np.float64]:
     """Return factors from 0.01 to 10, `[n, 1]`, so that conditions on the rows of a block have different results."""
     return 10.0 ** np.linspace(-2.0, 1.0, n)[np.random.default_rng(0).permutation(n), None]
 
@@ -165,46 +168,71 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
         reference = trials.first_states(starts, length)
     report = Report(f"algorithm {p.algorithm.called} on {p.problem.kind}", notes=list(trials.notes))
     unit = "rounds" if p.kind.in_rounds else "units of time"
-    if len(reference) <= length:
-        report.notes.append(
-            f"the run diverges after {max(len(reference) - 1, 0)} {unit}. Reduce the step size, or look for a wrong"
-            " sign with fedsim.steps"
-        )
-        length = len(reference) - 1
-    if length < 1:
-        raise Diverged(f"testing.check: {report.notes[-1]}")
+    length = _finite_length(reference, length, unit, report)
     report.subject += f", {length} {unit}"
     if isinstance(p.algorithm, SyncAlgorithm):
-        _check_blocks(trials, reference, report, length, starts[-1])
+        _check_blocks(trials, reference, report, length, common=starts[-1])
     elif isinstance(p.algorithm, EventAlgorithm):
-        for seed in range(p.scenario.seed, p.scenario.seed + SEEDS):
-            check_functions(p.algorithm, p.problem, seed, p.problem.n)
-        functions = "start, flow, point, gradient, message, gossip and local_model"
-        report.held.append(
-            f"{functions} give identical results in any block of rows, and do not change their arguments"
-        )
+        _check_event_functions(p.algorithm, p.problem, p.scenario.seed, report)
     elif p.kind.gossips and p.platform is None:
-        _check_players(trials, reference, report, length, starts[-1])
-    with generators(2):
-        _same(trials, reference, trials.states(length), "if the global random generators are in another state")
-    report.held.append("the global random generators are not used")
-    unobserved = trials.runner()
-    unobserved.advance(length)
-    unobserved.finish()
-    _same(trials, reference[-1:], [_state(unobserved)], "if the run is not observed")
-    _same(trials, reference[-1:], [_state(_resumed(trials, length))], "if the run is saved and resumed")
-    report.held.append("observing, saving and resuming do not change the result")
+        _check_players(trials, reference, report, length, common=starts[-1])
+    _check_global_generators(trials, reference, report, length)
+    _check_observing_and_resuming(trials, reference[-1], report, length)
     proved = at_once(trials.prepared)
     report.certificate = "" if proved is None else proved.text()
     return report
+
+
+def _finite_length(states: list[State], length: int, unit: str, report: Report) -> int:
+    """Return how much of its length a run has completed, given its states from the start on. Note if it diverges.
+
+    Raises:
+        Diverged: not even one step can be checked.
+    """
+    completed = len(states) - 1
+    if completed < length:
+        report.notes.append(
+            f"the run diverges after {max(completed, 0)} {unit}. Reduce the step size, or look for a wrong"
+            " sign with fedsim.steps"
+        )
+    if completed < 1:
+        raise Diverged(f"testing.check: {report.notes[-1]}")
+    return completed
+
+
+def _check_event_functions(algorithm: EventAlgorithm, problem: Problem, first_seed: int, report: Report) -> None:
+    """Check the functions of an asynchronous method at the random points of several seeds."""
+    for seed in range(first_seed, first_seed + SEEDS):
+        check_functions(algorithm, problem, seed, problem.n)
+    functions = "start, flow, point, gradient, message, gossip and local_model"
+    report.held.append(f"{functions} give identical results in any block of rows, and do not change their arguments")
+
+
+def _check_global_generators(trials: _Trials, reference: list[State], report: Report, length: int) -> None:
+    """Check that a run gives the reference states again if the global generators have another seed."""
+    with generators(2):
+        _assert_same_states(
+            trials, reference, trials.states(length), "if the global random generators are in another state"
+        )
+    report.held.append("the global random generators are not used")
+
+
+def _check_observing_and_resuming(trials: _Trials, final: State, report: Report, length: int) -> None:
+    """Check that a run reaches the same final state without observations, and when it is saved and resumed."""
+    unobserved = trials.runner()
+    unobserved.advance(length)
+    unobserved.finish()
+    _assert_same_states(trials, [final], [_state(unobserved)], "if the run is not observed")
+    _assert_same_states(trials, [final], [_state(_resumed(trials, length))], "if the run is saved and resumed")
+    report.held.append("observing, saving and resuming do not change the result")
 
 
 def _check_blocks(trials: _Trials, whole: list[State], report: Report, length: int, common: str | None) -> None:
     """Check that small blocks give the states `whole`, which one block of all rows has given."""
     for block in BLOCKS:
         how = f"in blocks of {block} rows than in one of all rows{HINT}"
-        _same(trials, whole, trials.states(length, block=block), how)
-    _same_from(common, trials, length, f"in blocks of 1 row{HINT}", block=1)
+        _assert_same_states(trials, whole, trials.states(length, block=block), how)
+    _compare_from_start(common, trials, length, f"in blocks of 1 row{HINT}", block=1)
     report.held.append(f"blocks of {', '.join(map(str, BLOCKS))} and all rows give identical results and counts")
     report.held.append("rounds do not change the answers to requests")
     report.held.append("rounds do not change the state that they receive")
@@ -212,18 +240,18 @@ def _check_blocks(trials: _Trials, whole: list[State], report: Report, length: i
 
 def _check_players(trials: _Trials, whole: list[State], report: Report, length: int, common: str | None) -> None:
     how = "by the plain loop than by the fast player"
-    _same(trials, whole, trials.states(length, player="plain"), how)
-    _same_from(common, trials, length, how, player="plain")
+    _assert_same_states(trials, whole, trials.states(length, player="plain"), how)
+    _compare_from_start(common, trials, length, how, player="plain")
     report.held.append("the plain loop and the fast runner give identical results and counts")
 
 
-def _same_from(start: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
+def _compare_from_start(start: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
     """Repeat the first steps of a comparison from a common start, from which some algorithms omit an exchange."""
     usual = trials.start
     if start != usual:
         trials.start = start
         length = min(length, FIRST_STEPS)
-        _same(trials, trials.states(length), trials.states(length, **engine), how)
+        _assert_same_states(trials, trials.states(length), trials.states(length, **engine), how)
         trials.start = usual
 
 
@@ -237,13 +265,21 @@ def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int, blocks
     whole = trials.first_states(("normal", "common_normal"), rounds)
     for block in blocks:
         how = f"in blocks of {block} rows than in one of all rows"
-        _same(trials, whole, trials.states(rounds, block=block), how)
+        _assert_same_states(trials, whole, trials.states(rounds, block=block), how)
 
 
 def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows: int) -> None:
     """Check that each function of the algorithm gives identical results for any block size."""
+    for name, arguments in _random_arguments(algorithm, problem, seed, rows).items():
+        _check_function(algorithm, name, arguments, rows)
+
+
+def _random_arguments(
+    algorithm: EventAlgorithm, problem: Problem, seed: int, rows: int
+) -> dict[str, tuple[Argument, ...]]:
+    """Return arguments for each function of the algorithm, by its name. Their rows have very different sizes."""
     draws = RoundDraws(Streams(seed), np.arange(rows), 0)
-    sizes = torch.from_numpy(_sizes(rows))
+    sizes = torch.from_numpy(_row_scales(rows))
 
     def drawn(name: str) -> torch.Tensor:
         return (sizes * draws.normal(name, problem.dim)).to(problem.dtype)
@@ -256,7 +292,7 @@ def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows
     time = draws.uniform("elapsed", 1)
     count = draws.integers("count", 1, 100)
     gradients = {"gradient": g, "mean_gradient": mean}
-    calls: dict[str, tuple[Argument, ...]] = {
+    return {
         "start": (x0, *(gradients[name] for name in gradients_taken(algorithm))),
         "flow": (v, time),
         "point": (v,),
@@ -265,21 +301,24 @@ def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows
         "gossip": (v, g, other),
         "local_model": (v,),
     }
-    for name, arguments in calls.items():
-        whole = _called(algorithm, name, arguments, slice(None))
-        for block in BLOCKS:
-            for begin in range(0, rows, block):
-                chosen = slice(begin, begin + block)
-                for part, value in _called(algorithm, name, arguments, chosen).items():
-                    if value.tobytes() != whole[part][chosen].tobytes():
-                        raise AssertionError(f"{name}: {part} of node {begin} is different in blocks of {block}{HINT}")
+
+
+def _check_function(algorithm: EventAlgorithm, name: str, arguments: tuple[Argument, ...], rows: int) -> None:
+    """Check that the function of this name gives the same bits for small blocks as for all rows together."""
+    of_all_rows = _called(algorithm, name, arguments, slice(None))
+    for block in BLOCKS:
+        for begin in range(0, rows, block):
+            chosen = slice(begin, begin + block)
+            for part, value in _called(algorithm, name, arguments, chosen).items():
+                if value.tobytes() != of_all_rows[part][chosen].tobytes():
+                    raise AssertionError(f"{name}: {part} of node {begin} is different in blocks of {block}{HINT}")
 
 
 def _called(
     algorithm: EventAlgorithm, name: str, arguments: tuple[Argument, ...], rows: slice
 ) -> dict[str, NDArray[Any]]:
     """Return the result of a function for some rows. Raise an error if it modifies its arguments."""
-    inputs = [_part(argument, rows) for argument in arguments]
+    inputs = [_copy_of_rows(argument, rows) for argument in arguments]
     tensors = [tensor for part in inputs for tensor in (part.values() if isinstance(part, dict) else [part])]
     before = [_bits(tensor) for tensor in tensors]
     with no_own_generators():
@@ -293,7 +332,7 @@ def _called(
     return arrays
 
 
-def _part(argument: Argument, rows: slice) -> Argument:
+def _copy_of_rows(argument: Argument, rows: slice) -> Argument:
     """Return copies of some rows. An argument with a single row, such as a mean, is used for all rows."""
     if isinstance(argument, dict):
         return {name: value[rows].clone() for name, value in argument.items()}
@@ -324,7 +363,7 @@ def _state(runner: Runner) -> State:
     return {**state, "output": output, **counts}
 
 
-def _same(trials: _Trials, expected: list[State], got: list[State], how: str) -> None:
+def _assert_same_states(trials: _Trials, expected: list[State], got: list[State], how: str) -> None:
     """Raise an error at the first difference of two runs' states. `how` says in what the second run differs."""
     unit = "round" if trials.prepared.kind.in_rounds else "time"
     for now, (one, other) in enumerate(zip(expected, got, strict=False)):
@@ -352,47 +391,60 @@ def _difference(name: str, one: NDArray, other: NDArray, nodes: NDArray[np.int64
 
 
 def _watch_for_changes(player: Player) -> None:
-    """Let a player compare states and answers bit for bit after every round.
+    """Let a player compare states and answers bit for bit after every round."""
+    watch = _ChangeWatch(player)
+    vars(player).update(play=watch.play, answer=watch.answer)
+
+
+class _ChangeWatch:
+    """Wraps the methods of a player, to detect changes in place of states and answers.
 
     The version counters of torch are not enough, because they miss changes that are made through NumPy.
     """
-    play = player.play
-    answer = player.answer
-    watched: list[tuple[str, torch.Tensor | NDArray[Any], int, bytes]] = []
 
-    def watch(name: str, value: Any) -> None:
-        watched.extend((name, part, _version(part), _bits(part)) for part in _parts(value))
+    def __init__(self, player: Player) -> None:
+        self._play = player.play
+        self._answer = player.answer
+        self._snapshots: list[tuple[str, torch.Tensor | NDArray[Any], int, bytes]] = []
 
-    def watched_answer(requests: list[Request]) -> list[Any]:
-        answers = answer(requests)
-        for one in answers:
-            watch(f"the answer to {type(requests[0]).__name__}", one)
+    def answer(self, requests: list[Request]) -> list[Any]:
+        """Return the player's answers, and watch them until the end of the step."""
+        answers = self._answer(requests)
+        for answer in answers:
+            self._watch(f"the answer to {type(requests[0]).__name__}", answer)
         return answers
 
-    def watched_play(step: int, begin: Any, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
-        watched.clear()
-        for f in oracles:
-            f.may_overwrite = False
+    def play(self, step: int, begin: Any, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
+        """Have the player run a step. Raise AssertionError if it modifies its states or an answer."""
+        self._snapshots.clear()
+        for oracle in oracles:
+            oracle.may_overwrite = False
         if step != START:
-            for state in given:
-                for name, value, _ in parts_of(state):
-                    watch(f"{type(state).__name__}.{name}", value)
-        states = play(step, begin, given, oracles)
-        when = "at the start" if step == START else f"in round {step}"
-        for name, part, version, bits in watched:
-            if (_version(part), _bits(part)) != (version, bits):
-                raise AssertionError(f"{name} was modified in place {when}; states and answers are read-only")
+            self._watch_states(given)
+        states = self._play(step, begin, given, oracles)
+        self._refuse_changes("at the start" if step == START else f"in round {step}")
         return states
 
-    vars(player).update(play=watched_play, answer=watched_answer)
+    def _watch_states(self, states: list[Any]) -> None:
+        for state in states:
+            for name, value, _ in parts_of(state):
+                self._watch(f"{type(state).__name__}.{name}", value)
+
+    def _watch(self, name: str, value: Any) -> None:
+        self._snapshots.extend((name, array, _version(array), _bits(array)) for array in _arrays_in(value))
+
+    def _refuse_changes(self, when: str) -> None:
+        for name, array, version, bits in self._snapshots:
+            if (_version(array), _bits(array)) != (version, bits):
+                raise AssertionError(f"{name} was modified in place {when}; states and answers are read-only")
 
 
-def _parts(answer: Any) -> list[torch.Tensor | NDArray[Any]]:
+def _arrays_in(answer: Any) -> list[torch.Tensor | NDArray[Any]]:
     """Return the arrays in the result of a request."""
     if isinstance(answer, torch.Tensor):
         return [answer]
     if isinstance(answer, tuple):
-        return [part for each in answer for part in _parts(each)]
+        return [part for each in answer for part in _arrays_in(each)]
     if not isinstance(answer, Gathered | Routed):
         return []
     return list(field_values(answer).values())

@@ -46,15 +46,18 @@ def broken_bits(p: Prepared) -> str | None:
     Only custom problems and algorithms are checked, because the built-in ones have tests.
     """
     with unseen():
-        findings = {"problem": _of_problem(p.problem), "algorithm": _of_algorithm(_separate(p.algorithm), p.problem)}
-        findings["algorithm"] = findings["algorithm"] or _of_late_rounds(p)
+        findings = {
+            "problem": _finding_in_problem(p.problem),
+            "algorithm": _finding_in_algorithm(_independent_copy(p.algorithm), p.problem),
+        }
+        findings["algorithm"] = findings["algorithm"] or _finding_in_late_rounds(p)
     for what, finding in findings.items():
         if finding is not None:
             return f"the result may depend on engine.block and on the number of processes. Custom {what}: {finding}"
     return None
 
 
-def _separate(algorithm: AnyAlgorithm) -> AnyAlgorithm:
+def _independent_copy(algorithm: AnyAlgorithm) -> AnyAlgorithm:
     """Return a copy with its own containers and arrays, so that the trial leaves nothing in those of the real run."""
     mutable = list | dict | set | deque | np.ndarray | torch.Tensor
     copies = {}
@@ -66,7 +69,7 @@ def _separate(algorithm: AnyAlgorithm) -> AnyAlgorithm:
     return algorithm.derived(**copies)
 
 
-def _of_problem(problem: Problem) -> str | None:
+def _finding_in_problem(problem: Problem) -> str | None:
     """Return the finding for a custom problem, at as many random points as fit into the time, or None."""
     if comes_with_fedsim(problem) or not problem.has_gradient:
         return None
@@ -75,11 +78,11 @@ def _of_problem(problem: Problem) -> str | None:
     rows = min(ROWS, problem.n)
     draws = np.random.default_rng(0).standard_normal((POINTS, rows, problem.dim))
     # This many points fit into `SECONDS`, if each takes `CALLS` gradients of every row.
-    affordable = int(SECONDS / (CALLS * rows * _seconds(problem)))
-    return _words(lambda: [check_rows(problem, torch.from_numpy(x).to(problem.dtype)) for x in draws[:affordable]])
+    affordable = int(SECONDS / (CALLS * rows * _gradient_seconds(problem)))
+    return _finding_of(lambda: [check_rows(problem, torch.from_numpy(x).to(problem.dtype)) for x in draws[:affordable]])
 
 
-def _seconds(problem: Problem) -> float:
+def _gradient_seconds(problem: Problem) -> float:
     """Return the time of the second gradient of one row, or infinity if it fails."""
     x = torch.zeros(1, problem.dim, dtype=problem.dtype)
     took = 0.0
@@ -93,41 +96,51 @@ def _seconds(problem: Problem) -> float:
     return took
 
 
-def _of_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
+def _finding_in_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
     """Return the finding for a custom algorithm, or None. It is tried on the run's problem, too, if that is cheap."""
     if comes_with_fedsim(algorithm):
         return None
-    from fedsim.invariants.algorithms import check_functions, check_rounds
     from fedsim.invariants.problems import default_problem
 
-    is_small = problem.has_gradient and problem.n * problem.dim <= SMALL  # values of a black box may be expensive
-    if is_small and _seconds(problem) * problem.n * SEEDS < SECONDS:
-        cheap_problems = [problem]
-    else:
-        cheap_problems = []
+    is_cheap = _is_cheap(problem)
     if isinstance(algorithm, EventAlgorithm):
-        tried = cheap_problems[0] if cheap_problems else default_problem(ROWS)
-        rows = min(ROWS, tried.n)
-        return _words(lambda: [check_functions(algorithm, tried, seed, rows) for seed in range(SEEDS)])
+        return _finding_in_functions(algorithm, problem if is_cheap else default_problem(ROWS))
     if isinstance(algorithm, SyncAlgorithm):
-        for tried in (*cheap_problems, default_problem()):
-            finding = _words(partial(check_rounds, algorithm, tried, ROUNDS))
-            if finding:
-                return finding
+        return _finding_in_rounds(algorithm, [problem, default_problem()] if is_cheap else [default_problem()])
     return None
 
 
-def _of_late_rounds(p: Prepared) -> str | None:
+def _is_cheap(problem: Problem) -> bool:
+    """Return whether the trials of an algorithm can afford this problem. Values of a black box may be expensive."""
+    is_small = problem.has_gradient and problem.n * problem.dim <= SMALL
+    return is_small and _gradient_seconds(problem) * problem.n * SEEDS < SECONDS
+
+
+def _finding_in_functions(algorithm: EventAlgorithm, problem: Problem) -> str | None:
+    """Return the first finding for the functions of an asynchronous algorithm at random points, or None."""
+    from fedsim.invariants.algorithms import check_functions
+
+    rows = min(ROWS, problem.n)
+    return _finding_of(lambda: [check_functions(algorithm, problem, seed, rows) for seed in range(SEEDS)])
+
+
+def _finding_in_rounds(algorithm: SyncAlgorithm, problems: list[Problem]) -> str | None:
+    """Return the first finding for a few rounds on each of these problems, or None."""
+    from fedsim.invariants.algorithms import check_rounds
+
+    for problem in problems:
+        finding = _finding_of(partial(check_rounds, algorithm, problem, ROUNDS))
+        if finding:
+            return finding
+    return None
+
+
+def _finding_in_late_rounds(p: Prepared) -> str | None:
     """Return the finding of a longer trial if the real run is divided, so that a violation would change its result."""
     from fedsim.invariants.algorithms import check_rounds
     from fedsim.invariants.problems import default_problem
 
-    if comes_with_fedsim(p.algorithm) or not isinstance(p.algorithm, SyncAlgorithm):
-        return None
-    block = p.scenario.engine["block"]
-    is_large = p.problem.n * p.problem.dim * p.problem.dtype.itemsize > p.problem.block_bytes
-    has_several_blocks = is_large if block == "auto" else block < p.problem.n
-    if p.layout.size == 1 and not has_several_blocks:
+    if comes_with_fedsim(p.algorithm) or not isinstance(p.algorithm, SyncAlgorithm) or not _is_divided(p):
         return None
     horizon = math.ceil(p.scenario.schedule["horizon"])
     seconds_per_round = 0.0
@@ -136,15 +149,25 @@ def _of_late_rounds(p: Prepared) -> str | None:
             break
         begun = time.perf_counter()
         # Seven rows do not divide the nodes of the trial evenly.
-        trial = partial(check_rounds, _separate(p.algorithm), default_problem(), rounds, blocks=(7,))
-        finding = _words(trial)
+        trial = partial(check_rounds, _independent_copy(p.algorithm), default_problem(), rounds, blocks=(7,))
+        finding = _finding_of(trial)
         if finding:
             return finding
         seconds_per_round = (time.perf_counter() - begun) / max(rounds, 1)
     return None
 
 
-def _words(look: Callable[[], object]) -> str | None:
+def _is_divided(p: Prepared) -> bool:
+    """Return whether the nodes of a run are divided among several processes or blocks."""
+    if p.layout.size > 1:
+        return True
+    rows_per_block = p.scenario.engine["block"]
+    if rows_per_block != "auto":
+        return rows_per_block < p.problem.n
+    return p.problem.n * p.problem.dim * p.problem.dtype.itemsize > p.problem.block_bytes
+
+
+def _finding_of(look: Callable[[], object]) -> str | None:
     """Return the message of a failed check, or None. A class that does not support the check counts as correct.
 
     Raises:

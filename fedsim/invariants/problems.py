@@ -32,6 +32,7 @@ DEFAULT_PROBLEM = {
     "partition": {"kind": "dirichlet_sizes", "alpha": 5.0, "min_size": 5},
 }
 Rows = Callable[[NDArray[np.int64]], torch.Tensor]
+Call = Callable[[torch.Tensor, NDArray[np.int64], Minibatch | None], object]
 
 
 @no_own_generators()
@@ -44,21 +45,31 @@ def check_problem(problem: Problem, seed: int) -> Report:
     report.held.append("the functions do not change their arguments")
     _refuse_own_points_only(subject)
     with generators(1):
-        before = {name: rows(subject.all).clone() for name, rows in subject.quantities().items()}
-    with generators(2):
-        for name, rows in subject.quantities().items():
-            _same(name, rows(subject.all), before[name], subject.all, "when global generators are in another state")
+        reference = {name: compute(subject.all).clone() for name, compute in subject.quantities().items()}
+    _check_with_other_generators(subject, reference)
     report.held.append("the global random generators are neither used nor moved")
-    for nodes in subject.blocks():
-        for name, rows in subject.quantities().items():
-            _same(name, rows(nodes), before[name][torch.from_numpy(nodes)], nodes, f"in the block of nodes {nodes}")
-    report.held.append(f"{', '.join(before)} have the same bits in any block and order of rows")
+    _check_in_blocks(subject, reference)
+    report.held.append(f"{', '.join(reference)} have the same bits in any block and order of rows")
     if problem.has_gradient:
-        for claim in CLAIMS:
-            held = claim(subject)
-            if held:
-                report.held.append(held)
+        sentences = [check(subject) for check in CLAIMS]
+        report.held += [sentence for sentence in sentences if sentence]
     return report
+
+
+def _check_with_other_generators(subject: _Subject, reference: dict[str, torch.Tensor]) -> None:
+    """Check that every quantity has the bits of the reference if the global generators have another seed."""
+    with generators(2):
+        for name, compute in subject.quantities().items():
+            how = "when global generators are in another state"
+            _assert_same_bits(name, compute(subject.all), reference[name], subject.all, how)
+
+
+def _check_in_blocks(subject: _Subject, reference: dict[str, torch.Tensor]) -> None:
+    """Check that every quantity has the bits of the reference if it is computed for only some nodes at a time."""
+    for nodes in subject.blocks():
+        for name, compute in subject.quantities().items():
+            expected = reference[name][torch.from_numpy(nodes)]
+            _assert_same_bits(name, compute(nodes), expected, nodes, f"in the block of nodes {nodes}")
 
 
 def check_rows(problem: Problem, x: torch.Tensor) -> None:
@@ -73,7 +84,9 @@ def check_rows(problem: Problem, x: torch.Tensor) -> None:
     for size in BLOCKS[:3]:
         for begin in range(0, len(nodes), size):
             part = nodes[begin : begin + size]
-            _same("gradient", gradient(part), whole[torch.from_numpy(part)], part, f"in the block of nodes {part}")
+            _assert_same_bits(
+                "gradient", gradient(part), whole[torch.from_numpy(part)], part, f"in the block of nodes {part}"
+            )
 
 
 def default_problem(n: int = NODES) -> Problem:
@@ -90,21 +103,23 @@ class _Subject:
         self.all = np.arange(problem.n, dtype=np.int64)
         self.x, self.y = self._normal("x"), self._normal("y")
         self._rng = self._streams.shared("blocks", 0)
-        if problem.has_gradient:
-            self.gradients = self.gradient(self.all)
-        else:
-            self.gradients = torch.zeros_like(self.x)
-        if self.gradients.shape != self.x.shape or self.gradients.dtype != problem.dtype:
-            raise AssertionError(
-                f"the gradient has shape {tuple(self.gradients.shape)} and type {self.gradients.dtype};"
-                f" {tuple(self.x.shape)} and {problem.dtype} are needed (n, dim and dtype of the problem)"
-            )
+        self.gradients = self._checked_gradients() if problem.has_gradient else torch.zeros_like(self.x)
         has_records = problem.records.min() > 0
         if has_records:
             self.sampled = draw(Sampling(3), self._streams.seed, self.all, 0, problem.records)
         else:
             self.sampled = None
         self.has_dual = self._dual_exists()
+
+    def _checked_gradients(self) -> torch.Tensor:
+        """Return the gradients of all nodes at x. Raise AssertionError if their shape or type is wrong."""
+        gradients = self.gradient(self.all)
+        if gradients.shape != self.x.shape or gradients.dtype != self.problem.dtype:
+            raise AssertionError(
+                f"the gradient has shape {tuple(gradients.shape)} and type {gradients.dtype};"
+                f" {tuple(self.x.shape)} and {self.problem.dtype} are needed (n, dim and dtype of the problem)"
+            )
+        return gradients
 
     def _normal(self, what: str) -> torch.Tensor:
         return torch.from_numpy(self._streams.normal(what, self.all, 0, self.problem.dim)).to(self.problem.dtype)
@@ -177,7 +192,21 @@ class _Subject:
 
 def _refuse_writes(s: _Subject) -> None:
     """Raise an error if a call modifies its points, nodes or minibatch, because other code may still need them."""
-    calls: dict[str, Callable[[torch.Tensor, NDArray[np.int64], Minibatch | None], object]] = {
+    for name, call in _calls_of(s).items():
+        x, nodes, batch = s.x.clone(), s.all.copy(), deepcopy(s.sampled)
+        call(x, nodes, batch)
+        after_and_before = {"the point": (x.numpy(), s.x.numpy()), "the node numbers": (nodes, s.all)}
+        if batch is not None and s.sampled is not None:
+            after_and_before["the minibatch"] = (batch.weights, s.sampled.weights)
+            after_and_before["the minibatch's records"] = (batch.indices, s.sampled.indices)
+        for what, (after, before) in after_and_before.items():
+            if not np.array_equal(after, before):
+                raise AssertionError(f"{name} modified {what} it was given; others may still need it")
+
+
+def _calls_of(s: _Subject) -> dict[str, Call]:
+    """Return the methods that the problem supports by name, each as a function of points, nodes and a minibatch."""
+    calls: dict[str, Call] = {
         "values": lambda x, nodes, _: s.problem.values(x[:, None], nodes),
         "loss": lambda x, nodes, _: s.problem.loss(x, nodes),
         "prox": lambda x, _, __: s.problem.prox(x, 0.3),
@@ -189,18 +218,7 @@ def _refuse_writes(s: _Subject) -> None:
             calls["gradient of a minibatch"] = s.problem.gradient
     if s.has_dual:
         calls["dual_gradient"] = lambda x, nodes, _: s.problem.dual_gradient(x, nodes)
-    for name, call in calls.items():
-        x = s.x.clone()
-        nodes = s.all.copy()
-        batch = deepcopy(s.sampled)
-        call(x, nodes, batch)
-        arrays = {"the point": (x.numpy(), s.x.numpy()), "the node numbers": (nodes, s.all)}
-        if batch is not None and s.sampled is not None:
-            arrays["the minibatch"] = (batch.weights, s.sampled.weights)
-            arrays["the minibatch's records"] = (batch.indices, s.sampled.indices)
-        for what, (after, before) in arrays.items():
-            if not np.array_equal(after, before):
-                raise AssertionError(f"{name} modified {what} it was given; others may still need it")
+    return calls
 
 
 def _refuse_own_points_only(s: _Subject) -> None:
@@ -214,10 +232,12 @@ def _refuse_own_points_only(s: _Subject) -> None:
         raise AssertionError(f"{what}: {error}") from error
     if shared.shape != at_copies.shape:
         raise AssertionError(f"{what} has shape {tuple(shared.shape)}, {tuple(at_copies.shape)} needed")
-    _close(f"{what} differs from the loss at copies of this point", shared, at_copies, TIGHT, _sizes(at_copies))
+    _assert_close(
+        f"{what} differs from the loss at copies of this point", shared, at_copies, TIGHT, _row_magnitudes(at_copies)
+    )
 
 
-def _same(name: str, got: torch.Tensor, expected: torch.Tensor, nodes: NDArray[np.int64], how: str) -> None:
+def _assert_same_bits(name: str, got: torch.Tensor, expected: torch.Tensor, nodes: NDArray[np.int64], how: str) -> None:
     if tuple(got.shape) != tuple(expected.shape):
         raise AssertionError(f"{name} has shape {tuple(got.shape)}, {tuple(expected.shape)} needed, {how}")
     for row, node in enumerate(nodes):
@@ -229,7 +249,9 @@ def _same(name: str, got: torch.Tensor, expected: torch.Tensor, nodes: NDArray[n
             )
 
 
-def _close(what: str, got: torch.Tensor, expected: torch.Tensor, tolerance: float, scale: torch.Tensor | float) -> None:
+def _assert_close(
+    what: str, got: torch.Tensor, expected: torch.Tensor, tolerance: float, scale: torch.Tensor | float
+) -> None:
     """Raise an error if rows differ by more than `tolerance * scale`."""
     error = (got - expected).abs().reshape(len(got), -1).amax(dim=1) / (scale + 1e-300)
     node = int(error.argmax())
@@ -237,13 +259,13 @@ def _close(what: str, got: torch.Tensor, expected: torch.Tensor, tolerance: floa
         raise AssertionError(f"{what}: node {node} is off by {float(error[node]):.2g} relative to its size")
 
 
-def _sizes(rows: torch.Tensor) -> torch.Tensor:
+def _row_magnitudes(rows: torch.Tensor) -> torch.Tensor:
     """Return the largest magnitude in each row, with a lower bound relative to the largest one of all rows."""
     sizes = rows.abs().reshape(len(rows), -1).amax(dim=1)
     return sizes + 1e-3 * float(sizes.max())
 
 
-def _derivative(s: _Subject) -> str | None:
+def _check_derivative(s: _Subject) -> str | None:
     """Compare the gradient with differences of the loss along a random direction. Return what holds, or None."""
     # The operator of an equilibrium is not a gradient.
     if s.problem.dtype != torch.float64 or goal_of(s.problem) == "equilibrium":
@@ -255,22 +277,24 @@ def _derivative(s: _Subject) -> str | None:
     expected = (s.gradients * d).sum(dim=1)
     # The central difference of the loss along the unit vector d must equal the slope `gradient . d`.
     scale = s.gradients.norm(dim=1) + (ahead - behind).abs()
-    _close("the gradient is not that of the loss", (ahead - behind) / (2 * h[:, 0]), expected, 1e-5, scale)
+    _assert_close("the gradient is not that of the loss", (ahead - behind) / (2 * h[:, 0]), expected, 1e-5, scale)
     return "the gradient is that of the loss (central differences)"
 
 
-def _hessian(s: _Subject) -> str | None:
+def _check_hessian(s: _Subject) -> str | None:
     """Compare Hessian products with differences of the gradient. Return what holds, or None."""
     if s.problem.dtype != torch.float64 or not s.problem.has_hessian:
         return None
     h = 1e-6 * (1 + s.x.norm(dim=1, keepdim=True)) / s.y.norm(dim=1, keepdim=True)
     change = (s.gradient(s.all, s.x + h * s.y) - s.gradient(s.all, s.x - h * s.y)) / (2 * h)
-    scale = _sizes(change) + 1e-3 * _sizes(s.gradients)
-    _close("hessian_product is not the derivative of the gradient", s.hessian_product(s.all), change, 1e-5, scale)
+    scale = _row_magnitudes(change) + 1e-3 * _row_magnitudes(s.gradients)
+    _assert_close(
+        "hessian_product is not the derivative of the gradient", s.hessian_product(s.all), change, 1e-5, scale
+    )
     return "the Hessian product is the derivative of the gradient (central differences)"
 
 
-def _all_records(s: _Subject) -> str | None:
+def _check_minibatches(s: _Subject) -> str | None:
     """Check that gradients use their minibatch, and its weights. Return what holds, or None."""
     if s.sampled is None:
         return None
@@ -278,14 +302,16 @@ def _all_records(s: _Subject) -> str | None:
     is_record = place < s.problem.records[:, None]
     batch = Minibatch(np.where(is_record, place, 0), np.where(is_record, 1.0 / s.problem.records[:, None], 0.0))
     got = s.problem.gradient(s.x, s.all, batch)
-    _close("a batch of all records is not the exact gradient", got, s.gradients, TIGHT, _sizes(s.gradients))
+    _assert_close(
+        "a batch of all records is not the exact gradient", got, s.gradients, TIGHT, _row_magnitudes(s.gradients)
+    )
     one = Minibatch(np.zeros((len(s.all), 1), np.int64), np.ones((len(s.all), 1)))
     if s.problem.records.max() > 1 and torch.equal(s.problem.gradient(s.x, s.all, one), s.gradients):
         raise AssertionError("the gradient on one record is the exact one on every node: `batch` seems to be ignored")
     return "a batch of all records gives the exact gradient, one record another"
 
 
-def _compiled(s: _Subject) -> str | None:
+def _check_compiled_gradient(s: _Subject) -> str | None:
     """Compare the compiled gradient, on all records, with the usual one. Return what holds, or None."""
     nodes = s.all[::-1][: max(1, len(s.all) - 1)].copy()  # in another order, and without one of the nodes
     objective = s.problem.compiled(nodes)
@@ -300,28 +326,37 @@ def _compiled(s: _Subject) -> str | None:
         x = s.x[int(node)].numpy()
         objective.gradient(slot, x, no_indices, no_weights, objective.reals, objective.ints, scratch, got[slot])
     expected = s.gradients[torch.from_numpy(nodes)]
-    _close("the compiled gradient is another one", torch.from_numpy(got), expected, TIGHT, _sizes(expected))
+    _assert_close(
+        "the compiled gradient is another one", torch.from_numpy(got), expected, TIGHT, _row_magnitudes(expected)
+    )
     return "the compiled gradient equals the gradient"
 
 
-def _constants(s: _Subject) -> str | None:
-    """Estimate the largest and smallest curvature near x by power iteration with differences of gradients."""
+def _check_constants(s: _Subject) -> str | None:
+    """Check L and mu along the steepest and the flattest direction near x. Return what holds, or None without L."""
     if s.problem.L is None:
         return None
     L = torch.from_numpy(np.asarray(s.problem.L, dtype=np.float64))
     mu = None if s.problem.mu is None else torch.from_numpy(np.asarray(s.problem.mu, dtype=np.float64))
-    length = (s.x - s.y).norm(dim=1, keepdim=True)
-    directions = (False,) if mu is None else (False, True)
-    for towards_least in directions:
-        step = s.x - s.y
-        for _ in range(POWER_STEPS):
-            change = s.gradients - s.gradient(s.all, s.x - step)
-            _refuse_change(step, change, L, mu)
-            # The largest eigenvalue of `L - Hessian` belongs to the flattest direction.
-            product = L[:, None] * step - change if towards_least else change
-            norm = product.norm(dim=1, keepdim=True)
-            step = torch.where(norm > 0, product * (length / norm), step)
+    _check_along_power_iteration(s, L, mu, next_direction=lambda step, change: change)
+    if mu is not None:
+        # The largest eigenvalue of `L - Hessian` belongs to the flattest direction.
+        _check_along_power_iteration(s, L, mu, next_direction=lambda step, change: L[:, None] * step - change)
     return "L and mu bound the change of the gradient, along the steepest and flattest directions found"
+
+
+def _check_along_power_iteration(
+    s: _Subject, L: torch.Tensor, mu: torch.Tensor | None, next_direction: Callable[..., torch.Tensor]
+) -> None:
+    """Check L and mu along steps from x of one length. Each follows from the last step and its change of gradient."""
+    step = s.x - s.y
+    length = step.norm(dim=1, keepdim=True)
+    for _ in range(POWER_STEPS):
+        change = s.gradients - s.gradient(s.all, s.x - step)
+        _refuse_change(step, change, L, mu)
+        direction = next_direction(step, change)
+        norm = direction.norm(dim=1, keepdim=True)
+        step = torch.where(norm > 0, direction * (length / norm), step)
 
 
 def _refuse_change(step: torch.Tensor, change: torch.Tensor, L: torch.Tensor, mu: torch.Tensor | None) -> None:
@@ -340,7 +375,7 @@ def _refuse_change(step: torch.Tensor, change: torch.Tensor, L: torch.Tensor, mu
             )
 
 
-def _optimum(s: _Subject) -> str | None:
+def _check_optimum(s: _Subject) -> str | None:
     """Raise an error if the problem's optimum is no fixed point. Return what was checked, or None without one."""
     best = s.problem.optimum()
     if best is None or goal_of(s.problem) == "bilevel":
@@ -355,16 +390,26 @@ def _optimum(s: _Subject) -> str | None:
     # Common variables follow the mean gradient, and private ones the node's own.
     direction = torch.cat([gradients[:, :common].mean(dim=0).expand(len(x), -1), gradients[:, common:]], dim=1)
     moved = s.problem.prox(x - step * direction, step)
-    scale = step * float(_sizes(gradients).max()) + float(best.abs().max())
-    _close("the optimum is not one: a proximal gradient step moves it", moved, x, 1e-8, scale)
+    scale = step * float(_row_magnitudes(gradients).max()) + float(best.abs().max())
+    _assert_close("the optimum is not one: a proximal gradient step moves it", moved, x, 1e-8, scale)
     return "the optimum is a fixed point of the proximal gradient step"
 
 
-def _dual(s: _Subject) -> str | None:
+def _check_dual_gradient(s: _Subject) -> str | None:
     if not s.has_dual:
         return None
-    _close("dual_gradient is not the inverse of gradient", s.dual_gradient(s.all), s.x, 1e-7, _sizes(s.x))
+    _assert_close(
+        "dual_gradient is not the inverse of gradient", s.dual_gradient(s.all), s.x, 1e-7, _row_magnitudes(s.x)
+    )
     return "the dual gradient is the inverse of the gradient"
 
 
-CLAIMS = (_derivative, _hessian, _all_records, _compiled, _constants, _optimum, _dual)
+CLAIMS = (
+    _check_derivative,
+    _check_hessian,
+    _check_minibatches,
+    _check_compiled_gradient,
+    _check_constants,
+    _check_optimum,
+    _check_dual_gradient,
+)

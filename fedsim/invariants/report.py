@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import inspect
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -59,35 +60,37 @@ def no_own_generators() -> Iterator[None]:
     originals = [getattr(module, name) for module, name in makers]
     is_active = True
 
-    def guarded(original: Any, called: str) -> Any:
-        def refuse() -> None:
-            if is_active and not _importing():
-                raise AssertionError(
-                    f"{called} was called, but its numbers do not depend on the seed of the run."
-                    " Use `rng` (or `Streams`)"
-                )
-
-        def new(cls: Any, *args: Any, **kwargs: Any) -> Any:
-            refuse()
-            return original.__new__(cls, *args, **kwargs)
-
-        def call(*args: Any, **kwargs: Any) -> Any:
-            refuse()
-            return original(*args, **kwargs)
-
-        if not isinstance(original, type):
-            return call
-        # A class must be replaced by a class, because libraries derive from it.
-        return type(original.__name__, (original,), {"__new__": new})
+    def refuse(called: str) -> None:
+        if is_active and not _importing():
+            raise AssertionError(
+                f"{called} was called, but its numbers do not depend on the seed of the run. Use `rng` (or `Streams`)"
+            )
 
     try:
         for (module, name), original in zip(makers, originals, strict=True):
-            setattr(module, name, guarded(original, f"{module.__name__}.{name}"))
+            setattr(module, name, _guarded(original, partial(refuse, f"{module.__name__}.{name}")))
         yield
     finally:
         is_active = False
         for (module, name), original in zip(makers, originals, strict=True):
             setattr(module, name, original)
+
+
+def _guarded(original: Any, check: Callable[[], None]) -> Any:
+    """Return a substitute for a function or a class, which runs `check` before every call."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        check()
+        return original(*args, **kwargs)
+
+    def new(cls: Any, *args: Any, **kwargs: Any) -> Any:
+        check()
+        return original.__new__(cls, *args, **kwargs)
+
+    if not isinstance(original, type):
+        return call
+    # A class must be replaced by a class, because libraries derive from it.
+    return type(original.__name__, (original,), {"__new__": new})
 
 
 def _importing() -> bool:

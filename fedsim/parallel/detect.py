@@ -24,12 +24,23 @@ def found(environment: Mapping[str, str] | None = None) -> dict[str, int]:
     launchers = {}
     if all(name in env for name in TORCH):
         launchers["torch"] = int(env["WORLD_SIZE"])
-    size_variable = next((name for name in MPI_SIZES if name in env), None)
-    if size_variable is not None:
-        launchers["mpi"] = int(env[size_variable])
-    elif "PMIX_RANK" in env or ("SLURM_PROCID" in env and int(env.get("SLURM_STEP_NUM_TASKS", 1)) > 1):
-        launchers["mpi"] = int(env.get("SLURM_STEP_NUM_TASKS", 0))
+    mpi_size = _size_of_mpi_job(env)
+    if mpi_size is not None:
+        launchers["mpi"] = mpi_size
     return launchers
+
+
+def _size_of_mpi_job(env: Mapping[str, str]) -> int | None:
+    """Return the number of processes that mpirun or srun has started (0: unknown), or None if neither has."""
+    for name in MPI_SIZES:
+        if name in env:
+            return int(env[name])
+    slurm_tasks = env.get("SLURM_STEP_NUM_TASKS", "0")
+    if "PMIX_RANK" in env:
+        return int(slurm_tasks)
+    if "SLURM_PROCID" in env and int(slurm_tasks) > 1:
+        return int(slurm_tasks)
+    return None
 
 
 def choose(wanted: str = "auto", environment: Mapping[str, str] | None = None) -> str:
@@ -97,28 +108,28 @@ def connect(wanted: str = "auto", timeout: float = 120.0) -> Transport:
     kind = choose(wanted)
     if kind != "local" and sys.platform == "win32":
         raise InputError("on Windows, fedsim runs in a single process. Use WSL for mpirun and torchrun")
-    if kind == "torch":
-        from fedsim.parallel.torchrun import TorchTransport
-
-        if wanted == "auto":
-            _refuse_left_over()
-        transport: Transport = TorchTransport(timeout)
-    elif kind == "mpi":
-        from fedsim.parallel.mpi import MpiTransport
-
-        transport = MpiTransport()
-        _refuse_strangers(transport.size, found()["mpi"])
-    else:
-        transport = LocalTransport()
+    if kind == "torch" and wanted == "auto":
+        _refuse_left_over()
+    transport = _transport_of(kind, timeout)
     if len(found()) > 1 and transport.rank == 0:
-        if kind == "torch":
-            launcher = "torchrun"
-        elif kind == "mpi":
-            launcher = "MPI"
-        else:
-            launcher = "neither"
+        launcher = {"torch": "torchrun", "mpi": "MPI"}.get(kind, "neither")
         print(
             f"fedsim: both torchrun and MPI are present. fedsim uses {launcher}. Set engine.transport to choose",
             file=sys.stderr,
         )
     return transport
+
+
+def _transport_of(kind: str, timeout: float) -> Transport:
+    """Return a connected transport of this kind. Its library is only imported when it is needed."""
+    if kind == "torch":
+        from fedsim.parallel.torchrun import TorchTransport
+
+        return TorchTransport(timeout)
+    if kind == "mpi":
+        from fedsim.parallel.mpi import MpiTransport
+
+        transport = MpiTransport()
+        _refuse_strangers(transport.size, started=found()["mpi"])
+        return transport
+    return LocalTransport()

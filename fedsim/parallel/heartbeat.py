@@ -30,7 +30,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedsim.parallel.machine import COMPILATION
 from fedsim.parallel.sockets import exactly, meet, near
@@ -43,6 +43,22 @@ ALIVE = b"a"
 FAILED = b"f"
 BYE = b"b"
 MOST = 4096  # bytes of a failure's text
+
+
+class _Sign(NamedTuple):
+    """A message between the watches of two ranks. Its text is the sender's current request, or a failure."""
+
+    kind: bytes
+    progress: int
+    waits: bool
+    text: str
+
+
+def _receive_sign(connection: socket.socket) -> _Sign:
+    """Return the next sign on a connection. Raise OSError if the connection has closed."""
+    kind, progress, waits, length = SIGN.unpack(exactly(connection, SIGN.size))
+    text = exactly(connection, length).decode(errors="replace") if 0 < length <= MOST else ""
+    return _Sign(kind, progress, waits, text)
 
 
 class Watch:
@@ -64,7 +80,7 @@ class Watch:
         self._transport = transport
         self._timeout = timeout
         self._host = socket.gethostname()
-        self._every = min(1.0, timeout / 4)
+        self._sign_interval = min(1.0, timeout / 4)
         self._parent = os.getppid()
         self.on_failure: Callable[[str], None] = lambda message: None
         self.playing = False
@@ -75,7 +91,7 @@ class Watch:
         self._moved: Callable[[], int] = lambda: 0
         # On rank 0: its number of calls, and the last time at which a rank was not waiting.
         self._calls = 0
-        self._stirred = time.monotonic()
+        self._last_activity = time.monotonic()
         self._peers = self._connect()
         elsewhere = transport.rank > 0 and any(peer.host != self._host for peer in self._peers.values())
         self.host = f" ({self._host})" if elsewhere else ""
@@ -85,7 +101,7 @@ class Watch:
     def heed(self, timeout: float) -> None:
         """Set the seconds without a sign of life after which a rank counts as failed."""
         self._timeout = timeout
-        self._every = min(1.0, timeout / 4)
+        self._sign_interval = min(1.0, timeout / 4)
 
     def begin(self, timeout: float, on_failure: Callable[[str], None], moved: Callable[[], int]) -> None:
         """Treat missing progress as a failure from now on. `moved` returns a number that grows with the progress."""
@@ -128,72 +144,89 @@ class Watch:
 
     def _watch(self) -> None:
         """The loop of the thread: send signs of life, read those of the peers, and judge them."""
-        selector = selectors.DefaultSelector()
-        for peer in self._peers.values():
-            peer.connection.settimeout(2.0)
-            selector.register(peer.connection, selectors.EVENT_READ, peer)
+        selector = self._selector_of_peers()
         next_sign = 0.0
         last_pass = time.monotonic()
         while self._peers and not self._done:
             if time.monotonic() >= next_sign:
-                next_sign = time.monotonic() + self._every
-                self._tell(ALIVE, _words(self._transport.request))
-            for key, _ in selector.select(self._every / 2):
-                peer = key.data
-                if not self._read(peer) or peer.said_bye:
-                    selector.unregister(peer.connection)
-                    del self._peers[peer.rank]
+                next_sign = time.monotonic() + self._sign_interval
+                self._tell(ALIVE, _request_as_bytes(self._transport.request))
+            self._read_arriving_signs(selector)
             now = time.monotonic()
             # This process was suspended, for example on a closed laptop, and others may have been, too.
             if now - last_pass > self._timeout / 2:
-                self._forgive(now)
+                self._restart_timeouts(now)
             last_pass = now
-            for peer in list(self._peers.values()):
-                self._judge(peer)
-            if self._transport.rank == 0:
-                self._judge_all()
-            if self._transport.kind == "torch" and os.getppid() != self._parent and not self._done:
-                # The processes of torchrun do not end with it.
-                self.fail(f"the launcher of rank {self._transport.rank} has exited (killed)")
+            self._look_for_failures()
 
-    def _forgive(self, now: float) -> None:
+    def _selector_of_peers(self) -> selectors.BaseSelector:
+        """Return a selector that shows which peers have sent something. No read from them takes more than 2 seconds."""
+        selector = selectors.DefaultSelector()
+        for peer in self._peers.values():
+            peer.connection.settimeout(2.0)
+            selector.register(peer.connection, selectors.EVENT_READ, peer)
+        return selector
+
+    def _read_arriving_signs(self, selector: selectors.BaseSelector) -> None:
+        """Wait briefly for signs and read them. Stop watching the peers that have left."""
+        for key, _ in selector.select(self._sign_interval / 2):
+            peer = key.data
+            is_open = self._read(peer)
+            if not is_open or peer.said_bye:
+                selector.unregister(peer.connection)
+                del self._peers[peer.rank]
+
+    def _look_for_failures(self) -> None:
+        """End the job if a peer has failed, if all ranks wait for each other, or if the launcher has exited."""
+        for peer in list(self._peers.values()):
+            self._judge(peer)
+        if self._transport.rank == 0:
+            self._end_job_if_deadlocked()
+        # The processes of torchrun do not end with it.
+        has_lost_torchrun = self._transport.kind == "torch" and os.getppid() != self._parent
+        if has_lost_torchrun and not self._done:
+            self.fail(f"the launcher of rank {self._transport.rank} has exited (killed)")
+
+    def _restart_timeouts(self, now: float) -> None:
         """Restart all timeouts, because no rank is responsible for the time in which this process was suspended."""
-        self._stirred = now
+        self._last_activity = now
         for peer in self._peers.values():
             peer.seen = peer.moved = now
 
     def _read(self, peer: _Peer) -> bool:
-        """Read one sign of life, and return whether the connection is still open."""
+        """Read one sign of life and act on it. Return whether the connection is still open."""
         try:
-            kind, progress, waits, length = SIGN.unpack(exactly(peer.connection, SIGN.size))
-            if 0 < length <= MOST:
-                text = exactly(peer.connection, length).decode(errors="replace")
-            else:
-                text = ""
+            sign = _receive_sign(peer.connection)
         except (OSError, struct.error):
             if not self._done:
                 # Give the launcher time to end the job itself.
-                time.sleep(self._every / 4)
+                time.sleep(self._sign_interval / 4)
                 self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", peer)
             return False
-        now = time.monotonic()
-        # `peer.moved` is the last time at which this peer was not stuck: it made progress, or waited for others.
-        # `_stirred` is the last time at which any rank made progress or did not wait, which rules out a deadlock.
-        if progress != peer.progress or waits or not self.playing:
-            peer.moved = now
-        if progress != peer.progress or not waits or not self.playing:
-            self._stirred = now
-        peer.request = text if kind == ALIVE else peer.request
-        peer.progress = progress
-        peer.seen = now
-        peer.said_bye = kind == BYE
-        if kind == FAILED and self._transport.rank > 0:
-            os._exit(1)  # rank 0 has said why the job ends
-        if kind == FAILED:
-            self._end_job(text, None)
-        elif kind == ALIVE and waits and self._transport.rank == 0:
-            self._compare(peer, text)
+        self._record_sign(peer, sign)
+        is_leader = self._transport.rank == 0
+        if sign.kind == FAILED:
+            if not is_leader:
+                os._exit(1)  # rank 0 has said why the job ends
+            self._end_job(sign.text, None)
+        elif sign.kind == ALIVE and sign.waits and is_leader:
+            self._compare(peer, sign.text)
         return True
+
+    def _record_sign(self, peer: _Peer, sign: _Sign) -> None:
+        """Store what a peer reports, and restart the timeouts for the failures that this rules out."""
+        now = time.monotonic()
+        # Outside the rounds, missing progress is no failure.
+        counts_as_progress = sign.progress != peer.progress or not self.playing
+        if counts_as_progress or sign.waits:
+            peer.moved = now  # The peer is not stuck.
+        if counts_as_progress or not sign.waits:
+            self._last_activity = now  # There is no deadlock.
+        if sign.kind == ALIVE:
+            peer.request = sign.text
+        peer.progress = sign.progress
+        peer.seen = now
+        peer.said_bye = sign.kind == BYE
 
     def _compare(self, peer: _Peer, text: str) -> None:
         """End the job if a waiting rank makes another request than rank 0 under the same number."""
@@ -221,16 +254,16 @@ class Watch:
                 peer,
             )
 
-    def _judge_all(self) -> None:
+    def _end_job_if_deadlocked(self) -> None:
         """End a job in which all ranks wait for each other. This only happens if an algorithm made them disagree."""
         now = time.monotonic()
         calls = self._transport.calls
         if calls != self._calls or not self._transport.waiting or not self.playing:
             self._calls = calls
-            self._stirred = now
-        if now - self._stirred > self._timeout:
+            self._last_activity = now
+        if now - self._last_activity > self._timeout:
             others = [f"{p.name} in request {p.request}" for p in self._peers.values()]
-            first = _words(self._transport.request).decode()
+            first = _request_as_bytes(self._transport.request).decode()
             self._end_job(f"all ranks wait for each other: rank 0 in request {first}, {', '.join(others)}", None)
 
     def _end_job(self, message: str, culprit: _Peer | None) -> None:
@@ -282,5 +315,5 @@ class _Peer:
         self.said_bye = False
 
 
-def _words(request: tuple[int, str]) -> bytes:
+def _request_as_bytes(request: tuple[int, str]) -> bytes:
     return f"{request[0]} {request[1]}".encode()[:MOST]

@@ -7,7 +7,7 @@ import re
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
@@ -54,28 +54,26 @@ def prepare() -> dict[str, Any]:
 @contextmanager
 def within_memory() -> Iterator[None]:
     """Raise an error if code in this context needs more memory than is free. Linux would kill the process silently."""
-    if sys.platform != "linux":
-        yield
-        return
-    import resource
+    with ExitStack() as restore:
+        if sys.platform == "linux":
+            import resource
 
-    try:
-        text = Path("/proc/meminfo").read_text(encoding="utf-8") + Path("/proc/self/status").read_text(encoding="utf-8")
-        kilobytes = dict(re.findall(r"(MemAvailable|VmData):\s*(\d+) kB", text))
-        # A container or a job may have less memory than its host.
-        available = min([1024 * int(kilobytes["MemAvailable"]), *group_limits()])
-        # The process may grow by the available memory. A lower existing limit stays; a negative one means none.
-        limit = 1024 * int(kilobytes["VmData"]) + available
-        soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
-        resource.setrlimit(resource.RLIMIT_DATA, (limit if soft < 0 else min(soft, limit), hard))
-    # This system has no /proc.
-    except (OSError, KeyError, ValueError):
+            with suppress(OSError, KeyError, ValueError):  # The system may have no /proc.
+                limit = _largest_data_size()
+                soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
+                # A lower existing limit stays; a negative one means none.
+                resource.setrlimit(resource.RLIMIT_DATA, (limit if soft < 0 else min(soft, limit), hard))
+                restore.callback(resource.setrlimit, resource.RLIMIT_DATA, (soft, hard))
         yield
-        return
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
+
+
+def _largest_data_size() -> int:
+    """Return the bytes that this process's data would have if they grew by all available memory. Needs Linux."""
+    text = Path("/proc/meminfo").read_text(encoding="utf-8") + Path("/proc/self/status").read_text(encoding="utf-8")
+    kilobytes = dict(re.findall(r"(MemAvailable|VmData):\s*(\d+) kB", text))
+    # A container or a job may have less memory than its host.
+    available = min([1024 * int(kilobytes["MemAvailable"]), *group_limits()])
+    return 1024 * int(kilobytes["VmData"]) + available
 
 
 class Compilation:

@@ -30,6 +30,15 @@ class Peer(NamedTuple):
     host: str
 
 
+class _Contact(NamedTuple):
+    """The number of a process, and where it listens."""
+
+    process: int
+    host: str
+    port: int
+    addresses: list[str]
+
+
 def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     """Return connections to those of `peers` that can be reached, by rank. All processes of the job call this.
 
@@ -41,21 +50,21 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     is_local = len(set(transport.gather_objects(_network(host)))) == 1
     with socket.create_server(("127.0.0.1" if is_local else "", 0), backlog=transport.size) as server:
         addresses = [] if is_local else _addresses(host)
-        port = server.getsockname()[1]
-        contacts = transport.gather_objects((os.getpid(), host, port, addresses))
-        hello = HELLO.pack(token, transport.rank)
-        called = {}
-        for rank in peers:
-            if rank < transport.rank:
-                _, peer_host, peer_port, peer_addresses = contacts[rank]
-                called[rank] = _call(hello, peer_host, peer_port, peer_addresses)
-        called |= _callers(server, {rank for rank in peers if rank > transport.rank}, token)
+        contacts = transport.gather_objects(_Contact(os.getpid(), host, server.getsockname()[1], addresses))
+        lower_ranks = {rank: contacts[rank] for rank in peers if rank < transport.rank}
+        connections = _call_all(lower_ranks, hello=HELLO.pack(token, transport.rank))
+        connections |= _callers(server, {rank for rank in peers if rank > transport.rank}, token)
     # No process continues, and becomes silent, while another one still listens.
     transport.barrier()
-    reached = {rank: connection for rank, connection in called.items() if connection is not None}
-    for connection in reached.values():
+    for connection in connections.values():
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return {rank: Peer(connection, *contacts[rank][:2]) for rank, connection in reached.items()}
+    return {rank: Peer(end, contacts[rank].process, contacts[rank].host) for rank, end in connections.items()}
+
+
+def _call_all(contacts: dict[int, _Contact], hello: bytes) -> dict[int, socket.socket]:
+    """Connect to these ranks and greet them. Return the connections to those that can be reached."""
+    attempts = {rank: _call(hello, contact.host, contact.port, contact.addresses) for rank, contact in contacts.items()}
+    return {rank: connection for rank, connection in attempts.items() if connection is not None}
 
 
 def _network(host: str) -> bytes:

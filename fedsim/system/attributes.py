@@ -57,12 +57,19 @@ class Attributes:
         self._values: dict[str, Any] = {}  # arrays and generators
         model = roots.get("model")
         if isinstance(model, torch.nn.Module):
-            # Parameters and buffers are registered first, so that `_find` leaves their values alone.
-            for path, tensor in chain(model.named_parameters("model"), model.named_buffers("model")):
-                self._is_new(tensor, path)
-            self._values["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
+            self._register_tensors(model)
         for name, root in roots.items():
             self._find(root, name)
+        self._remember_contents()
+
+    def _register_tensors(self, model: torch.nn.Module) -> None:
+        """Register parameters and buffers before the search, which then skips their values. Watch which are frozen."""
+        for path, tensor in chain(model.named_parameters("model"), model.named_buffers("model")):
+            self._register_if_new(tensor, path)
+        self._values["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
+
+    def _remember_contents(self) -> None:
+        """Take the snapshots with which `changed` compares the watched objects."""
         self._holders = self._tables | self._containers | self._values
         self._initial = {path: _content(holder) for path, holder in self._holders.items()}
         # With these lengths and items, `changed` sees at once that no table or container has changed.
@@ -72,7 +79,7 @@ class Attributes:
         self._views = [holder.values() if isinstance(holder, dict) else holder for holder in filled]
         self._items = list(chain.from_iterable(self._views))
 
-    def _is_new(self, value: Any, path: str) -> bool:
+    def _register_if_new(self, value: Any, path: str) -> bool:
         """Register an object under its path. Return False for plain values, and for objects that are known."""
         if isinstance(value, ATOMS) or id(value) in self._by_id:
             return False
@@ -81,7 +88,8 @@ class Attributes:
 
     def _find(self, value: Any, path: str) -> None:
         """Register a value and everything that it contains, each with the path that leads to it."""
-        if not self._is_new(value, path) or isinstance(value, FunctionType | MethodType):
+        is_new = self._register_if_new(value, path)
+        if not is_new or isinstance(value, FunctionType | MethodType):
             return
         if isinstance(value, torch.nn.Module):
             self._find_in_module(value, path)
@@ -91,20 +99,30 @@ class Attributes:
         elif isinstance(value, GENERATORS):
             self._values[path] = value
         elif isinstance(value, dict | list | deque | set | tuple):
-            if not isinstance(value, tuple):
-                self._containers[path] = value
-            if len(value) <= LONGEST and not isinstance(value, set):
-                parts = value.values() if isinstance(value, dict) else value
-                for place, part in enumerate(parts):
-                    self._find(part, f"{path}[{place}]")
-        elif names := _slots_of(value):
-            self._values[path] = _Fields([(value, name) for name in names])
-            for name in names:
-                self._find(getattr(value, name, None), f"{path}.{name}")
-        elif has_attributes(value):
-            self._tables[path] = vars(value)
-            for name, part in vars(value).items():
-                self._find(part, f"{path}.{name}")
+            self._find_in_container(value, path)
+        else:
+            self._find_in_attributes(value, path)
+
+    def _find_in_container(self, container: Any, path: str) -> None:
+        """Register a container if it can change, and its items unless it is a set or very long."""
+        if not isinstance(container, tuple):
+            self._containers[path] = container
+        if len(container) > LONGEST or isinstance(container, set):
+            return
+        items = container.values() if isinstance(container, dict) else container
+        for place, item in enumerate(items):
+            self._find(item, f"{path}[{place}]")
+
+    def _find_in_attributes(self, owner: Any, path: str) -> None:
+        """Register the slots or the dictionary of an object's attributes, and everything in them."""
+        if slots := _slots_of(owner):
+            self._values[path] = _Fields([(owner, name) for name in slots])
+            for name in slots:
+                self._find(getattr(owner, name, None), f"{path}.{name}")
+        elif has_attributes(owner):
+            self._tables[path] = vars(owner)
+            for name, value in vars(owner).items():
+                self._find(value, f"{path}.{name}")
 
     def _find_in_module(self, module: torch.nn.Module, path: str) -> None:
         """Register the attributes of a module, torch's tables of hooks and parts, and everything in them."""
@@ -136,10 +154,7 @@ class Attributes:
             initial = self._initial[path]
             # The changes of a table are stored by attribute, and any other holder as a whole, under the name "".
             if path in self._tables:
-                for name in holder | initial:
-                    value = holder.get(name, REMOVED)
-                    if name not in _DERIVED and value is not initial.get(name, REMOVED):
-                        state[path, name] = value
+                state |= _changed_attributes(path, holder, initial)
             else:
                 state[path, ""] = _content(holder)
             _write(holder, initial)
@@ -182,6 +197,16 @@ def name_of(key: tuple[str, str]) -> str:
     for table in _TABLES:
         path = path.removesuffix(f".{table}")
     return f"{path}.{name}" if name else path
+
+
+def _changed_attributes(path: str, table: dict[str, Any], initial: dict[str, Any]) -> State:
+    """Return the attributes of the table at a path that are new, replaced or `REMOVED` since the start."""
+    changes: State = {}
+    for name in table | initial:
+        value = table.get(name, REMOVED)
+        if name not in _DERIVED and value is not initial.get(name, REMOVED):
+            changes[path, name] = value
+    return changes
 
 
 def _slots_of(value: Any) -> list[str]:
@@ -250,25 +275,44 @@ def _are_equal(one: Any, other: Any) -> bool:
 def _write(holder: Any, content: Any) -> None:
     """Give an object the content of a snapshot, in place. This is the inverse of `_content`."""
     if isinstance(holder, _Fields):
-        for (owner, name), value in zip(holder.pairs, content, strict=True):
-            if getattr(owner, name) is not value:
-                setattr(owner, name, value)
+        _set_fields(holder, content)
     elif isinstance(holder, torch.Tensor):
-        if holder.shape == content.shape:
-            holder.copy_(content)
-        else:
-            holder.data = content.clone()
+        _overwrite_tensor(holder, content)
     elif isinstance(holder, np.ndarray):
         holder[...] = content
-    elif isinstance(holder, np.random.Generator):
-        holder.bit_generator.state = content
-    elif isinstance(holder, random.Random):
-        holder.setstate(content)
-    elif isinstance(holder, torch.Generator | np.random.RandomState):
-        holder.set_state(content)
+    elif isinstance(holder, GENERATORS):
+        _set_generator_state(holder, content)
     else:
-        holder.clear()
-        if isinstance(holder, dict | set):
-            holder.update(content)
-        else:
-            holder.extend(content)
+        _refill_container(holder, content)
+
+
+def _set_fields(fields: _Fields, values: list[Any]) -> None:
+    for (owner, name), value in zip(fields.pairs, values, strict=True):
+        if getattr(owner, name) is not value:
+            setattr(owner, name, value)
+
+
+def _overwrite_tensor(tensor: torch.Tensor, content: torch.Tensor) -> None:
+    """Give a tensor other numbers. It keeps its memory unless the shape changes."""
+    if tensor.shape == content.shape:
+        tensor.copy_(content)
+    else:
+        tensor.data = content.clone()
+
+
+def _set_generator_state(generator: Any, state: Any) -> None:
+    """Restore a random generator of NumPy, Python or torch."""
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.set_state(state)
+
+
+def _refill_container(container: Any, items: Any) -> None:
+    container.clear()
+    if isinstance(container, dict | set):
+        container.update(items)
+    else:
+        container.extend(items)

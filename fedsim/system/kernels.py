@@ -140,10 +140,17 @@ def is_saved(function: Any) -> bool:
 
 
 def _origins(function: Callable[..., Any]) -> tuple[str, ...]:
-    """Return a hash of everything outside a function's file that its machine code contains. Empty: there is nothing.
+    """Return a hash of everything outside a function's file that its machine code contains. Empty: there is nothing."""
+    files, constants = _dependencies(function)
+    files.discard(function.__code__.co_filename)
+    if not files and not constants:
+        return ()
+    parts = [*sorted(map(_hash, files)), *map(repr, sorted(constants))]
+    return (hashlib.sha256("\n".join(parts).encode()).hexdigest(),)
 
-    These are global constants, and the files of all functions that it calls, directly or indirectly.
-    """
+
+def _dependencies(function: Callable[..., Any]) -> tuple[set[str], set[tuple[str, str, bytes]]]:
+    """Return the files of fedsim's compiled functions that a function reaches, and the global numbers they all use."""
     files = set[str]()
     constants = set[tuple[str, str, bytes]]()
     seen = {function}
@@ -151,19 +158,19 @@ def _origins(function: Callable[..., Any]) -> tuple[str, ...]:
     while queue:
         caller = queue.pop()
         for name, value in inspect.getclosurevars(caller).globals.items():
-            # Compiled functions and intrinsics contain the Python function.
-            called = getattr(value, "py_func", getattr(value, "_defn", None))
-            if called is not None and called not in seen and called.__module__.startswith("fedsim."):
-                seen.add(called)
-                queue.append(called)
-                files.add(called.__code__.co_filename)
+            callee = _python_function_of(value)
+            if callee is not None and callee not in seen and callee.__module__.startswith("fedsim."):
+                seen.add(callee)
+                queue.append(callee)
+                files.add(callee.__code__.co_filename)
             elif isinstance(value, int | float | np.generic | np.ndarray):
                 constants.add((caller.__module__, name, np.asarray(value).tobytes()))
-    files.discard(function.__code__.co_filename)
-    if not files and not constants:
-        return ()
-    parts = [*sorted(map(_hash, files)), *map(repr, sorted(constants))]
-    return (hashlib.sha256("\n".join(parts).encode()).hexdigest(),)
+    return files, constants
+
+
+def _python_function_of(value: Any) -> Any:
+    """Return the Python function inside a compiled function or an intrinsic of numba, and None for other values."""
+    return getattr(value, "py_func", getattr(value, "_defn", None))
 
 
 @cache

@@ -83,16 +83,13 @@ def holding(folder: Path, seconds: float = 0.0, lends: bool = False) -> Iterator
     Raises:
         RunError: the file system cannot lock, and another process has left its marker.
     """
-    key = folder.resolve(), os.getpid(), threading.get_ident()
-    # An outer context lends its lock. It is offered again when this one ends.
+    folder = folder.resolve()
+    key = folder, os.getpid(), threading.get_ident()
     if key in _offered:
-        _offered.remove(key)
-        try:
+        with _borrowing(key):
             yield True
-        finally:
-            _offered.add(key)
         return
-    lock = _acquired(key[0], seconds)
+    lock = _acquired(folder, seconds)
     if lock is None:
         yield False
         return
@@ -103,6 +100,16 @@ def holding(folder: Path, seconds: float = 0.0, lends: bool = False) -> Iterator
     finally:
         _offered.discard(key)
         lock.release()
+
+
+@contextmanager
+def _borrowing(key: tuple[Path, int, int]) -> Iterator[None]:
+    """Take the lock that an outer context lends, and offer it again afterwards."""
+    _offered.remove(key)
+    try:
+        yield
+    finally:
+        _offered.add(key)
 
 
 def _acquired(folder: Path, seconds: float) -> BaseFileLock | None:

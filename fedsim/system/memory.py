@@ -67,16 +67,22 @@ def memory() -> int:
 def group_limits(root: Path = Path("/")) -> list[int]:
     """Return the memory limits in bytes of this process's control group and its parents, as of a container or a job."""
     listing = root / "proc/self/cgroup"
-    if listing.is_file():
-        entries = [line.split(":", 2) for line in listing.read_text(encoding="utf-8").splitlines()]
-    else:
-        entries = []
+    lines = listing.read_text(encoding="utf-8").splitlines() if listing.is_file() else []
     limits = []
     # The second version of control groups has one tree for all resources, and the first one has one for memory.
-    for controller, name in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
-        paths = [path for _, controllers, path in entries if controller in controllers.split(",")]
-        group = Path(paths[0].lstrip("/") if paths else "")
+    for controller, limit_file in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
+        tree = root / "sys/fs/cgroup" / controller
+        group = _own_group(lines, controller)
         for folder in (group, *group.parents):
-            with suppress(OSError, ValueError):
-                limits.append(int((root / "sys/fs/cgroup" / controller / folder / name).read_text(encoding="utf-8")))
+            with suppress(OSError, ValueError):  # The file may be missing, or say "max".
+                limits.append(int((tree / folder / limit_file).read_text(encoding="utf-8")))
     return limits
+
+
+def _own_group(lines: list[str], controller: str) -> Path:
+    """Return this process's folder in a controller's tree, given the lines of `/proc/self/cgroup`, or else the top."""
+    for line in lines:
+        _, controllers, path = line.split(":", 2)
+        if controller in controllers.split(","):
+            return Path(path.lstrip("/"))
+    return Path()

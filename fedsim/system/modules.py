@@ -30,35 +30,51 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
         share_frozen: whether the frozen parameters of both modules use the same memory until one of them is written.
     """
     # `deepcopy` takes an object from its memo instead of copying it. So the memo decides what is shared.
-    memo: dict[int, Any] = {}
-    for p in model.parameters():
-        is_frozen = not p.requires_grad and type(p) is torch.nn.Parameter
-        is_sparse = p.layout != torch.strided
-        if is_frozen and (share_frozen or is_sparse):
-            memo[id(p)] = torch.nn.Parameter(on_write(p.detach()), requires_grad=False)
+    memo = _lazy_copies_of_frozen(model, share_frozen)
     hooks = [(p._backward_hooks or {}, p._post_accumulate_grad_hooks or {}) for p in model.parameters()]
     owners = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
-    referring, others = _references(owners, [loss, hooks])
-    memo |= {id(value): value for value in others}
+    referring, unrelated = _references(owners, [loss, hooks])
+    memo |= {id(value): value for value in unrelated}
+    twin, twin_loss, twin_hooks = _deepcopy_with_functions((model, loss, hooks), referring, memo)
+    for parameter, (gradient_hooks, accumulation_hooks) in zip(twin.parameters(), twin_hooks, strict=True):
+        _finish_parameter(parameter, gradient_hooks, accumulation_hooks)
+    return twin, twin_loss
+
+
+def _lazy_copies_of_frozen(model: torch.nn.Module, include_dense: bool) -> dict[int, Any]:
+    """Return copies by `on_write` of the sparse frozen parameters, and optionally of the dense ones, by their ids."""
+    copies = {}
+    for parameter in model.parameters():
+        is_frozen = not parameter.requires_grad and type(parameter) is torch.nn.Parameter
+        is_sparse = parameter.layout != torch.strided
+        if is_frozen and (include_dense or is_sparse):
+            copies[id(parameter)] = torch.nn.Parameter(on_write(parameter.detach()), requires_grad=False)
+    return copies
+
+
+def _deepcopy_with_functions(original: Any, referring: list[Any], memo: dict[int, Any]) -> Any:
+    """Return a deep copy in which the functions among the objects `referring` are copied, too."""
     # `deepcopy` returns functions as they are, unless it has a copy already.
     functions = [value for value in referring if isinstance(value, FunctionType)]
     referring_ids = {id(value) for value in referring}
-    memo |= {id(function): _blank(function, referring_ids) for function in functions}
+    memo |= {id(function): _empty_twin(function, referring_ids) for function in functions}
     with DetachedCopies():
-        twin, twin_loss, twin_hooks = deepcopy((model, loss, hooks), memo)
+        twin = deepcopy(original, memo)
         for function in functions:
-            _fill(memo[id(function)], function, memo)
-    # The copies of the parameters start without gradients, and get the copied hooks.
-    for p, (gradient_hooks, accumulation_hooks) in zip(twin.parameters(), twin_hooks, strict=True):
-        if not p.is_leaf:
-            # TorchScript copies parameters by an operation that has a gradient.
-            p.detach_().requires_grad_()
-        p.grad = None
-        for hook in gradient_hooks.values():
-            p.register_hook(hook)
-        for hook in accumulation_hooks.values():
-            p.register_post_accumulate_grad_hook(hook)
-    return twin, twin_loss
+            _fill_twin(memo[id(function)], function, memo)
+    return twin
+
+
+def _finish_parameter(parameter: torch.Tensor, gradient_hooks: dict, accumulation_hooks: dict) -> None:
+    """Make a copied parameter a leaf without a gradient, and register the copied hooks on it."""
+    if not parameter.is_leaf:
+        # TorchScript copies parameters by an operation that has a gradient.
+        parameter.detach_().requires_grad_()
+    parameter.grad = None
+    for hook in gradient_hooks.values():
+        parameter.register_hook(hook)
+    for hook in accumulation_hooks.values():
+        parameter.register_post_accumulate_grad_hook(hook)
 
 
 def convert(module: torch.nn.Module, dtype: torch.dtype) -> None:
@@ -116,17 +132,23 @@ def has_attributes(value: Any) -> bool:
 
 def _references(owners: list[Any], further: list[Any]) -> tuple[list[Any], list[Any]]:
     """Return the objects that belong to the modules `owners` or lead to them, and the other ones that these reach."""
-    owned = _reached(owners, through_functions=False)[0]
+    owned, _ = _reached(owners, through_functions=False)
     reached, users = _reached([*owners, *further], through_functions=True)
-    # Walk backwards from the owned objects, to everything that refers to one of them.
-    pending = [key for key, value in owned.items() if not isinstance(value, FunctionType | MethodType | tuple)]
-    referring = set(pending)
+    owned_ids = [key for key, value in owned.items() if not isinstance(value, FunctionType | MethodType | tuple)]
+    referring = _with_all_users(owned_ids, users)
+    unrelated = [value for key, value in reached.items() if key not in referring]
+    return [reached[key] for key in referring], unrelated
+
+
+def _with_all_users(ids: list[int], users: dict[int, set[int]]) -> set[int]:
+    """Return these ids, and those of all objects that refer to them, directly or through others."""
+    found = set(ids)
+    pending = list(ids)
     while pending:
-        fresh = users.get(pending.pop(), set()) - referring
-        referring |= fresh
-        pending += fresh
-    others = [value for key, value in reached.items() if key not in referring]
-    return [reached[key] for key in referring], others
+        new_users = users.get(pending.pop(), set()) - found
+        found |= new_users
+        pending += new_users
+    return found
 
 
 def _reached(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any], dict[int, set[int]]]:
@@ -178,7 +200,7 @@ def globals_of(function: FunctionType) -> dict[str, Any]:
     return {name: function.__globals__[name] for name in names(function.__code__) & function.__globals__.keys()}
 
 
-def _blank(function: FunctionType, referring: set[int]) -> FunctionType:
+def _empty_twin(function: FunctionType, referring: set[int]) -> FunctionType:
     """Return a function with the same code, and with new variables in place of those that lead to the module."""
     cells = tuple(CellType() if id(content_of(cell)) in referring else cell for cell in function.__closure__ or ())
     scope = function.__globals__
@@ -189,8 +211,8 @@ def _blank(function: FunctionType, referring: set[int]) -> FunctionType:
     return twin
 
 
-def _fill(twin: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
-    """Give the result of `_blank` the copies of its variables."""
+def _fill_twin(twin: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
+    """Give the result of `_empty_twin` the copies of its variables."""
     for new, cell in zip(twin.__closure__ or (), function.__closure__ or (), strict=True):
         if new is not cell:
             new.cell_contents = deepcopy(cell.cell_contents, memo)

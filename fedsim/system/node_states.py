@@ -48,8 +48,8 @@ class NodeStates:
         self._accepted: dict[int, State] = {}  # earlier states of the nodes that have changed since `accept`
         self._unshared: set[int] = set()
         self._lowest: int | None = None
-        self._names: dict[str, None] = {}
-        self._unsent: dict[str, None] = {}
+        self._changed_names: dict[str, None] = {}
+        self._unencodable_names: dict[str, None] = {}
         self.version += 1
 
     def of(self, node: int | None) -> State:
@@ -77,7 +77,7 @@ class NodeStates:
             path, _ = key
             # Libraries install hooks and note settings as text, which would only clutter the note.
             if not path.endswith(HOOKS) and not isinstance(value, str):
-                self._names[name_of(key)] = None
+                self._changed_names[name_of(key)] = None
         self._lowest = None
         self.version += 1
 
@@ -113,7 +113,7 @@ class NodeStates:
         """Return a copy that later runs on the same problem leave alone."""
         twin = copy(self)
         twin._states = dict(self._states)
-        twin._unsent = {}
+        twin._unencodable_names = {}
         return twin
 
     def apply_to(self, model: torch.nn.Module, node: int | None) -> None:
@@ -133,7 +133,7 @@ class NodeStates:
         """Set the states that `saved` or another rank has encoded."""
         objects = self.attributes.objects
         nodes, unsent = json.loads(encoded.tobytes())
-        self._unsent |= dict.fromkeys(unsent)
+        self._unencodable_names |= dict.fromkeys(unsent)
         for node, entries in nodes:
             self._set(node, {(path, name): _decoded(value, objects) for path, name, value in entries})
 
@@ -144,7 +144,7 @@ class NodeStates:
         if ordered:
             paths = {id(value): path for path, value in self.attributes.objects.items()}
             entries = [(node, self._entries(self.of(node), paths)) for node in ordered]
-        text = json.dumps([entries, list(self._unsent)])
+        text = json.dumps([entries, list(self._unencodable_names)])
         return np.frombuffer(text.encode(), np.uint8).copy()
 
     def _entries(self, state: State, paths: dict[int, str]) -> list[Any]:
@@ -156,26 +156,26 @@ class NodeStates:
             path, name = key
             is_hook = path.endswith(HOOKS)
             if has_hooks and not is_hook:
-                self._unsent[name_of(key)] = None
+                self._unencodable_names[name_of(key)] = None
                 continue
             try:
                 entries.append([path, name, _encoded(value, paths)])
             except TypeError:
                 if not is_hook:
-                    self._unsent[name_of(key)] = None
+                    self._unencodable_names[name_of(key)] = None
         return entries
 
     def notes(self) -> list[str]:
         """Return the run's notes on these states, and on those that the nodes share."""
         notes = self.shared.later_notes() if self.shared else []
-        if self._names:
+        if self._changed_names:
             notes.append(
-                f"every node has separate values of {few(self._names)}, and the mean model uses those of the lowest "
+                f"every node has separate values of {few(self._changed_names)}, and the mean model uses those of the lowest "
                 "node. To average them, use register_buffer"
             )
-        if self._unsent:
+        if self._unencodable_names:
             notes.append(
-                f"checkpoints and other processes do not get {few(self._unsent)}. If a step needs their earlier "
+                f"checkpoints and other processes do not get {few(self._unencodable_names)}. If a step needs their earlier "
                 "values, store numbers, text, tensors or containers of these"
             )
         return notes
@@ -195,12 +195,17 @@ def _encoded(value: Any, paths: dict[int, str]) -> Any:
     if id(value) in paths:
         return ["known", paths[id(value)]]
     if isinstance(value, torch.Tensor) and not value.requires_grad and value.layout == torch.strided:
-        numbers = value.cpu().contiguous().reshape(-1).clone().view(torch.uint8).numpy()
-        dtype = str(value.dtype).removeprefix("torch.")
-        return ["tensor", b64encode(numbers.data).decode(), dtype, value.shape, value.device.type]
+        return _encoded_tensor(value)
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcU":
         return ["array", b64encode(value.tobytes()).decode(), value.dtype.str, value.shape, kind is np.ndarray]
     return _encoded_container(value, paths)
+
+
+def _encoded_tensor(tensor: torch.Tensor) -> list[Any]:
+    """Return a tensor as JSON data: a tag, its bytes in base 64, its type, its shape and the kind of its device."""
+    flat = tensor.cpu().contiguous().reshape(-1).clone()
+    text = b64encode(flat.view(torch.uint8).numpy().data).decode()
+    return ["tensor", text, str(tensor.dtype).removeprefix("torch."), tensor.shape, tensor.device.type]
 
 
 def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
@@ -217,6 +222,12 @@ def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
     raise TypeError(kind.__name__)
 
 
+def _tensor_of_bytes(raw: bytes, shape: list[int], dtype: torch.dtype) -> torch.Tensor:
+    tensor = torch.empty(shape, dtype=dtype)
+    tensor.view(-1).view(torch.uint8).copy_(torch.tensor(np.frombuffer(raw, np.uint8)))
+    return tensor
+
+
 def _decoded(data: Any, objects: dict[str, Any]) -> Any:
     """Return the value that `_encoded` has encoded."""
     match data:
@@ -225,9 +236,7 @@ def _decoded(data: Any, objects: dict[str, Any]) -> Any:
         case ["known", path]:
             return objects[path]
         case ["tensor", text, dtype, shape, device]:
-            tensor = torch.empty(shape, dtype=getattr(torch, dtype))
-            tensor.view(-1).view(torch.uint8).copy_(torch.tensor(np.frombuffer(b64decode(text), np.uint8)))
-            return tensor.to(device)
+            return _tensor_of_bytes(b64decode(text), shape, getattr(torch, dtype)).to(device)
         case ["array", text, dtype, shape, is_array]:
             array = np.frombuffer(b64decode(text), dtype).reshape(shape).copy()
             return array if is_array else array[()]

@@ -59,27 +59,33 @@ class SharedState:
 
     def _notes(self) -> list[str]:
         """Return a note for each outer variable and generator that has changed since the start."""
-        names = [name for (name, scope, key), value in self._variables if _value(scope, key) is not value]
-        generators = ["a Dataset" for path in self._datasets.changed() if _is_generator(self._datasets, path)]
+        reassigned = [name for (name, scope, key), value in self._variables if _value(scope, key) is not value]
+        of_datasets = ["a Dataset" for path in self._datasets.changed() if _is_generator(self._datasets, path)]
+        modified, used_generators = self._changed_contents()
+        notes = [
+            f"all nodes of a process share {name}, and trials and metrics may change it, too. If it affects the loss, "
+            "make it a number or tensor among the model's attributes"
+            for name in (*self._iterators, *reassigned, *modified)
+        ]
+        notes += [
+            f"the random numbers of {name} do not follow the seed, so this run cannot be repeated. Use the global "
+            "generators of torch, NumPy or Python"
+            for name in (*of_datasets, *used_generators)
+        ]
+        return list(dict.fromkeys(notes))
+
+    def _changed_contents(self) -> tuple[list[str], list[str]]:
+        """Return the names of the outer variables whose data have changed, and of those whose generators were used."""
+        modified, used_generators = [], []
         for path in self._contents.changed():
             # A path begins with the number of its variable.
             number = int(re.split(r"\D", path)[0])
             name, value = self._outer[number]
             if _is_generator(self._contents, path):
-                generators.append(name)
+                used_generators.append(name)
             elif isinstance(value, (*CONTAINERS, torch.nn.Module, torch.Tensor, np.ndarray)) or _is_custom(type(value)):
-                names.append(name)
-        notes = [
-            f"all nodes of a process share {name}, and trials and metrics may change it, too. If it affects the loss, "
-            "make it a number or tensor among the model's attributes"
-            for name in (*self._iterators, *names)
-        ]
-        notes += [
-            f"the random numbers of {name} do not follow the seed, so this run cannot be repeated. Use the global "
-            "generators of torch, NumPy or Python"
-            for name in generators
-        ]
-        return list(dict.fromkeys(notes))
+                modified.append(name)
+        return modified, used_generators
 
 
 def _is_generator(attributes: Attributes, path: str) -> bool:
@@ -107,24 +113,36 @@ def _is_custom(code: type | FunctionType) -> bool:
 def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:
     """Yield the outer variables of the user's functions and classes among some values, and of those that they name."""
     pending = list(values)
-    seen: dict[int, Any] = {}
+    seen: dict[int, Any] = {}  # It keeps the values alive, so that their ids stay unique.
     while pending:
         value = pending.pop()
         if id(value) in seen:
             continue
         seen[id(value)] = value
-        variables: list[Variable] = []
-        if isinstance(value, MethodType):
-            pending += [value.__func__, value.__self__]
-        elif isinstance(value, partial):
-            variables = [(name, value.keywords, name) for name in value.keywords]
-            pending += [value.func, *value.args]
-        elif not isinstance(value, type | FunctionType):
-            pending += type(value).__mro__
-        elif _is_custom(value):
-            variables = _of_class(value) if isinstance(value, type) else _of_function(value)
+        variables = _direct_variables(value)
+        pending += _underlying_objects(value)
         pending += [_value(scope, key) for _, scope, key in variables]
         yield from variables
+
+
+def _direct_variables(value: Any) -> list[Variable]:
+    """Return the keywords of a `partial`, or the variables of a user's class or function. Other values have none."""
+    if isinstance(value, partial):
+        return [(name, value.keywords, name) for name in value.keywords]
+    if not isinstance(value, type | FunctionType) or not _is_custom(value):
+        return []
+    return _of_class(value) if isinstance(value, type) else _of_function(value)
+
+
+def _underlying_objects(value: Any) -> list[Any]:
+    """Return what a method or a `partial` is made of, or the classes of an object, since these may have variables."""
+    if isinstance(value, MethodType):
+        return [value.__func__, value.__self__]
+    if isinstance(value, partial):
+        return [value.func, *value.args]
+    if isinstance(value, type | FunctionType):
+        return []
+    return list(type(value).__mro__)
 
 
 def _of_class(kind: type) -> list[Variable]:

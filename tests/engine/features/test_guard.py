@@ -88,7 +88,7 @@ def test_records_and_workers_are_sampled_at_the_rate(run):
 def test_every_round_and_step_has_its_own_place():
     """Two releases with one place would have the same noise."""
     places = [(number, step) for number in (0, 1, 2**24 - 1) for step in (0, 1, 255)]
-    numbers = [Guard._step(Subsample(number, Charge("r", step))) for number, step in places]
+    numbers = [Guard._noise_counter(Subsample(number, Charge("r", step))) for number, step in places]
     assert sorted(numbers) == sorted(number + step * 2**24 for number, step in places)
 
 
