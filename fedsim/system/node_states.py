@@ -49,7 +49,7 @@ class NodeStates:
         self._unshared: set[int] = set()
         self._lowest: int | None = None
         self._changed_names: dict[str, None] = {}
-        self._unencodable_names: dict[str, None] = {}
+        self._unsent_names: dict[str, None] = {}
         self.version += 1
 
     def of(self, node: int | None) -> State:
@@ -113,7 +113,7 @@ class NodeStates:
         """Return a copy that later runs on the same problem leave alone."""
         twin = copy(self)
         twin._states = dict(self._states)
-        twin._unencodable_names = {}
+        twin._unsent_names = {}
         return twin
 
     def apply_to(self, model: torch.nn.Module, node: int | None) -> None:
@@ -133,7 +133,7 @@ class NodeStates:
         """Set the states that `saved` or another rank has encoded."""
         objects = self.attributes.objects
         nodes, unsent = json.loads(encoded.tobytes())
-        self._unencodable_names |= dict.fromkeys(unsent)
+        self._unsent_names |= dict.fromkeys(unsent)
         for node, entries in nodes:
             self._set(node, {(path, name): _decoded(value, objects) for path, name, value in entries})
 
@@ -144,7 +144,7 @@ class NodeStates:
         if ordered:
             paths = {id(value): path for path, value in self.attributes.objects.items()}
             entries = [(node, self._entries(self.of(node), paths)) for node in ordered]
-        text = json.dumps([entries, list(self._unencodable_names)])
+        text = json.dumps([entries, list(self._unsent_names)])
         return np.frombuffer(text.encode(), np.uint8).copy()
 
     def _entries(self, state: State, paths: dict[int, str]) -> list[Any]:
@@ -156,13 +156,13 @@ class NodeStates:
             path, name = key
             is_hook = path.endswith(HOOKS)
             if has_hooks and not is_hook:
-                self._unencodable_names[name_of(key)] = None
+                self._unsent_names[name_of(key)] = None
                 continue
             try:
                 entries.append([path, name, _encoded(value, paths)])
             except TypeError:
                 if not is_hook:
-                    self._unencodable_names[name_of(key)] = None
+                    self._unsent_names[name_of(key)] = None
         return entries
 
     def notes(self) -> list[str]:
@@ -173,9 +173,9 @@ class NodeStates:
                 f"every node has separate values of {few(self._changed_names)}, and the mean model uses those of the lowest "
                 "node. To average them, use register_buffer"
             )
-        if self._unencodable_names:
+        if self._unsent_names:
             notes.append(
-                f"checkpoints and other processes do not get {few(self._unencodable_names)}. If a step needs their earlier "
+                f"checkpoints and other processes do not get {few(self._unsent_names)}. If a step needs their earlier "
                 "values, store numbers, text, tensors or containers of these"
             )
         return notes

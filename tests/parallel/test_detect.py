@@ -131,7 +131,7 @@ def test_a_job_that_slept_blames_nobody():
     watch._transport, watch._timeout, watch._done, watch._peers, watch.playing = Listener(), 5.0, False, {1: peer}, True
     said: list[str] = []
     watch._end_job = lambda message, culprit: said.append(message)
-    watch._forgive(time.monotonic())
+    watch._restart_timeouts(time.monotonic())
     watch._judge(peer)
     assert said == []
     peer.seen -= 6.0

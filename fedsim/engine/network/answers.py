@@ -311,7 +311,8 @@ class LocalNetwork:
         if isinstance(first, Mean):
             result = _divided(result, self._mass(weight, mask, first.rows), first)
         # The answer is counted in the type of the messages, even if the sum was computed in another one.
-        result_bytes = result.numel() * dense(first.v).element_size() if first.length is None else first.length(result)
+        element_bytes = dense(requests[0].v).element_size()
+        result_bytes = result.numel() * element_bytes if first.length is None else first.length(result)
         self._charge_sum(requests, weight, mask, result_bytes)
         return [result] * len(requests)
 
