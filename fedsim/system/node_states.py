@@ -170,8 +170,8 @@ class NodeStates:
         notes = self.shared.later_notes() if self.shared else []
         if self._changed_names:
             notes.append(
-                f"every node has separate values of {few(self._changed_names)}, and the mean model uses those of the lowest "
-                "node. To average them, use register_buffer"
+                f"every node has separate values of {few(self._changed_names)}, and the mean model uses those of "
+                "the lowest node. To average them, use register_buffer"
             )
         if self._unsent_names:
             notes.append(

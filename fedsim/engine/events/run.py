@@ -180,7 +180,7 @@ class Events(Runner):
     def _start_values(self) -> NDArray:
         """Return the variables of this rank's nodes at time 0, `[rows, k, dim]`."""
         x0 = self._x0
-        needed = self._gradients_needed_at_start()
+        needed = self._start_takes()
         gradient = mean = x0.new_zeros((1, x0.shape[1]))
         if needed:
             gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
@@ -192,7 +192,7 @@ class Events(Runner):
         by_name = {"gradient": gradient, "mean_gradient": mean}
         return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in needed})
 
-    def _gradients_needed_at_start(self) -> list[str]:
+    def _start_takes(self) -> list[str]:
         """Return the gradients that the start needs. Only these are computed and counted."""
         if self._table is not None:
             # The first column has the weights of x0.
