@@ -21,7 +21,8 @@ BALANCED = "sqrt(L mu / (l2 ln)), with the extreme positive eigenvalues of the L
 
 def neighbours(setting: Setting) -> torch.Tensor:
     """Return the number of neighbours of each node, `[n, 1]`."""
-    return torch.from_numpy(np.bincount(setting.edges.ravel(), minlength=setting.n).astype(float))[:, None]
+    degrees = np.bincount(setting.edges.ravel(), minlength=setting.n)
+    return torch.from_numpy(degrees.astype(float))[:, None]
 
 
 def penalty_of(method: ADMM | DLM, setting: Setting) -> float:
@@ -100,9 +101,9 @@ class ADMM(SyncAlgorithm):
         proximal_weight = 2 * penalty * self._degrees[f.nodes].to(s.x)
         a = s.a + penalty * disagreement
         # The new model minimises `f_i(x) + (a + penalty disagreement) . x + proximal_weight ||x - s.x||^2 / 2`.
-        return MultiplierState(
-            f.local_prox(s.x - (penalty * disagreement + a) / proximal_weight, 1 / proximal_weight), a
-        )
+        centre = s.x - (penalty * disagreement + a) / proximal_weight
+        x = f.local_prox(centre, 1 / proximal_weight)
+        return MultiplierState(x, a)
 
 
 @dataclass(frozen=True)
@@ -148,7 +149,8 @@ class DLM(BoundedStep):
     def largest_step(self, setting: Setting) -> float | None:
         if setting.L is None:
             return None
-        return 2 / (setting.L + 2 * float(self.penalty) * setting.laplacian_eigenvalues[1])
+        _, largest_eigenvalue = setting.laplacian_eigenvalues
+        return 2 / (setting.L + 2 * float(self.penalty) * largest_eigenvalue)
 
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
         """Run one round: one gradient, one exchange."""
@@ -231,9 +233,10 @@ class LTADMM(GradientMethod):
         # `s.s` sums the auxiliary variables of a node over its edges, and `s.t` those of its neighbours.
         own_weight = self.penalty * self._degrees[f.nodes].to(s.x)
         pull = own_weight * s.x - s.s
+        dual_step = self.step if self.dual_step is None else self.dual_step
         for t in range(self.local_steps):
             g, memory = self.estimator(f, x, memory, k * self.local_steps + t, self.batch, rng)
-            x = x - self.step * g - (self.dual_step or self.step) * pull
+            x = x - self.step * g - dual_step * pull
         # The Laplacian gives `degree x_i - sum_j x_j`, so this is the penalty times the sum of the neighbours' models.
         neighbour_sum = own_weight * x - self.penalty * await Mix(x, "laplacian")
         relaxation = self.relaxation

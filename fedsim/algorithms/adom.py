@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, Self
 
 import torch
 
@@ -76,7 +76,9 @@ class ADOMPlus(SyncAlgorithm):
     _L: float = field(default=0.0, init=False, repr=False)
     _mu: float = field(default=0.0, init=False, repr=False)
     _chi: float = field(default=0.0, init=False, repr=False)
-    _largest: float = field(default=0.0, init=False, repr=False)  # eigenvalue of the Laplacian; 0 if W replaces it
+    _largest_eigenvalue: float = field(
+        default=0.0, init=False, repr=False
+    )  # eigenvalue of the Laplacian; 0 if W replaces it
     _T: int = field(default=1, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> ADOMPlus:
@@ -84,24 +86,26 @@ class ADOMPlus(SyncAlgorithm):
         super().resolve(setting)
         assert setting.L is not None
         assert setting.mu is not None
+        resolved = self.derived(_L=setting.L, _mu=setting.mu)._with_gossip_matrix(setting)
+        if self.multi_consensus:
+            return resolved._with_repeated_mixing(setting)
+        return resolved.derived(_T=1)
+
+    def _with_gossip_matrix(self, setting: Setting) -> Self:
+        """Choose the gossip matrix (`I - W`, or the scaled Laplacian), and store its condition number chi."""
         if setting.mixing_changes or setting.has_mixing_section:
             setting.require(self.called, "mixing")
-            chi = 1 / setting.mixing_gap
-            # The value 0 makes `_mixed` use the mixing matrix instead of the Laplacian.
-            largest = 0.0
-        else:
-            smallest, largest = setting.laplacian_eigenvalues
-            chi = max(1.0, largest / smallest)
-        # Mixing several times with the same matching has no further effect.
-        if self.multi_consensus and setting.mixing_changes:
+            return self.derived(_chi=1 / setting.mixing_gap, _largest_eigenvalue=0.0)  # no Laplacian, so no eigenvalue
+        smallest, largest = setting.laplacian_eigenvalues
+        return self.derived(_chi=max(1.0, largest / smallest), _largest_eigenvalue=largest)
+
+    def _with_repeated_mixing(self, setting: Setting) -> Self:
+        """Store the number T of mixings that together act like one mixing with a condition number of at most 2."""
+        if setting.mixing_changes:  # mixing several times with the same matching has no further effect
             setting.require(f"{self.called} with multi_consensus", "fixed mixing")
-        if self.multi_consensus:
-            T = math.ceil(chi * math.log(2) - 1e-12)
-        else:
-            T = 1
-        # T mixings together act like one mixing with a condition number of at most 2.
-        chi = 2.0 if T > 1 else chi
-        return self.derived(_L=setting.L, _mu=setting.mu, _chi=chi, _largest=largest, _T=T)
+        n_mixings = math.ceil(self._chi * math.log(2) - 1e-12)
+        chi = 2.0 if n_mixings > 1 else self._chi
+        return self.derived(_chi=chi, _T=n_mixings)
 
     def refuse_failures(self, with_absences: bool) -> None:
         """Accept lost exchanges, but no nodes that miss rounds."""
@@ -156,7 +160,7 @@ class ADOMPlus(SyncAlgorithm):
         y = y / (1 + theta * beta + theta * eta / h)
         x = (s.x + eta * alpha * xg - eta * (d - y)) / h
         p = gamma / nu * (yg + zg) + s.m
-        mixed = await self._mixed(torch.cat([p, yg + zg], dim=1))
+        mixed = await self._gossip(torch.cat([p, yg + zg], dim=1))
         gossiped_p, gossiped_yz = mixed.split(p.shape[1], dim=1)
         return ADOMState(
             x=x,
@@ -168,15 +172,16 @@ class ADOMPlus(SyncAlgorithm):
             m=p - gossiped_p,
         )
 
-    async def _mixed(self, v: torch.Tensor) -> torch.Tensor:
-        """Return `G v`, or `v - (I - G)^T v` with multi-consensus, where T is a power.
+    async def _gossip(self, v: torch.Tensor) -> torch.Tensor:
+        """Apply the gossip matrix G to v. With T mixings, the result is `v - (I - G)**T v`.
 
-        The gossip matrix G is the Laplacian divided by its largest eigenvalue, or `I - W` if `_largest` is 0.
+        G is the Laplacian divided by its largest eigenvalue, or `I - W` for a mixing matrix W.
         """
+        uses_laplacian = self._largest_eigenvalue != 0
         remainder = v
         for _ in range(self._T):
-            if self._largest:
-                remainder = remainder - (await Mix(remainder, "laplacian")) / self._largest
+            if uses_laplacian:
+                remainder = remainder - (await Mix(remainder, "laplacian")) / self._largest_eigenvalue
             else:
                 remainder = await Mix(remainder)
         return v - remainder

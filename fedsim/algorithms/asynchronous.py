@@ -206,8 +206,8 @@ class FedBuff(Asynchronous):
     def start(self, x: torch.Tensor) -> Buffered:
         """Start from the common point with an empty buffer."""
         if self.robust is None:
-            return Buffered(x, 0, torch.zeros_like(x))
-        return RobustlyBuffered(x, 0, x[:0], 0, torch.zeros_like(x))
+            return Buffered(x, version=0, changes=torch.zeros_like(x))
+        return RobustlyBuffered(x, version=0, changes=x[:0], count=0, last=torch.zeros_like(x))
 
     def _with_robust_change(self, s: RobustlyBuffered, change: torch.Tensor, rng: Draws | None) -> RobustlyBuffered:
         """Append a change to the buffer `[count, dim]`. If the buffer is full, update the model by the robust rule."""
@@ -216,7 +216,8 @@ class FedBuff(Asynchronous):
         if len(changes) < self.buffer:
             return replace(s, changes=changes, count=len(changes))
         mean = applied(self.robust, changes, s.last[0], rng)[None]
-        return RobustlyBuffered(s.x + self.server_step * mean, s.version + 1, changes[:0], 0, mean)
+        x = s.x + self.server_step * mean
+        return RobustlyBuffered(x, version=s.version + 1, changes=changes[:0], count=0, last=mean)
 
     def receive(
         self,

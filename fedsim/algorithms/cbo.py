@@ -70,7 +70,9 @@ class CBO(SyncAlgorithm):
     _problem: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        setting.require(self.called, *(("edges", "row") if self.graph else ()))
+        """Store whether the particles must be scattered at the start, and the problem with its box."""
+        needs = ("edges", "row") if self.graph else ()
+        setting.require(self.called, *needs)
         problem = setting.problem
         return super().resolve(setting).derived(_scatters=setting.common_start, _box=problem.box, _problem=problem)
 
@@ -79,8 +81,10 @@ class CBO(SyncAlgorithm):
         return {"server": self._output}
 
     async def _output(self, s: State, f: Oracle) -> torch.Tensor:
+        """Return the consensus point of all particles, repeated for each node."""
         values = self._problem.values(s.x[:, None].cpu(), f.nodes).to(s.x)
-        centre = await Collect(torch.cat([s.x, values], dim=1), self.consensus)
+        particles = torch.cat([s.x, values], dim=1)
+        centre = await Collect(particles, self.consensus)
         return centre.expand_as(s.x)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
@@ -97,13 +101,21 @@ class CBO(SyncAlgorithm):
         return (weights[:, None] * particles[:, :-1]).sum(dim=0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        """Move each particle towards the consensus point, with noise that grows with its distance from that point."""
         # Each row has a particle's position, followed by its function value.
-        sent = torch.cat([s.x, f.query(s.x[:, None]).to(s.x)], dim=1)
+        particles = torch.cat([s.x, f.query(s.x[:, None]).to(s.x)], dim=1)
         if self.graph:
-            neighbours = (await Gather(sent)).by_row()
-            groups = zip(sent, neighbours, strict=True)
-            centre = torch.stack([self.consensus(torch.cat([row[None], others])) for row, others in groups])
+            centre = await self._neighbourhood_consensus(particles)
         else:
-            centre = await Collect(sent, self.consensus)
+            centre = await Collect(particles, self.consensus)
         noise = self.sigma * self.dt**0.5 * rng.normal("particles", s.x.shape[1]).to(s.x)
         return State(s.x + (noise - self.drift * self.dt) * (s.x - centre))
+
+    async def _neighbourhood_consensus(self, particles: torch.Tensor) -> torch.Tensor:
+        """Return for each node the consensus point of its own particle and those of its neighbours."""
+        received = await Gather(particles)
+        centres = []
+        for own, neighbours in zip(particles, received.by_row(), strict=True):
+            neighbourhood = torch.cat([own[None], neighbours])
+            centres.append(self.consensus(neighbourhood))
+        return torch.stack(centres)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
 
@@ -22,6 +22,15 @@ from fedsim.errors import InputError
 Gamma = Share | Auto
 TOP = TopK(ratio=0.3)
 GAMMA = 0.5  # gossip step size for fine compressors
+
+
+class _Message(NamedTuple):
+    """The gossip step size and the compressor of one message of a round, with their keys in the scenario."""
+
+    gamma_key: str
+    compressor_key: str
+    gamma: Any
+    compressor: Compressor
 
 
 @dataclass(frozen=True)
@@ -43,10 +52,14 @@ class Compressed(WithUpdateRule):
 
     gammas: ClassVar[Mapping[str, str]] = {"gamma": "compress"}  # the compressor that limits each gossip step size
 
-    def _messages(self) -> list[tuple[str, str, Any, Any]]:
-        """Return for each message the keys of its gossip step size and of its compressor, and their values."""
-        values = field_values(self)
-        return [(name, key, values[name], values[key] or self.compress) for name, key in self.gammas.items()]
+    def _messages(self) -> list[_Message]:
+        """Return the options of each message. A message without its own compressor uses `compress`."""
+        options = field_values(self)
+        messages = []
+        for gamma_key, compressor_key in self.gammas.items():
+            compressor = options[compressor_key] or self.compress
+            messages.append(_Message(gamma_key, compressor_key, options[gamma_key], compressor))
+        return messages
 
     def resolve(self, setting: Setting) -> Any:
         """Compute the gossip step sizes that the compressors allow for the model's tensors.
@@ -55,55 +68,65 @@ class Compressed(WithUpdateRule):
         """
         resolved = super().resolve(setting)
         sizes = tuple(setting.tensor_sizes)
-        fields: dict[str, Any] = {}
-        unscaled: dict[str, Any] = {}
-        scaling_notes = []
-        for gamma_key, compressor_key, gamma, compressor in self._messages():
-            if gamma != "auto":
-                unscaled[compressor_key] = compressor
-                continue
-            if not allowed_gamma(compressor, sizes) and compressor.contraction() != compressor:
-                scaling_notes.append(
-                    f"{self.kind}: with omega = {compressor.quality(sizes).omega:.3g} of {compressor.kind}, the nodes'"
-                    " models would drift apart, so fedsim divides its values by 1 + omega"
-                )
-                compressor = compressor.contraction()
-                fields[compressor_key] = compressor
-            # If no stable step is known, `allowed_gamma` is 0, and the default applies.
-            fields[gamma_key] = min(GAMMA, allowed_gamma(compressor, sizes)) or GAMMA
-        if scaling_notes:
+        automatic = [message for message in self._messages() if message.gamma == "auto"]
+        too_coarse = [message for message in automatic if _needs_scaling(message.compressor, sizes)]
+        scaled = {message.compressor_key: message.compressor.contraction() for message in too_coarse}
+        fields: dict[str, Any] = dict(scaled)
+        for message in automatic:
+            compressor = scaled.get(message.compressor_key, message.compressor)
+            fields[message.gamma_key] = _automatic_gamma(compressor, sizes)
+        if scaled:
             # Both messages may share one compressor. It stays unscaled for a message whose gamma is set.
-            fields = unscaled | fields
-        distinct_notes = tuple(dict.fromkeys(scaling_notes))
-        return resolved.derived(**fields, _sizes=sizes, _scaled=distinct_notes)
+            fields = self._compressors_with_set_gamma() | fields
+        notes = dict.fromkeys(self._scaling_note(message.compressor, sizes) for message in too_coarse)
+        return resolved.derived(**fields, _sizes=sizes, _scaled=tuple(notes))
+
+    def _compressors_with_set_gamma(self) -> dict[str, Compressor]:
+        """Return the compressors of the messages whose gamma is a number, by their keys in the scenario."""
+        return {message.compressor_key: message.compressor for message in self._messages() if message.gamma != "auto"}
+
+    def _scaling_note(self, compressor: Compressor, sizes: Sequence[int]) -> str:
+        """Return the note that tells the user why fedsim scales this compressor."""
+        return (
+            f"{self.kind}: with omega = {compressor.quality(sizes).omega:.3g} of {compressor.kind}, the nodes'"
+            " models would drift apart, so fedsim divides its values by 1 + omega"
+        )
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a note for each scaled compressor, and for each gamma that is too large for its compressor."""
         notes = [*super().notes(setting), *self._scaled]
-        for name, _, gamma, compressor in self._messages():
-            allowed = allowed_gamma(compressor, self._sizes)
-            if gamma > 2 * allowed:
-                quality_text = f"keeps delta = {_kept(compressor.quality(self._sizes)):.3g}"
-                if allowed:
-                    cure = f"{name}: {allowed:.2g} is safer"
-                else:
-                    cure = "scaled: true, or a finer compressor, cures it"
-                notes.append(
-                    f"{self.kind}: {name} = {gamma:g} with a compressor that {quality_text} may diverge; {cure}"
-                )
+        for message in self._messages():
+            safe_gamma = allowed_gamma(message.compressor, self._sizes)
+            if message.gamma > 2 * safe_gamma:
+                notes.append(self._divergence_note(message, safe_gamma))
         return tuple(notes)
+
+    def _divergence_note(self, message: _Message, safe_gamma: float) -> str:
+        """Return the warning about a gamma that is too large, with a remedy."""
+        delta = _guaranteed_delta(message.compressor.quality(self._sizes))
+        if safe_gamma > 0:
+            cure = f"{message.gamma_key}: {safe_gamma:.2g} is safer"
+        else:
+            cure = "scaled: true, or a finer compressor, cures it"
+        return (
+            f"{self.kind}: {message.gamma_key} = {message.gamma:g} with a compressor that keeps delta = {delta:.3g} "
+            f"may diverge; {cure}"
+        )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step, rho, the gammas, and the quality of the compressors (of x and y, if they differ)."""
-        gammas = [
-            Constant(name, gamma, "from the scenario, or the largest value that suits the compressor")
-            for name, _, gamma, _ in self._messages()
-        ]
+        origin = "from the scenario, or the largest value that suits the compressor"
+        gammas = [Constant(message.gamma_key, message.gamma, origin) for message in self._messages()]
+        return (*super().constants(setting), *gammas, *self._compressor_constants())
+
+    def _compressor_constants(self) -> tuple[Constant, ...]:
+        """Return the quality of the compressor, or of both if the tracker y has its own."""
+        quality_x = self.compress.quality(self._sizes)
         compress_y = getattr(self, "compress_y", None)
-        qualities = quality_constants(self.compress.quality(self._sizes), " of x" if compress_y else "")
-        if compress_y:
-            qualities += quality_constants(compress_y.quality(self._sizes), " of y")
-        return (*super().constants(setting), *gammas, *qualities)
+        if compress_y is None:
+            return tuple(quality_constants(quality_x, ""))
+        quality_y = compress_y.quality(self._sizes)
+        return (*quality_constants(quality_x, " of x"), *quality_constants(quality_y, " of y"))
 
     async def _tell(
         self, who: Compressor, v: torch.Tensor, copy: torch.Tensor, rng: Draws, name: str
@@ -123,6 +146,20 @@ def _gossip_step(v: torch.Tensor, gamma: Gamma, mixed: torch.Tensor, copy: torch
     return torch.sub(mixed, copy, out=empty_rows(v)).mul_(float(gamma)).add_(v)
 
 
+def _needs_scaling(compressor: Compressor, sizes: Sequence[int]) -> bool:
+    """Return whether a compressor allows no stable gossip step, and can be scaled to a contraction instead."""
+    has_stable_step = allowed_gamma(compressor, sizes) != 0
+    return not has_stable_step and compressor.contraction() != compressor
+
+
+def _automatic_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
+    """Return the gossip step size for `gamma: auto`: the default, or less if the compressor requires it."""
+    stable_gamma = allowed_gamma(compressor, sizes)
+    if stable_gamma == 0:  # no stable step is known
+        return GAMMA
+    return min(GAMMA, stable_gamma)
+
+
 def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
     """Return a step size for which gossip on compressed copies is stable, or 0 if none is known.
 
@@ -140,7 +177,7 @@ def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
     return min(1.0, quality.delta * (2.5 if isinstance(who, TopK) else 1.0))
 
 
-def _kept(quality: Quality) -> float:
+def _guaranteed_delta(quality: Quality) -> float:
     """Return the contraction factor that a compressor guarantees: for an unbiased one, `1 - omega` or 0."""
     if quality.delta is not None:
         return quality.delta
@@ -230,7 +267,8 @@ class CDProxSGT(Compressed):
         """Start at x0. Variables that the neighbours do not know start at 0."""
         zero = torch.zeros_like(x0)
         known = x0 if self.copies == "x0" else zero
-        return CDProxSGTState(x0, zero, zero, known, zero, x0, self.optimiser.start(x0))
+        moments = self.optimiser.start(x0)
+        return CDProxSGTState(x=x0, y=zero, g=zero, x_hat=known, y_hat=zero, half=x0, moments=moments)
 
     async def round(self, s: CDProxSGTState, k: int, f: Oracle, rng: Draws) -> CDProxSGTState:
         """Run one round: one gradient, two compressed exchanges."""
@@ -374,7 +412,8 @@ class BEER(Compressed):
         """Compute the first gradients."""
         g = clipped(f.gradient(x0, self.batch, rng), self.clip)
         zero = torch.zeros_like(x0)
-        return BEERState(x0, g, g, zero, zero, zero, zero, self.optimiser.start(x0))
+        moments = self.optimiser.start(x0)
+        return BEERState(x=x0, v=g, g=g, x_hat=zero, v_hat=zero, x_sum=zero, v_sum=zero, moments=moments)
 
     async def round(self, s: BEERState, k: int, f: Oracle, rng: Draws) -> BEERState:
         """Run one round: one gradient, two compressed exchanges."""

@@ -65,8 +65,8 @@ class ClippedGossip(GradientMethod):
         h = s.x - self.step * g
         received = await Gather(h)
         # `received.values` has one row per message, grouped by receiver.
-        receiver_rows = torch.from_numpy(np.repeat(np.arange(len(h)), np.diff(received.offsets))).to(h.device)
-        pulls = torch.from_numpy(received.weights).to(h)[:, None] * clipped(
-            received.values - h[receiver_rows], self.radius
-        )
-        return ClippedState(h.index_add(0, receiver_rows, pulls), memory)
+        messages_per_node = np.diff(received.offsets)
+        receivers = torch.from_numpy(np.repeat(np.arange(len(h)), messages_per_node)).to(h.device)
+        weights = torch.from_numpy(received.weights).to(h)[:, None]
+        pulls = weights * clipped(received.values - h[receivers], self.radius)
+        return ClippedState(h.index_add(0, receivers, pulls), memory)

@@ -80,8 +80,10 @@ def _constants(setting: Setting) -> tuple[float, float, float, float]:
     """Return eta, gamma and gamma' for the normalised rates, and the sum of the actual rates."""
     assert setting.L is not None
     assert setting.mu is not None
-    total = float(setting.rates.sum())
-    mu_g = 1 / (setting.chi1 * total)
-    r_max = 2 * setting.chi2 * total
+    total_rate = float(setting.rates.sum())
+    mu_g = 1 / (setting.chi1 * total_rate)
+    r_max = 2 * setting.chi2 * total_rate
     eta = math.sqrt(mu_g / r_max * setting.mu / setting.L)
-    return eta, setting.mu / (2 * r_max), math.sqrt(setting.L * setting.mu / (2 * mu_g * r_max)), total
+    gamma = setting.mu / (2 * r_max)
+    gamma_z = math.sqrt(setting.L * setting.mu / (2 * mu_g * r_max))
+    return eta, gamma, gamma_z, total_rate

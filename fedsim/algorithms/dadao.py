@@ -18,6 +18,9 @@ from fedsim.errors import InputError
 Given = Positive | Auto
 
 
+_VARIABLES = ("x", "xt", "y", "yt", "z", "zt")
+
+
 @dataclass(frozen=True)
 class DADAO(DynamicsAlgorithm):
     """Accelerated asynchronous optimisation, in which gradients and gossip have separate clocks and rates.
@@ -95,25 +98,35 @@ class DADAO(DynamicsAlgorithm):
         Raises:
             InputError: L or mu > 0 is missing while constants are `auto`, or `theorem4` is used without a common start.
         """
-        init = self.init
-        if init == "auto":
-            init = "theorem4" if setting.common_start else "local"
-        if init == "theorem4" and not setting.common_start:
-            raise InputError(
-                "algorithm.init: theorem4 needs a common starting point. Use init: local, or start: {kind: zeros}"
-            )
+        init = self._chosen_init(setting)
         auto_names = [name for name in FORMULAS if field_values(self)[name] == "auto"]
         if not auto_names:
             return replace(self, init=init)
-        if self.nu == "auto" and setting.L is not None and setting.mu == 0:
+        self._require_inputs_of_formulas(setting)
+        values = theory(setting, self.nu)
+        return replace(self, init=init, **{name: values[name] for name in auto_names})
+
+    def _chosen_init(self, setting: Setting) -> Literal["theorem4", "local", "authors_code"]:
+        """Return the option `init`, with `auto` replaced. Raise an error for `theorem4` without a common start."""
+        if self.init == "auto":
+            return "theorem4" if setting.common_start else "local"
+        if self.init == "theorem4" and not setting.common_start:
+            raise InputError(
+                "algorithm.init: theorem4 needs a common starting point. Use init: local, or start: {kind: zeros}"
+            )
+        return self.init
+
+    def _require_inputs_of_formulas(self, setting: Setting) -> None:
+        """Raise an error unless L and the rates are known, and also a positive mu if nu is `auto`."""
+        if self.nu != "auto":
+            setting.require("dadao", "L", "rates")
+            return
+        if setting.L is not None and setting.mu == 0:
             raise InputError(
                 "algorithm.nu: auto is half of the strong convexity mu, which is 0 here. Give a number (some "
                 "hundredths of L), or add l2 to the problem"
             )
-        needs_mu = ["mu"] if self.nu == "auto" else []
-        setting.require("dadao", "L", *needs_mu, "rates")
-        values = theory(setting, self.nu)
-        return replace(self, init=init, **{name: values[name] for name in auto_names})
+        setting.require("dadao", "L", "mu", "rates")
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return eq. (3) as a table. Its rows and columns are x, xt, y, yt, z, zt."""
@@ -129,15 +142,15 @@ class DADAO(DynamicsAlgorithm):
             ]
         )
         return Dynamics(
-            variables=("x", "xt", "y", "yt", "z", "zt"),
+            variables=_VARIABLES,
             flow=flow,
-            point=_row(0),
+            point=_only("x"),
             residual=np.array([-p["nu"], 0, 0, -1.0, 0, 0]),
             gradient_jump=np.array([-p["gamma"], -p["gamma_t"], 0, p["delta"] + p["delta_t"], 0, 0]),
-            message=_row(2) + _row(4),
+            message=_only("y") + _only("z"),
             gossip_jump=np.array([0, 0, 0, 0, -p["beta"], -p["beta_t"]]),
             start=_start(self.init, p["nu"]),
-            output=_row(0),
+            output=_only("x"),
         )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
@@ -169,17 +182,22 @@ class DADAO(DynamicsAlgorithm):
             return None
         kappa = setting.L / setting.mu
         rate = 1.0 / (8 * math.sqrt(2 * kappa) * slowdown(setting))
-        changed = [name for name in FORMULAS if not self._is_derived(name, setting)]
-        unmet_assumptions = []
-        if self.init != "theorem4":
-            unmet_assumptions.append("the start is not Theorem 4's (init: theorem4)")
-        if self.batch is not None:
-            unmet_assumptions.append("gradients are stochastic")
-        if changed:
-            unmet_assumptions.append(f"set in the scenario instead of derived: {', '.join(changed)}")
+        factor = 4 * (1 + kappa + kappa * kappa)
         source = "JMLR 26(207), Theorem 4, with the rate its proof gives"
-        is_void = self.batch is not None or bool(changed)
-        return Guarantee("distance", rate, 4 * (1 + kappa + kappa * kappa), source, tuple(unmet_assumptions), is_void)
+        changed_constants = [name for name in FORMULAS if not self._is_derived(name, setting)]
+        is_void = self.batch is not None or bool(changed_constants)
+        return Guarantee("distance", rate, factor, source, self._unmet_assumptions(changed_constants), is_void)
+
+    def _unmet_assumptions(self, changed_constants: list[str]) -> tuple[str, ...]:
+        """Describe each assumption of Theorem 4 that this run does not meet."""
+        unmet = []
+        if self.init != "theorem4":
+            unmet.append("the start is not Theorem 4's (init: theorem4)")
+        if self.batch is not None:
+            unmet.append("gradients are stochastic")
+        if changed_constants:
+            unmet.append(f"set in the scenario instead of derived: {', '.join(changed_constants)}")
+        return tuple(unmet)
 
 
 FORMULAS = {
@@ -229,8 +247,9 @@ def theory(setting: Setting, nu: float | Auto = "auto") -> dict[str, float]:
     }
 
 
-def _row(index: int) -> np.ndarray:
-    return np.eye(6)[index]
+def _only(variable: str) -> np.ndarray:
+    """Return the row of coefficients that selects one of the six variables."""
+    return np.eye(len(_VARIABLES))[_VARIABLES.index(variable)]
 
 
 def _start(init: str, nu: float) -> np.ndarray:

@@ -51,7 +51,9 @@ class DANE(SyncAlgorithm):
     eta: Positive = 1.0
 
     def resolve(self, setting: Setting) -> Self:
-        setting.require(f"{self.called} with mu: 0", *(() if self.mu else ("dual", "mu")))
+        """Raise an error if the local problems have no proximal term and cannot be solved without it."""
+        if self.mu == 0:
+            setting.require(f"{self.called} with mu: 0", "dual", "mu")
         return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:

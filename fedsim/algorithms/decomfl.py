@@ -91,29 +91,42 @@ class DeComFL(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Send the slopes along shared directions, and repeat the local steps with their means."""
         clients = np.arange(f.n) if f.cohort is None else f.cohort
-        # Each client first downloads the slopes of the rounds that it has missed.
-        n_missed_slopes = s.missed[0, clients, None].cpu() * (self.local_steps * self.directions)
-        if n_missed_slopes.any():
-            # Old slopes lead to the model that the state already has, so only their number matters.
-            mask = torch.arange(int(n_missed_slopes.max())) < n_missed_slopes
-            placeholders = (mask.to(s.x.dtype), mask)
-            await Serve(None, lambda *_: (Packed(lambda slopes: slopes, placeholders), None))
+        await self._download_missed_slopes(s, clients)
+
         shape = self.local_steps, self.directions, s.x.shape[1]
         directions = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
         x = s.x.expand(len(f.nodes), -1)
         slopes = []
         for z in directions:
-            # The points are `[rows, 1 + directions, dim]`, with x itself first.
-            points = torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1)
-            values = f.query(points, batch=f.sample(self.batch, rng))
-            # A failed evaluation gives no slope.
-            slopes.append(((values[:, 1:] - values[:, :1]) / self.mu).nan_to_num(0.0).to(x))
+            slopes.append(self._slopes_along(z, x, f, rng))
             x = self.step(x, slopes[-1], z, f)
+
         # Only slopes are sent. Everybody repeats the steps with their means, from the common model.
         x = s.x
         means = await Mean(torch.cat(slopes, dim=1))
-        missed = s.missed + 1
         for mean, z in zip(means.split(self.directions, dim=1), directions, strict=True):
             x = self.step(x, mean, z, f)
-        missed[0, clients] = 0
-        return State(x, missed)
+
+        missed_rounds = s.missed + 1
+        missed_rounds[0, clients] = 0
+        return State(x, missed_rounds)
+
+    async def _download_missed_slopes(self, s: State, clients: NDArray[np.int64]) -> None:
+        """Count the traffic of clients that fetch the slopes of the rounds that they have missed.
+
+        The state already has the model that these slopes lead to, so the server sends placeholders of the same size.
+        """
+        slopes_per_round = self.local_steps * self.directions
+        n_missed = s.missed[0, clients, None].cpu() * slopes_per_round
+        if not n_missed.any():
+            return
+        is_sent = torch.arange(int(n_missed.max())) < n_missed
+        placeholders = Packed(lambda slopes: slopes, (is_sent.to(s.x.dtype), is_sent))
+        await Serve(None, lambda *_: (placeholders, None))
+
+    def _slopes_along(self, z: torch.Tensor, x: torch.Tensor, f: Oracle, rng: Draws) -> torch.Tensor:
+        """Return the forward differences `[rows, P]` at x along the directions `z [P, dim]`. Failed ones are 0."""
+        points = torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1)
+        values = f.query(points, batch=f.sample(self.batch, rng))
+        at_x, ahead = values[:, :1], values[:, 1:]
+        return ((ahead - at_x) / self.mu).nan_to_num(0.0).to(x)

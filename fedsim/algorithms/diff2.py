@@ -114,45 +114,38 @@ class DIFF2GD(PrivateAlgorithm):
             assert setting.L is not None
             resolved = resolved.derived(eta=1 / setting.L, _step_from_L=True)
         advice = resolved._advised(setting)
-        if advice is None:
-            if "auto" in (resolved.restart_period, resolved.refresh_share):
-                raise InputError(
-                    "algorithm.restart_period, refresh_share: auto needs privacy.epsilon, clip_grad and "
-                    "clip_diff. Set these, or give numbers"
-                )
-            return resolved
-        if resolved.restart_period == "auto":
-            resolved = resolved.derived(restart_period=advice.period)
-        if resolved.refresh_share == "auto":
-            resolved = resolved.derived(refresh_share=min(advice.refresh_share, 0.95))
-        return resolved.derived(_advice=advice)
+        if advice is not None:
+            return resolved._following(advice)
+        if "auto" in (resolved.restart_period, resolved.refresh_share):
+            raise InputError(
+                "algorithm.restart_period, refresh_share: auto needs privacy.epsilon, clip_grad and "
+                "clip_diff. Set these, or give numbers"
+            )
+        return resolved
+
+    def _following(self, advice: Advice) -> Any:
+        """Return a copy that stores the advice, and takes the period and the budget share from it if they are `auto`."""
+        period = advice.period if self.restart_period == "auto" else self.restart_period
+        share = min(advice.refresh_share, 0.95) if self.refresh_share == "auto" else self.refresh_share
+        return self.derived(restart_period=period, refresh_share=share, _advice=advice)
 
     def _advised(self, setting: Setting) -> Advice | None:
         """Return the recommended period and budget share, or None without an epsilon and both clipping radii."""
         privacy = setting.privacy
-        if (
-            privacy is None
-            or privacy.epsilon is None
-            or not setting.rounds
-            or self.clip_grad is None
-            or self.clip_diff is None
-        ):
+        if privacy is None or privacy.epsilon is None or not setting.rounds:
             return None
-        if self.refresh_share == "auto":
-            refresh_share = None
-        else:
-            refresh_share = float(self.refresh_share)
-        weight = setting.unit_weight
-        eta = float(self.eta)
+        if self.clip_grad is None or self.clip_diff is None:
+            return None
+        refresh_share = None if self.refresh_share == "auto" else float(self.refresh_share)
         global_part = 1 - self.local_part
         return advise(
             privacy,
             setting.rounds,
             setting.dim,
-            weight,
+            setting.unit_weight,
             self.clip_grad,
             self.clip_diff,
-            eta,
+            float(self.eta),
             refresh_share,
             global_part,
         )
@@ -177,23 +170,36 @@ class DIFF2GD(PrivateAlgorithm):
     async def round(self, s: DIFF2State, k: int, f: Oracle, rng: Draws) -> DIFF2State:
         """Estimate the gradient, then take the step."""
         v = await self.estimate(s, k, f)
-        x, candidate = await self.routine(s.x, v, k, f, rng)
-        return DIFF2State(x, s.x, v, candidate if k + 1 == s.chosen else s.candidate, s.chosen)
+        x, new_candidate = await self.routine(s.x, v, k, f, rng)
+        is_output_round = k + 1 == s.chosen
+        candidate = new_candidate if is_output_round else s.candidate
+        return DIFF2State(x=x, x_before=s.x, v=v, candidate=candidate, chosen=s.chosen)
 
     async def estimate(self, s: DIFF2State, k: int, f: Oracle) -> torch.Tensor:
         """Return v of round k: a new private gradient, or the last v plus a private difference."""
         if k % int(self.restart_period) == 0:
-            await Spend(k, (REFRESH, *self.local_charges(k, f)))
-            c1 = radius(self.clip_grad)
-            return await Release(k, f.clipped(s.x, self._clip(c1)), REFRESH, c1)
+            return await self._release_gradient(s.x, k, f)
         distance = float(torch.linalg.vector_norm(s.x - s.x_before))
         if distance == 0.0:
             # All differences are 0 for any data, so nothing is released.
             await Spend(k, tuple(self.local_charges(k, f)))
             return s.v
+        return s.v + await self._release_difference(s, distance, k, f)
+
+    async def _release_gradient(self, x: torch.Tensor, k: int, f: Oracle) -> torch.Tensor:
+        """Register the releases of round k, and return the clipped gradient at x with noise."""
+        await Spend(k, (REFRESH, *self.local_charges(k, f)))
+        max_norm = radius(self.clip_grad)
+        return await Release(k, f.clipped(x, self._clip(max_norm)), REFRESH, max_norm)
+
+    async def _release_difference(self, s: DIFF2State, distance: float, k: int, f: Oracle) -> torch.Tensor:
+        """Register the releases of round k, and return the clipped change of the gradient with noise.
+
+        The clipping radius is proportional to `distance`, the length of the last step.
+        """
         await Spend(k, (DIFFERENCE, *self.local_charges(k, f)))
-        c2 = radius(self.clip_diff, distance)
-        return s.v + await Release(k, f.clipped(s.x, self._clip(c2), before=s.x_before), DIFFERENCE, c2)
+        max_norm = radius(self.clip_diff, distance)
+        return await Release(k, f.clipped(s.x, self._clip(max_norm), before=s.x_before), DIFFERENCE, max_norm)
 
     async def routine(
         self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, rng: Draws
@@ -216,29 +222,25 @@ class DIFF2GD(PrivateAlgorithm):
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return T, the step, the budget share, the stable period, kappa T, and the noise."""
-        constants = [
-            Constant("T", float(self.restart_period), "rounds from refresh to refresh"),
-            Constant("eta", float(self.eta), "step"),
-        ]
-        privacy = setting.privacy
-        if privacy is not None:
+        period = float(self.restart_period)
+        constants = [Constant("T", period, "rounds from refresh to refresh"), Constant("eta", float(self.eta), "step")]
+        if setting.privacy is not None:
             constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
-            noise_multipliers = multipliers(privacy, self.plan(setting))
-            # The noise of a step along a difference, per coordinate and per unit length of the last step.
-            noise = (
-                float(self.eta)
-                * privacy.factor
-                * radius(self.clip_diff)
-                * setting.unit_weight
-                * noise_multipliers.get("difference", 0.0)
-            )
-            # kappa is the expected squared length of this noise, over the squared length of the last step.
-            kappa = setting.dim * noise**2
-            constants.append(Constant("kappa T", kappa * float(self.restart_period), "below 1: noise stays bounded"))
+            constants.append(Constant("kappa T", self._kappa(setting) * period, "below 1: noise stays bounded"))
         if self._advice is not None:
             formula = "(1 - share) mu^2 / (d R (k eta C2 w)^2): kappa T = 1; below 2, DIFF2 cannot help"
             constants.append(Constant("stable period", self._advice.stable_period, formula))
         return (*super().constants(setting), *constants)
+
+    def _kappa(self, setting: Setting) -> float:
+        """Return the expected squared noise in a step along a difference, over the squared length of the last step."""
+        privacy = setting.privacy
+        assert privacy is not None
+        multiplier = multipliers(privacy, self.plan(setting)).get("difference", 0.0)
+        noise_per_coordinate = (
+            float(self.eta) * privacy.factor * radius(self.clip_diff) * setting.unit_weight * multiplier
+        )
+        return setting.dim * noise_per_coordinate**2
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return the advice on the period, and a warning if the noise of the differences amplifies itself."""

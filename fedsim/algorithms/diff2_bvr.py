@@ -17,6 +17,17 @@ from fedsim.api.requests import Sum
 from fedsim.errors import InputError
 
 
+def _has_turn(k: int, n: int) -> np.ndarray:
+    """Return a mask of the n workers that marks the one that takes the local steps of round k."""
+    return np.arange(n) == k % n
+
+
+async def _broadcast_from_worker_in_turn(rows: torch.Tensor, k: int, f: Oracle) -> torch.Tensor:
+    """Send the row of round k's worker to all, as a sum in which the other workers have the weight 0."""
+    weights = torch.from_numpy(_has_turn(k, f.n)[f.nodes]).double()
+    return await Sum(rows, weight=weights)
+
+
 @dataclass(frozen=True)
 class DIFF2BVRLSGD(DIFF2GD):
     """DIFF2 with several local steps of one worker per round.
@@ -92,33 +103,37 @@ class DIFF2BVRLSGD(DIFF2GD):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the last iterate of this round's worker, and a uniformly sampled one of its iterates."""
         eta = float(self.eta)
-        shape = (len(f.nodes), x.shape[1])
-        has_turn = np.arange(f.n) == k % f.n
-        turn_weight = torch.from_numpy(has_turn[f.nodes]).double()
-        before = x.expand(shape)
-        # u estimates the gradient, and y is the local iterate. Each later step corrects u by a private difference.
-        u = v.expand(shape)
-        y = before - eta * (u + f.regular_gradient(before))
         candidate_step = 1 + int(rng.shared("local candidate").integers(self.local_steps))
+
+        # u estimates the gradient, and y is the local iterate.
+        u = v.expand(len(f.nodes), -1)
+        y_before = x.expand(len(f.nodes), -1)
+        y = y_before - eta * (u + f.regular_gradient(y_before))
         candidate = y
         for step, charge in enumerate(self.local_charges(k, f), start=2):
-            record_weights = await Subsample(k, charge)
-            distance = torch.linalg.vector_norm(y - before, dim=1, keepdim=True)
-            if self.clip_local is None:
-                radius = torch.full_like(distance, torch.inf)
-            else:
-                radius = self.clip_local * distance
-            difference = f.clipped(y, self._clip(radius), before=before, weights=record_weights, rows=has_turn)
-            u = u + await Perturb(k, difference, charge, radius)
-            before = y
+            u = u + await self._private_difference(y, y_before, charge, k, f)
+            y_before = y
             y = y - eta * (u + f.regular_gradient(y))
             if step == candidate_step:
                 candidate = y
-        # Only the worker whose turn it is has the weight 1, so a sum sends its iterate to all.
-        last = await Sum(y, weight=turn_weight)
+
+        last = await _broadcast_from_worker_in_turn(y, k, f)
         if self.returned == "last" or candidate_step == self.local_steps:
             return last, last
-        return last, await Sum(candidate, weight=turn_weight)
+        return last, await _broadcast_from_worker_in_turn(candidate, k, f)
+
+    async def _private_difference(
+        self, y: torch.Tensor, y_before: torch.Tensor, charge: Charge, k: int, f: Oracle
+    ) -> torch.Tensor:
+        """Return the change of a minibatch gradient from `y_before` to y, clipped and with noise."""
+        record_weights = await Subsample(k, charge)
+        distance = torch.linalg.vector_norm(y - y_before, dim=1, keepdim=True)
+        if self.clip_local is None:
+            radius = torch.full_like(distance, torch.inf)
+        else:
+            radius = self.clip_local * distance
+        difference = f.clipped(y, self._clip(radius), before=y_before, weights=record_weights, rows=_has_turn(k, f.n))
+        return await Perturb(k, difference, charge, radius)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the constants of `diff2_gd`, and the number of rounds in which one worker takes local steps."""

@@ -116,7 +116,8 @@ class PushDIGing(GradientMethod):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackedPushState:
         """Start at x0. Every node has the weight 1."""
         zero = torch.zeros_like(x0)
-        return TrackedPushState(x0, x0, torch.ones_like(x0[:, :1]), zero, zero, self.estimator.start(f, x0))
+        weights = torch.ones_like(x0[:, :1])
+        return TrackedPushState(x=x0, u=x0, v=weights, y=zero, g=zero, memory=self.estimator.start(f, x0))
 
     async def round(self, s: TrackedPushState, k: int, f: Oracle, rng: Draws) -> TrackedPushState:
         """Run one round: one gradient, one mixing."""

@@ -81,9 +81,9 @@ class DPFedAvg(PrivateAlgorithm):
         return with_whole_passes(section)
 
     def __post_init__(self) -> None:
-        self._plain()
+        self._without_privacy()
 
-    def _plain(self) -> WithEta:
+    def _without_privacy(self) -> WithEta:
         """Return the method without privacy, which has the local steps and the server's step of this round."""
         options = ("eta", "optimiser", "local_steps", "epochs", "batch", "clip_grad", "server")
         return WithEta(**{name: getattr(self, name) for name in options}).in_round(0)
@@ -94,6 +94,14 @@ class DPFedAvg(PrivateAlgorithm):
         Raises:
             InputError: clients are sampled under a trust model that does not keep the sample secret.
         """
+        self._check_sample_stays_secret(setting)
+        if self.epochs is not None and self.batch is not None and self.batch.kind not in ("epoch", "full_batches"):
+            raise InputError(f"algorithm.batch.kind: got {self.batch.kind}, which has no epochs. Use epoch")
+        optimiser = None if self.optimiser is None else fitted(self.optimiser, setting.problem)
+        return super().resolve(setting).derived(optimiser=optimiser)
+
+    def _check_sample_stays_secret(self, setting: Setting) -> None:
+        """Raise an error if a private run samples clients without a trusted server."""
         privacy = setting.privacy
         if privacy is not None and privacy.trust != "central" and self.client_rate < 1:
             raise InputError(
@@ -101,10 +109,6 @@ class DPFedAvg(PrivateAlgorithm):
                 "are secret only if the server is trusted, and every client must add its share of the noise "
                 "otherwise. Use client_rate: 1, or trust: central"
             )
-        if self.epochs is not None and self.batch is not None and self.batch.kind not in ("epoch", "full_batches"):
-            raise InputError(f"algorithm.batch.kind: got {self.batch.kind}, which has no epochs. Use epoch")
-        optimiser = self.optimiser and fitted(self.optimiser, setting.problem)
-        return super().resolve(setting).derived(optimiser=optimiser)
 
     def in_round(self, k: int) -> Self:
         current = super().in_round(k)
@@ -122,7 +126,7 @@ class DPFedAvg(PrivateAlgorithm):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ServerState:
         x = await self.begin(x0)
-        return ServerState(x, self._plain().memory(x))
+        return ServerState(x, self._without_privacy().memory(x))
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.bool_] | None:
         """Register the release of this round, then sample the participating clients in secret."""
@@ -133,21 +137,22 @@ class DPFedAvg(PrivateAlgorithm):
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Run the clients' local steps, then move the server's model by the private mean of the changes."""
-        fedavg = self._plain()
+        fedavg = self._without_privacy()
         change = fedavg.train(s.x, k, f, rng).x - s.x
         max_norm = radius(self.clip_model)
         if self.clip_model is not None:
             change = _clipped(change, max_norm)
         mean = await Release(k, change / self.client_rate, self._charge, max_norm)
-        return ServerState(*await fedavg.advance(s, k, s.x + self.server_eta * mean, f))
+        x, moments = await fedavg.advance(s, k, s.x + self.server_eta * mean, f)
+        return ServerState(x, moments)
 
 
-def _clipped(change: torch.Tensor, most: float) -> torch.Tensor:
-    """Return the changes `[rows, dim]`, scaled down to the norm `most`.
+def _clipped(change: torch.Tensor, max_norm: float) -> torch.Tensor:
+    """Return the changes `[rows, dim]`, scaled down to the norm `max_norm`.
 
     Changes whose squared norm overflows become 0.
     """
     squares = torch.linalg.vector_norm(change, dim=1, keepdim=True, dtype=torch.float64).square()
     is_usable = squares < torch.finfo(change.dtype).max
-    shrinkage = factors(torch.where(is_usable, squares, 0.0), most, False, change.dtype).to(change.dtype)
+    shrinkage = factors(torch.where(is_usable, squares, 0.0), max_norm, False, change.dtype).to(change.dtype)
     return torch.where(is_usable, change, 0.0) * shrinkage

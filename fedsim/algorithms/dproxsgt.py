@@ -138,34 +138,41 @@ class DProxSGT(WithUpdateRule):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackedState:
         """Start trackers and gradients at 0. Nothing is sent, and only an estimator's state needs gradients."""
         zero = torch.zeros_like(x0)
-        return TrackedState(x0, zero, zero, x0, self.optimiser.start(x0), self.estimator.start(f, x0))
+        moments = self.optimiser.start(x0)
+        memory = self.estimator.start(f, x0)
+        return TrackedState(x=x0, y=zero, g=zero, half=x0, moments=moments, memory=memory)
 
     async def round(self, s: TrackedState, k: int, f: Oracle, rng: Draws) -> TrackedState:
         """Run one round: one gradient, two exchanges."""
+        # Large models need the memory of the old state, but the round of a custom subclass may still read it.
+        frees_old_state = type(self).round is DProxSGT.round
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         g = clipped(g, self.clip)
-        # h is the tracker of the mean gradient before mixing. `half` is the model after the step and before mixing.
-        h = s.y + g - s.g
-        if type(self).round is DProxSGT.round:
-            # Large models need this memory for the new state. A custom subclass may still read the old one.
+        h = s.y + g - s.g  # the tracker of the mean gradient, before mixing
+        if frees_old_state:
             del s.y, s.g, s.half
+
         if self.order == "diging":
             mixed, y = await self._mix_both(s.x, h)
-            x, moments = self.optimiser(mixed, h, s.moments, k, self.eta)
-            x = f.prox(x, self.eta)
-            return TrackedState(x, y, g, x, moments, memory)
-        if self.order == "semi_atc":
-            x, moments = self.optimiser(s.x, h, s.moments, k, self.eta)
-            half = f.prox(x, self.eta)
+            half, moments = self._proximal_step(mixed, h, s.moments, k, f)
+            x = half
+        elif self.order == "semi_atc":
+            half, moments = self._proximal_step(s.x, h, s.moments, k, f)
             x, y = await self._mix_both(half, h)
-            return TrackedState(x, y, g, half, moments, memory)
-        # The order `atc` mixes the tracker before the step, and the model after it.
-        y = await self._mix(h)
-        x, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
-        half = f.prox(x, self.eta)
-        if type(self).round is DProxSGT.round:
-            del s.x, h, x
-        return TrackedState(await self._mix(half), y, g, half, moments, memory)
+        else:  # atc
+            y = await self._mix(h)
+            half, moments = self._proximal_step(s.x, y, s.moments, k, f)
+            if frees_old_state:
+                del s.x, h
+            x = await self._mix(half)
+        return TrackedState(x, y, g, half, moments, memory)
+
+    def _proximal_step(
+        self, x: torch.Tensor, direction: torch.Tensor, moments: Any, k: int, f: Oracle
+    ) -> tuple[torch.Tensor, Any]:
+        """Return the models after the optimiser's step and the prox, and the optimiser's new state."""
+        x, moments = self.optimiser(x, direction, moments, k, self.eta)
+        return f.prox(x, self.eta), moments
 
     async def _mix_both(self, x: torch.Tensor, h: torch.Tensor) -> list[torch.Tensor]:
         """Return `W x` and `W h`. They are sent as one message, because neither depends on the other."""

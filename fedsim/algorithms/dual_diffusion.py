@@ -63,13 +63,13 @@ class DualDiffusion(SyncAlgorithm):
         return State(x0, x0[:, f.part("y")])
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        # x and y are the columns of the private variables and of the multiplier.
-        x = f.part("x")
-        y = f.part("y")
+        """Take a step in the private variables, then a step of exact diffusion in the multiplier."""
+        private = f.part("x")
+        multiplier = f.part("y")
         z = s.x.clone()
-        z[:, x] -= self.primal * f.gradient(s.x)[:, x]
-        # The operator has the negative gradient of a maximised part.
-        psi = z[:, y] - self.dual * f.gradient(z)[:, y]
-        corrected = z[:, y] + psi - s.psi
-        z[:, y] = (corrected + await Mix(corrected)) / 2
+        z[:, private] -= self.primal * f.gradient(s.x)[:, private]
+        # The multiplier is maximised, so `f.gradient` has the opposite sign in its columns.
+        psi = z[:, multiplier] - self.dual * f.gradient(z)[:, multiplier]
+        corrected = z[:, multiplier] + psi - s.psi
+        z[:, multiplier] = (corrected + await Mix(corrected)) / 2
         return State(z, psi)

@@ -64,24 +64,22 @@ class FiniteDifferences:
         smaller than the slope. Directions without a function value are ignored. If x itself has no value, the estimate
         is 0.
         """
+        dim = x.shape[1]
         if self.directions is None:
-            return self.resolve(x.shape[1])(f, x, rng, purpose, batch)
-        u = self.along(rng, purpose, x.shape[1])
-        # The points are `[rows, 1 + Q, dim]`, with x itself first.
-        points = f.inside(torch.cat([x[:, None].double(), x[:, None].double() + self.smoothing * u], dim=1))
-        y = f.query(points, batch=batch)
+            return self.resolve(dim)(f, x, rng, purpose, batch)
+        u = self.along(rng, purpose, dim)
+        values = f.query(f.inside(self._query_points(x, u)), batch=batch)
+        at_x, ahead = values[:, :1], values[:, 1:]
         # Unit directions have `E u u^T = I / dim`, so the estimate needs the factor dim.
-        if self.kind in ("sphere", "coordinate"):
-            scale = x.shape[1]
-        else:
-            scale = 1
-        slopes = (y[:, 1:] - y[:, :1]) * (scale / (self.smoothing * self.directions))
-        has_value = ~slopes.isnan()
-        # The directions with a value make up for the others.
-        slopes = torch.where(has_value, slopes, 0.0) * (
-            self.directions / has_value.sum(dim=1, keepdim=True).clamp(min=1)
-        )
+        scale = dim if self.kind in ("sphere", "coordinate") else 1
+        slopes = (ahead - at_x) * (scale / (self.smoothing * self.directions))
+        slopes = _without_failures(slopes)
         return (slopes[:, :, None] * u).sum(dim=1).to(x.dtype)
+
+    def _query_points(self, x: torch.Tensor, u: torch.Tensor) -> torch.Tensor:
+        """Return x, followed by a nearby point along each of the Q directions u: `[rows, 1 + Q, dim]` in float64."""
+        centre = x[:, None].double()
+        return torch.cat([centre, centre + self.smoothing * u], dim=1)
 
     def along(self, rng: Draws, purpose: str, dim: int) -> torch.Tensor:
         """Return the directions `[rows, Q, dim]`."""
@@ -92,15 +90,20 @@ class FiniteDifferences:
         u = rng.normal(purpose, self.directions * dim, dtype=torch.float64).view(-1, self.directions, dim)
         if self.kind == "sphere":
             return u / u.norm(dim=2, keepdim=True)
-        if self.kind == "orthonormal":
-            if not len(u):
-                return u
+        if self.kind == "orthonormal" and len(u) > 0:
             return torch.stack([_orthonormal(row) for row in u])
         return u
 
     def _coordinates(self, keys: torch.Tensor) -> torch.Tensor:
         chosen = keys.sort(dim=1, stable=True).indices[:, : self.directions]
         return torch.nn.functional.one_hot(chosen, keys.shape[1]).double()
+
+
+def _without_failures(slopes: torch.Tensor) -> torch.Tensor:
+    """Replace NaN in `slopes [rows, directions]` by 0, and scale up the rest of each row to make up for it."""
+    has_value = ~slopes.isnan()
+    n_values = has_value.sum(dim=1, keepdim=True).clamp(min=1)
+    return torch.where(has_value, slopes, 0.0) * (slopes.shape[1] / n_values)
 
 
 def _orthonormal(u: torch.Tensor) -> torch.Tensor:

@@ -69,7 +69,8 @@ class Extra(BoundedStep):
         eigenvalues = setting.mixing_eigenvalues
         if setting.L is None or eigenvalues is None:
             return None
-        return (1.0 + eigenvalues[0]) / setting.L
+        smallest_eigenvalue, _ = eigenvalues
+        return (1.0 + smallest_eigenvalue) / setting.L
 
     async def round(self, s: ExtraState, k: int, f: Oracle, rng: Draws) -> ExtraState:
         """Run one round: one gradient, one mixing."""
@@ -132,14 +133,21 @@ class ExactDiffusion(BoundedStep):
     def resolve(self, setting: Setting) -> Self:
         """Replace `eta: auto`. Raise an error if the mixing matrix is missing or needs the lazy average."""
         if not self.lazy:
-            setting.require(f"{self.kind} with lazy: false", "symmetric mixing")
-            smallest_eigenvalue = (setting.mixing_eigenvalues or (-1.0, 0.0))[0]
-            if smallest_eigenvalue <= -1 / 3 + 1e-9:
-                raise InputError(
-                    "algorithm.lazy: false needs a mixing matrix with all eigenvalues above -1/3, but the "
-                    f"smallest is {smallest_eigenvalue:.4g}, and {self.kind} would diverge. Remove lazy"
-                )
+            self._check_plain_mixing_converges(setting)
         return super().resolve(setting)
+
+    def _check_plain_mixing_converges(self, setting: Setting) -> None:
+        """Raise an error unless the mixing matrix is symmetric, with all eigenvalues above -1/3."""
+        setting.require(f"{self.kind} with lazy: false", "symmetric mixing")
+        if setting.mixing_eigenvalues is None:
+            smallest_eigenvalue = -1.0  # the worst case
+        else:
+            smallest_eigenvalue, _ = setting.mixing_eigenvalues
+        if smallest_eigenvalue <= -1 / 3 + 1e-9:
+            raise InputError(
+                "algorithm.lazy: false needs a mixing matrix with all eigenvalues above -1/3, but the "
+                f"smallest is {smallest_eigenvalue:.4g}, and {self.kind} would diverge. Remove lazy"
+            )
 
     def largest_step(self, setting: Setting) -> float | None:
         if setting.L is None or setting.mixing_eigenvalues is None:
