@@ -128,7 +128,7 @@ class Compressed(WithUpdateRule):
         quality_y = compress_y.quality(self._sizes)
         return (*quality_constants(quality_x, " of x"), *quality_constants(quality_y, " of y"))
 
-    async def _tell(
+    async def _update_and_mix_copies(
         self, who: Compressor, v: torch.Tensor, copy: torch.Tensor, rng: Draws, name: str
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Send `Q(v - copy)`. Return the updated public copy, and the weighted sum of the neighbours' copies.
@@ -274,12 +274,12 @@ class CDProxSGT(Compressed):
         """Run one round: one gradient, two compressed exchanges."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         h = s.y + g - s.g
-        # `_tell` sends the compressed change of a public copy. It returns the new copies, and their mix.
-        y_hat, y_sum = await self._tell(self.compress_y or self.compress, h, s.y_hat, rng, "compress y")
+        compress_y = self.compress if self.compress_y is None else self.compress_y
+        y_hat, y_sum = await self._update_and_mix_copies(compress_y, h, s.y_hat, rng, "compress y")
         y = _gossip_step(h, self.gamma_y, y_sum, y_hat)
         u, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
         half = f.prox(u, self.eta)
-        x_hat, x_sum = await self._tell(self.compress, half, s.x_hat, rng, "compress x")
+        x_hat, x_sum = await self._update_and_mix_copies(self.compress, half, s.x_hat, rng, "compress x")
         x = _gossip_step(half, self.gamma_x, x_sum, x_hat)
         return CDProxSGTState(x, y, g, x_hat, y_hat, half, moments)
 
@@ -341,8 +341,7 @@ class ChocoSGD(Compressed):
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         u, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
         half = f.prox(u, self.eta)
-        # `_tell` sends the compressed change of a public copy. It returns the new copies, and their mix.
-        exchange = self._tell(self.compress, half, s.x_hat, rng, "compress x")
+        exchange = self._update_and_mix_copies(self.compress, half, s.x_hat, rng, "compress x")
         # The exchange only runs when it is awaited, so memory can be freed before it starts.
         if type(self).round is ChocoSGD.round:
             # Large models need this memory for the exchange. A custom subclass may still read the old state.
@@ -420,8 +419,8 @@ class BEER(Compressed):
         # `x_hat` and `v_hat` are the public copies of x and v, and `x_sum` and `v_sum` are their mixes.
         mixed = s.x + float(self.gamma) * (s.x_sum - s.x_hat)
         x, moments = self.optimiser(mixed, s.v, s.moments, k, self.eta)
-        x_hat, x_sum = await self._tell(self.compress, x, s.x_hat, rng, "compress x")
+        x_hat, x_sum = await self._update_and_mix_copies(self.compress, x, s.x_hat, rng, "compress x")
         g = clipped(f.gradient(x, self.batch, rng), self.clip)
         v = s.v + float(self.gamma) * (s.v_sum - s.v_hat) + g - s.g
-        v_hat, v_sum = await self._tell(self.compress, v, s.v_hat, rng, "compress v")
+        v_hat, v_sum = await self._update_and_mix_copies(self.compress, v, s.v_hat, rng, "compress v")
         return BEERState(x, v, g, x_hat, v_hat, x_sum, v_sum, moments)

@@ -124,7 +124,7 @@ class DIFF2GD(PrivateAlgorithm):
         return resolved
 
     def _following(self, advice: Advice) -> Any:
-        """Return a copy that stores the advice, and takes the period and the budget share from it if they are `auto`."""
+        """Return a copy that stores the advice, and uses its period and budget share in place of `auto`."""
         period = advice.period if self.restart_period == "auto" else self.restart_period
         share = min(advice.refresh_share, 0.95) if self.refresh_share == "auto" else self.refresh_share
         return self.derived(restart_period=period, refresh_share=share, _advice=advice)

@@ -95,20 +95,28 @@ class FedNest(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Solve the inner problem approximately, estimate the hypergradient h, and descend along it."""
         inner = f.of("inner")
-        # x and y are the columns of the outer and the inner variables.
-        x = f.part("x")
-        y = f.part("y")
+        x_columns = f.part("x")
+        y_columns = f.part("y")
         z = s.x
         for _ in range(self.inner_rounds):
-            mean_gradient = await Mean(inner.gradient(z, self.batch, rng)[:, y])
-            z = await self.descended(inner, z, y, mean_gradient, self.beta, rng)
-        direct = f.gradient(z, self.batch, rng)
-        # The Neumann series p approximates the inverse inner Hessian times the outer gradient in y.
+            mean_gradient = await Mean(inner.gradient(z, self.batch, rng)[:, y_columns])
+            z = await self.descended(inner, z, y_columns, mean_gradient, self.beta, rng)
+
+        outer_gradient = f.gradient(z, self.batch, rng)
+        p = await self._inverse_hessian_product(inner, z, outer_gradient, y_columns, rng)
+        hypergradients = outer_gradient - inner.hessian_product(z, p, self.batch, rng)
+        h = await Mean(hypergradients[:, x_columns])
+        return State(await self.descended(f, z, x_columns, h, self.alpha, rng))
+
+    async def _inverse_hessian_product(
+        self, inner: Oracle, z: torch.Tensor, gradients: torch.Tensor, y: slice, rng: Draws
+    ) -> torch.Tensor:
+        """Approximate the inverse inner Hessian at z times the mean gradient, in the columns y, by a Neumann series."""
         term = torch.zeros_like(z)
-        term[:, y] = await Mean(direct[:, y]) / self.smoothness
-        p = term.clone()
+        term[:, y] = await Mean(gradients[:, y]) / self.smoothness
+        total = term.clone()
         for _ in range(self.terms - 1):
-            term[:, y] -= await Mean(inner.hessian_product(z, term, self.batch, rng)[:, y]) / self.smoothness
-            p += term
-        h = await Mean((direct - inner.hessian_product(z, p, self.batch, rng))[:, x])
-        return State(await self.descended(f, z, x, h, self.alpha, rng))
+            products = inner.hessian_product(z, term, self.batch, rng)
+            term[:, y] -= await Mean(products[:, y]) / self.smoothness
+            total += term
+        return total

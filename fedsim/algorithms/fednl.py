@@ -29,8 +29,15 @@ def hessians(f: Oracle, x: torch.Tensor) -> torch.Tensor:
 
 def decoded(g: torch.Tensor, error: torch.Tensor, values: torch.Tensor, vectors: torch.Tensor) -> torch.Tensor:
     """Return the gradient, the error and the matrix of the eigenpairs, side by side."""
-    terms = (values[:, r, None, None] * u[:, :, None] * u[:, None] for r, u in enumerate(vectors.unbind(2)))
-    return torch.cat([g, error, sum(terms, g.new_zeros(())).flatten(1)], dim=1)
+    matrices = g.new_zeros(())
+    for value, u in zip(values.unbind(1), vectors.unbind(2), strict=True):
+        matrices = matrices + value[:, None, None] * u[:, :, None] * u[:, None]  # value u u^T, for each client
+    return torch.cat([g, error, matrices.flatten(1)], dim=1)
+
+
+def _flat_symmetric(upper_triangles: torch.Tensor) -> torch.Tensor:
+    """Mirror upper triangles `[rows, dim, dim]`, and flatten the matrices to `[rows, dim * dim]`."""
+    return (upper_triangles + upper_triangles.triu(1).mT).flatten(1)
 
 
 @dataclass(frozen=True)
@@ -88,36 +95,53 @@ class FedNL(SyncAlgorithm):
         return super().resolve(setting).derived(_mu=setting.mu)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        """Send the Hessians at the start to the server, which keeps their mean."""
+        """Send the upper triangles of the Hessians at the start to the server, which keeps their mean."""
+
+        def keep_mean(uploads: torch.Tensor, _: Any) -> tuple[None, torch.Tensor]:
+            return None, uploads.mean(dim=0, keepdim=True)
+
         h = hessians(f, x0)
-        # Only the upper triangles are sent. The server mirrors and flattens them to `[rows, dim * dim]`.
-        triangle = Packed(lambda t: (t + t.triu(1).mT).flatten(1), (h, torch.ones_like(h).triu() > 0))
-        _, mean = await Serve(triangle, lambda uploads, _: (None, uploads.mean(dim=0, keepdim=True)))
-        return State(x0, triangle.dense, mean)
+        is_upper = torch.ones_like(h).triu() > 0
+        message = Packed(_flat_symmetric, (h, is_upper))
+        _, mean = await Serve(message, keep_mean)
+        return State(x0, learned=message.dense, mean=mean)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Send gradients and low-rank corrections of the learned Hessians, and take a Newton step on the server."""
         d = s.x.shape[1]
         residual = hessians(f, s.x) - s.learned.view(-1, d, d)
         values, vectors = torch.linalg.eigh(residual.nan_to_num())
-        error = torch.linalg.vector_norm(values, torch.inf if self.spectral else 2, dim=1, keepdim=True)
-        if self.option != 2:  # Only option 2 sends the norm of the residual.
-            error = error[:, :0]
-        top = values.abs().topk(self.rank).indices
-        top_vectors = vectors.take_along_dim(top[:, None], 2)
-        message = Packed(decoded, f.gradient(s.x), error, values.gather(1, top), top_vectors)
+        error = self._sent_error(values)
+        message = Packed(decoded, f.gradient(s.x), error, *self._largest_eigenpairs(values, vectors))
 
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
-            # A decoded upload has the gradient, the norm of the residual (option 2), and the flattened correction.
-            g, shift, correction = uploads.mean(dim=0).split([d, error.shape[1], d * d])
-            # Both options make the learned Hessian positive definite: 1 raises its eigenvalues to mu, 2 adds `shift I`.
-            if self.option == 1:
-                curvatures, axes = torch.linalg.eigh(s.mean.view(d, d).nan_to_num())
-                step = axes @ (g @ axes / curvatures.clamp(min=self._mu))
-                return step[None], s.mean + correction
-            # A singular matrix gives numbers that are not finite, which end the run with a message.
-            step = torch.linalg.solve_ex(s.mean.view(d, d) + shift * torch.eye(d).to(g), g).result
+            g, mean_error, correction = uploads.mean(dim=0).split([d, error.shape[1], d * d])
+            step = self._newton_step(s.mean.view(d, d), g, mean_error)
             return step[None], s.mean + correction
 
         step, mean = await Serve(message, server)
-        return State(s.x - step, s.learned + message.dense[:, -d * d :], mean)
+        corrections = message.dense[:, -d * d :]
+        return State(s.x - step, s.learned + corrections, mean)
+
+    def _sent_error(self, eigenvalues: torch.Tensor) -> torch.Tensor:
+        """Return the norms `[rows, 1]` of matrices with these eigenvalues. Option 1 sends none: `[rows, 0]`."""
+        if self.option == 1:
+            return eigenvalues[:, :0]
+        order = torch.inf if self.spectral else 2
+        return torch.linalg.vector_norm(eigenvalues, order, dim=1, keepdim=True)
+
+    def _largest_eigenpairs(self, values: torch.Tensor, vectors: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return each client's `rank` eigenvalues of the largest magnitude, and their eigenvectors."""
+        largest = values.abs().topk(self.rank).indices
+        return values.gather(1, largest), vectors.take_along_dim(largest[:, None], 2)
+
+    def _newton_step(self, hessian: torch.Tensor, g: torch.Tensor, error: torch.Tensor) -> torch.Tensor:
+        """Return `H^-1 g`, where H is the learned Hessian, made positive definite.
+
+        Option 1 raises its eigenvalues to mu, and option 2 adds `error I`.
+        """
+        if self.option == 1:
+            curvatures, axes = torch.linalg.eigh(hessian.nan_to_num())
+            return axes @ (g @ axes / curvatures.clamp(min=self._mu))
+        # A singular matrix gives numbers that are not finite, which end the run with a message.
+        return torch.linalg.solve_ex(hessian + error * torch.eye(len(g)).to(g), g).result

@@ -90,10 +90,14 @@ class FLTrust(WithEta):
         return super().resolve(setting).derived(_sends_changes=True)
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64] | None:
+        """Return the participants of round k together with node 0, the server, or None for all nodes."""
         # A custom function names nodes, whereas fedsim samples among the clients.
-        nodes = np.arange(1 if isinstance(self.participants, int | Poisson) else 0, n)
-        chosen = drawn(self.participants, k, len(nodes), rng, self._base)
-        return None if chosen is None else np.union1d([0], nodes[chosen])
+        is_sampled = isinstance(self.participants, int | Poisson)
+        candidates = np.arange(1, n) if is_sampled else np.arange(n)
+        chosen = drawn(self.participants, k, len(candidates), rng, self._base)
+        if chosen is None:
+            return None
+        return np.union1d([0], candidates[chosen])
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> Any:
         return await super().start(x0, f, rng) if self.plays_in_cohorts else State(x0)
@@ -101,7 +105,8 @@ class FLTrust(WithEta):
     def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> WrappedPacket:
         """Return the compressed changes. That of node 0 is not sent, and stays exact."""
         packet = super().packed(change, f, purpose)
-        values = torch.where(torch.from_numpy(f.nodes == 0).to(change.device)[:, None], change, packet.dense)
+        is_server = torch.from_numpy(f.nodes == 0).to(change.device)
+        values = torch.where(is_server[:, None], change, packet.dense)
         return WrappedPacket(values, Decoded(values[:, : sum(self._sizes)].cpu(), packet.lengths()))
 
     async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
@@ -111,5 +116,7 @@ class FLTrust(WithEta):
             mean, _ = trusted_mean(changes, nodes)
             return mean, mean
 
-        reply, mean = await Serve(await self.sent(message[0], f), server, at=0)
-        return (self.alpha * (mean if self.plays_in_cohorts else reply),), {}
+        changes = await self.sent(message[0], f)
+        mean_at_clients, mean_at_server = await Serve(changes, server, at=0)
+        mean = mean_at_server if self.plays_in_cohorts else mean_at_clients
+        return (self.alpha * mean,), {}

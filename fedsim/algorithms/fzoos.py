@@ -59,6 +59,15 @@ class FZooSState:
     raised: Rows
 
 
+def _participation_mask(f: Oracle) -> torch.Tensor:
+    """Return whether each client takes part in this round, `[1, n]`."""
+    if f.cohort is None:
+        return torch.ones((1, f.n), dtype=torch.bool)
+    takes_part = torch.zeros((1, f.n), dtype=torch.bool)
+    takes_part[0, torch.from_numpy(f.cohort)] = True
+    return takes_part
+
+
 @dataclass(frozen=True, kw_only=True)
 class FZooS(Federated):
     """FZooS: federated optimisation of black boxes that estimates gradients from all earlier queries.
@@ -180,13 +189,8 @@ class FZooS(Federated):
     def resolve(self, setting: Setting) -> Self:
         """Apply the preset. Raise an error for options that contradict each other."""
         resolved = super().resolve(setting)
-        values = field_values(resolved)
-        for chosen_key, candidates_key in (("active", "candidates"), ("server_active", "server_candidates")):
-            if values[chosen_key] > values[candidates_key]:
-                raise InputError(
-                    f"algorithm.{chosen_key}: got {values[chosen_key]}. Use at most {candidates_key} ="
-                    f" {values[candidates_key]}"
-                )
+        resolved._check_enough_candidates("active", "candidates")
+        resolved._check_enough_candidates("server_active", "server_candidates")
         if resolved.gamma == "theory" and resolved.heterogeneity is None:
             raise InputError(
                 "algorithm.heterogeneity: missing. gamma: theory needs this bound of mean_i ||grad f_i - grad F||^2. "
@@ -198,6 +202,13 @@ class FZooS(Federated):
                 f"{resolved.per_round}"
             )
         return resolved
+
+    def _check_enough_candidates(self, chosen_key: str, candidates_key: str) -> None:
+        """Raise an error if the option `chosen_key` asks for more points than `candidates_key` offers."""
+        n_chosen = field_values(self)[chosen_key]
+        n_candidates = field_values(self)[candidates_key]
+        if n_chosen > n_candidates:
+            raise InputError(f"algorithm.{chosen_key}: got {n_chosen}. Use at most {candidates_key} = {n_candidates}")
 
     @property
     def per_round(self) -> int:
@@ -224,25 +235,14 @@ class FZooS(Federated):
         """Query points around the start, and agree on a length scale."""
         x = await self.begin(x0, f)
         rows = len(f.nodes)
-        dim = x0.shape[1]
-        no_points = x0.new_zeros((rows, 0, dim), dtype=torch.float64)
-        no_values = x0.new_zeros((rows, 0), dtype=torch.float64)
-        n_queries = self.initial if self.repeat_query else self.initial + 1  # The start itself is queried only once.
-        clients = Clients(f, no_points, no_values, np.zeros(f.n, np.int64), n_queries, None, self._history)
         centre = x.double().expand(rows, -1)
-        design = self._around(centre, self.radius, rng.uniform("initial", self.initial * dim, dtype=torch.float64), f)
-        clients.ask(design if self.repeat_query else torch.cat([centre[:, None], design], dim=1))
-        scale = torch.ones(rows, dtype=torch.float64)
-        if self.length_scale == "fit":
-            joint_likelihood = await Mean(self._likelihoods(clients, centre), self.weight(f))
-            scale = torch.full_like(scale, best(joint_likelihood[0], dim))
-        elif not isinstance(self.length_scale, str):
-            scale = torch.full_like(scale, self.length_scale)
-        seed = torch.tensor([int(rng.shared("features").integers(2**62))])
+        clients = self._clients_after_first_queries(centre, f, rng)
+        scale = await self._first_scale(centre, clients, f)
+        feature_scale = 1.0 if self.feature_scale is None else self.feature_scale
         zero_weights = torch.zeros((rows, self.features), dtype=torch.float64)
         return FZooSState(
             x=x,
-            seed=seed,
+            seed=torch.tensor([int(rng.shared("features").integers(2**62))]),
             counts=torch.from_numpy(clients.counts)[None],
             here=torch.ones((1, f.n), dtype=torch.bool),
             points=clients.points,
@@ -250,43 +250,73 @@ class FZooS(Federated):
             delta=zero_weights,
             own=zero_weights.clone() if self.gamma == "learned" else None,
             scale=scale,
-            wide=torch.ones_like(scale) if self.feature_scale is None else torch.full_like(scale, self.feature_scale),
+            wide=torch.full_like(scale, feature_scale),
             raised=torch.zeros(rows, dtype=torch.int64),
         )
+
+    def _clients_after_first_queries(self, centre: torch.Tensor, f: Oracle, rng: Draws) -> Clients:
+        """Return new clients that have queried random points around the start `centre [rows, dim]`."""
+        rows, dim = centre.shape
+        uniform = rng.uniform("initial", self.initial * dim, dtype=torch.float64)
+        points = self._around(centre, self.radius, uniform, f)
+        if not self.repeat_query:  # otherwise, the first round queries the start itself
+            points = torch.cat([centre[:, None], points], dim=1)
+        no_points = centre.new_zeros((rows, 0, dim))
+        no_values = centre.new_zeros((rows, 0))
+        n_queries = points.shape[1]
+        clients = Clients(f, no_points, no_values, np.zeros(f.n, np.int64), n_queries, None, self._history)
+        clients.ask(points)
+        return clients
+
+    async def _first_scale(self, centre: torch.Tensor, clients: Clients, f: Oracle) -> torch.Tensor:
+        """Return every client's first length scale `[rows]`: the jointly fitted one, the given one, or 1."""
+        rows, dim = centre.shape
+        if self.length_scale == "fit":
+            joint_likelihood = await Mean(self._likelihoods(clients, centre), self.weight(f))
+            scale = best(joint_likelihood[0], dim)
+        elif isinstance(self.length_scale, str):  # each gradient fits its own scale
+            scale = 1.0
+        else:
+            scale = self.length_scale
+        return torch.full((rows,), scale, dtype=torch.float64)
+
+    def _clients_of_round(self, s: FZooSState, f: Oracle) -> Clients:
+        """Return the clients with their stored queries and their kernels, and with room for a round's queries."""
+        clients = Clients(f, s.points, s.values, s.counts[0].numpy(), self.per_round, self.memory, self._history)
+        for row, history in enumerate(clients.histories):
+            history.kernel = Kernel(self.kernel, float(s.scale[row]))
+        return clients
 
     async def round(self, s: FZooSState, k: int, f: Oracle, rng: Draws) -> FZooSState:
         """Run the local steps, average the points, query around the mean, and average the weights."""
         await self._catch_up(s, f)
-        counts = s.counts[0].numpy()
-        clients = Clients(f, s.points, s.values, counts, self.per_round, self.memory, self._history)
-        for row, history in enumerate(clients.histories):
-            history.kernel = Kernel(self.kernel, float(s.scale[row]))
+        clients = self._clients_of_round(s, f)
         x = self._local_steps(s, k, clients, f, rng)
+
         if self.server_active:
             # The weights depend on queries around the mean point, so this first message has none.
-            server_point, scale, _ = await self._average(x, x[:, :0], s, clients, f)
+            no_weights = x[:, :0]
+            server_point, scale, _ = await self._average(x, no_weights, s, clients, f)
             self._ask_around(server_point, x, clients, f, rng)
-            weights, wide = self._weights(server_point.double().expand(len(x), -1), s, scale, clients)
+            weights, feature_scales = self._weights(server_point.double().expand(len(x), -1), s, scale, clients)
             mean_weights = await self.mean(weights, f)
         else:
-            weights, wide = self._weights(x, s, s.scale, clients)
+            weights, feature_scales = self._weights(x, s, s.scale, clients)
             server_point, scale, mean_weights = await self._average(x, weights, s, clients, f)
-        took_part = torch.full((1, f.n), f.cohort is None)
-        if f.cohort is not None:
-            took_part[0, torch.from_numpy(f.cohort)] = True
-        raised = clients.per_row(lambda _, h: torch.tensor(h.raised), torch.zeros_like(s.raised))
+
+        newly_raised = clients.per_row(lambda _, history: torch.tensor(history.raised), torch.zeros_like(s.raised))
         return FZooSState(
             x=server_point,
             seed=s.seed,
             counts=torch.from_numpy(clients.counts)[None],
-            here=took_part,
+            here=_participation_mask(f),
             points=clients.points,
             values=clients.values,
             delta=(mean_weights - weights).double(),
             own=None if s.own is None else weights.double(),
             scale=scale,
-            wide=wide,
-            raised=s.raised + raised,
+            wide=feature_scales,
+            raised=s.raised + newly_raised,
         )
 
     async def _catch_up(self, s: FZooSState, f: Oracle) -> None:
@@ -303,55 +333,53 @@ class FZooS(Federated):
         moments = self.optimiser.start(x)
         if self.repeat_query:
             clients.ask(x[:, None])
-        # The correction needs the weights of an earlier round. Without the features phi, there is none.
-        if k > 0 and self.gamma != 0.0:
-            phi = self._features(s, x.shape[1])
-        else:
-            phi = None
+        is_corrected = k > 0 and self.gamma != 0.0  # the correction needs the weights of an earlier round
+        phi = self._features(s, x.shape[1]) if is_corrected else None
         for t in range(self.local_steps):
-            x, moments = self.optimiser(x, self._directions(s, t, x, clients, phi), moments, t)
-            x = f.inside(x) if self.clip else x
+            g = self._surrogate_gradients(x, clients)
+            if phi is not None:
+                self._add_corrections(g, s, t, x, clients, phi)
+            x, moments = self.optimiser(x, g, moments, t)
+            if self.clip:
+                x = f.inside(x)
             clients.ask(x[:, None])
-            if self.active and t + 1 < self.local_steps:
+            is_last_step = t + 1 == self.local_steps
+            if self.active and not is_last_step:
                 clients.ask(self._chosen(x, self.radius, f"candidates {t}", clients, f, rng))
         return x
 
-    def _directions(
-        self, s: FZooSState, t: int, x: torch.Tensor, clients: Clients, phi: Features | None
-    ) -> torch.Tensor:
-        """Return the corrected gradients at `x [rows, dim]`."""
+    def _surrogate_gradients(self, x: torch.Tensor, clients: Clients) -> torch.Tensor:
+        """Return the gradient of each client's surrogate at its row of `x [rows, dim]`."""
 
-        def surrogate_gradient(row: int, history: History) -> torch.Tensor:
+        def gradient(row: int, history: History) -> torch.Tensor:
             if self.length_scale == "fit_each_call":
                 history.fit(self.kernel, x[row])
             return history.gradient(x[row])
 
-        g = clients.per_row(surrogate_gradient, x)
-        if phi is None:
-            return g
+        return clients.per_row(gradient, x)
+
+    def _add_corrections(
+        self, g: torch.Tensor, s: FZooSState, t: int, x: torch.Tensor, clients: Clients, phi: Features
+    ) -> None:
+        """Add gamma times the correction towards the server's surrogate to each client's gradient g, in place."""
         corrections = phi.gradients(x, s.wide, s.delta)
-        global_gradients = None
         if self.gamma == "learned":
             assert s.own is not None
             global_gradients = corrections + phi.gradients(x, s.wide, s.own)
+            for row, correction in enumerate(corrections):
+                g[row] += best_length(global_gradients[row] - g[row], correction) * correction
+            return
+        n_clients = s.counts.shape[1]
         for row, history in enumerate(clients.histories):
-            correction = corrections[row]
-            drift = None if global_gradients is None else global_gradients[row] - g[row]
-            n_clients = s.counts.shape[1]
-            g[row] += self._length(t, history, x[row], correction, drift, n_clients) * correction
-        return g
+            g[row] += self._prescribed_gamma(t, history, x[row], n_clients) * corrections[row]
 
-    def _length(
-        self, t: int, history: History, x: torch.Tensor, c: torch.Tensor, drift: torch.Tensor | None, clients: int
-    ) -> float:
-        """Return gamma of one client at local step t (from 0) for the correction c. Only `learned` needs `drift`."""
+    def _prescribed_gamma(self, t: int, history: History, x: torch.Tensor, n_clients: int) -> float:
+        """Return the factor of a client's correction at local step t (from 0), for any `gamma` except `learned`."""
         if self.gamma == "1/t":
             return 1.0 / (t + 1)
         if self.gamma == "theory":
             assert self.heterogeneity is not None
-            return theory_length(history, x, self.heterogeneity, clients, self.features)
-        if drift is not None:
-            return best_length(drift, c)
+            return theory_length(history, x, self.heterogeneity, n_clients, self.features)
         assert not isinstance(self.gamma, str)
         return float(self.gamma)
 
@@ -373,10 +401,10 @@ class FZooS(Federated):
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
         """Return the clients' likelihoods of 16 length scales `[rows, 16]`, or `[rows, 0]` if there is no joint fit."""
-        zeros = torch.zeros((len(x), STEPS if self.length_scale == "fit" else 0), dtype=torch.float64)
         if self.length_scale != "fit":
-            return zeros
-        return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), zeros)
+            return torch.zeros((len(x), 0), dtype=torch.float64)
+        template = torch.zeros((len(x), STEPS), dtype=torch.float64)
+        return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), template)
 
     def _ask_around(self, new: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws) -> None:
         """Query the server's point, and points around it within half of the client's mean drift."""
@@ -390,29 +418,26 @@ class FZooS(Federated):
         self, centre: torch.Tensor, radius: torch.Tensor | float, purpose: str, clients: Clients, f: Oracle, rng: Draws
     ) -> torch.Tensor:
         """Return the additional queries around `centre [rows, dim]`, `[rows, count, dim]`."""
-        at_server = purpose.startswith("server")
-        if at_server:
-            n_candidates = self.server_candidates
-            n_chosen = self.server_active
-        else:
-            n_candidates = self.candidates
-            n_chosen = self.active
-        # Only `trace` selects among the candidates. Otherwise, all that are drawn are queried.
-        if self.selection != "trace":
-            n_candidates = n_chosen
-        candidates = self._around(
-            centre, radius, rng.uniform(purpose, n_candidates * centre.shape[1], dtype=torch.float64), f
-        )
-        if self.selection == "trace":
-            return clients.most_uncertain(centre, candidates, n_chosen)
-        return candidates
+
+        def random_points(count: int) -> torch.Tensor:
+            uniform = rng.uniform(purpose, count * centre.shape[1], dtype=torch.float64)
+            return self._around(centre, radius, uniform, f)
+
+        is_at_server = purpose.startswith("server")
+        n_chosen = self.server_active if is_at_server else self.active
+        if self.selection == "random":
+            return random_points(n_chosen)
+        n_candidates = self.server_candidates if is_at_server else self.candidates
+        return clients.most_uncertain(centre, random_points(n_candidates), n_chosen)
 
     def _around(
         self, centre: torch.Tensor, radius: torch.Tensor | float, uniform: torch.Tensor, f: Oracle
     ) -> torch.Tensor:
         """Return uniformly sampled points in the cubes of half width `radius` around `centre [rows, dim]`."""
         offsets = (2.0 * uniform - 1.0) * radius
-        points = centre[:, None] + offsets.view(len(centre), uniform.shape[1] // centre.shape[1], centre.shape[1])
+        rows, dim = centre.shape
+        n_points = uniform.shape[1] // dim
+        points = centre[:, None] + offsets.view(rows, n_points, dim)
         return f.inside(points) if self.clip else points
 
     def _weights(

@@ -85,8 +85,7 @@ class BoundedStep(GradientMethod):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step size and its theoretical bound."""
         largest = self.largest_step(setting)
+        step = Constant("eta", self.step, "by default half of the largest step size from theory")
         if largest is None:
-            theory = ()
-        else:
-            theory = (Constant("largest eta from theory", largest, self.bound),)
-        return Constant("eta", self.step, "by default half of the largest step size from theory"), *theory
+            return (step,)
+        return step, Constant("largest eta from theory", largest, self.bound)

@@ -28,38 +28,69 @@ def weights_in_order(problem: Problem) -> list[str]:
     Raises:
         InputError: a weight does not depend on all earlier ones, so that the layers form no chain.
     """
-    # For each weight, the smallest set of weights that meet in an operation with it. In a chain, these are the
-    # weight itself and all before it.
+    needed = _needed_weights(problem)
+    order = sorted(needed, key=lambda weight: len(needed[weight]))
+    # In a chain, each weight needs exactly itself and all weights before it.
+    for place, weight in enumerate(order):
+        if needed[weight] != set(order[: place + 1]):
+            raise InputError(NO_CHAIN)
+    return order
+
+
+def _needed_weights(problem: Problem) -> dict[str, frozenset[str]]:
+    """Return for each weight of a network the weights that its layer's output depends on, including itself."""
     needed: dict[str, frozenset[str]] = {}
 
     def trace(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
-        weights_by_operation: dict[Any, frozenset[str]] = {None: frozenset()}
-
-        def weights_of(operation: Any) -> frozenset[str]:
-            """Return the weights on which the result of an operation of the backward graph depends."""
-            if operation not in weights_by_operation:
-                name = names.get(id(getattr(operation, "variable", None)))
-                sources = [weights_of(source) for source, _ in operation.next_functions]
-                weights = frozenset([name] if name else []).union(*sources)
-                weights_by_operation[operation] = weights
-                if len(sources) > 1:
-                    for weight in weights:
-                        needed[weight] = min(needed.get(weight, weights), weights, key=len)
-            return weights_by_operation[operation]
-
+        graph = _BackwardGraph({id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}, needed)
         with torch.enable_grad():
-            weights_of(model.loss(model(inputs), labels).grad_fn)
+            graph.visit(model.loss(model(inputs), labels).grad_fn)
         return torch.zeros(())
 
     # One record of the first node is enough to build the backward graph.
-    first = np.zeros(1, np.int64)
-    problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first, (), records=1)
-    order = sorted(needed, key=lambda weight: len(needed[weight]))
-    # In a chain, each weight needs exactly itself and all weights before it.
-    if any(needed[weight] != set(order[: place + 1]) for place, weight in enumerate(order)):
-        raise InputError(NO_CHAIN)
-    return order
+    first_node = np.zeros(1, np.int64)
+    problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first_node, (), records=1)
+    return needed
+
+
+@dataclass
+class _BackwardGraph:
+    """A walk through the operations of torch's backward graph.
+
+    Attributes:
+        names: names of the weights, by the ids of their tensors.
+        needed: for each weight, the smallest set of weights that meet in an operation with it.
+        visited: for each visited operation, the weights on which its result depends.
+    """
+
+    names: dict[int, str]
+    needed: dict[str, frozenset[str]]
+    visited: dict[Any, frozenset[str]] = field(default_factory=dict)
+
+    def visit(self, operation: Any) -> frozenset[str]:
+        """Return the weights on which the result of an operation depends, and record where weights meet."""
+        if operation is None:  # an input without a gradient
+            return frozenset()
+        if operation in self.visited:
+            return self.visited[operation]
+        sources = [self.visit(source) for source, _ in operation.next_functions]
+        weights = self._own_weight(operation).union(*sources)
+        self.visited[operation] = weights
+        if len(sources) > 1:
+            self._record_meeting(weights)
+        return weights
+
+    def _own_weight(self, operation: Any) -> frozenset[str]:
+        """Return the name of the weight whose gradient this operation collects, as a set that may be empty."""
+        tensor = getattr(operation, "variable", None)
+        name = self.names.get(id(tensor))
+        return frozenset([name]) if name else frozenset()
+
+    def _record_meeting(self, weights: frozenset[str]) -> None:
+        """Store this set for each of its weights that has not yet met the others in a smaller one."""
+        for weight in weights:
+            if weight not in self.needed or len(weights) < len(self.needed[weight]):
+                self.needed[weight] = weights
 
 
 def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torch.Tensor:
@@ -68,28 +99,40 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
     Raises:
         InputError: the shapes of the layers do not chain, or a tensor is no weight or bias of one of them.
     """
+    _check_shapes_chain(shapes, order)
     parts = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
-    unused = set(parts)
-    kept_units = units = 1  # outputs of the previous layer: those in the submodel, and all
+    kept_before = units_before = 1  # outputs of the previous layer: those in the submodel, and all
     for weight in order:
-        outputs, inputs, *_ = shapes[weight]
-        # After a convolution, a layer may have several inputs for each channel.
-        if inputs % units:
-            raise InputError(NO_CHAIN)
-        kept_inputs = kept_units * inputs // units
-        units = outputs
-        is_last = weight == order[-1]
-        # Without rounding, 0.55 * 100 would be above 55.
-        kept_units = units if is_last else math.ceil(round(rate * units, 9))
-        factor = 1.0 if is_last else 1 / rate
+        units, inputs, *_ = shapes[weight]
+        if weight == order[-1]:
+            kept_units, factor = units, 1.0
+        else:
+            # Without rounding, 0.55 * 100 would be above 55.
+            kept_units, factor = math.ceil(round(rate * units, 9)), 1 / rate
+        kept_inputs = kept_before * inputs // units_before
         parts[weight][:kept_units, :kept_inputs] = factor
-        bias = weight.removesuffix("weight") + "bias"
-        if bias in parts:
-            parts[bias][:kept_units] = factor
-        unused -= {weight, bias}
-    if unused:
-        raise InputError(NO_CHAIN)
+        if _bias_of(weight) in parts:
+            parts[_bias_of(weight)][:kept_units] = factor
+        kept_before, units_before = kept_units, units
     return torch.cat([part.flatten() for part in parts.values()])
+
+
+def _bias_of(weight: str) -> str:
+    return weight.removesuffix("weight") + "bias"
+
+
+def _check_shapes_chain(shapes: dict[str, list[int]], order: list[str]) -> None:
+    """Raise an error unless each layer takes the outputs of the one before, and all tensors belong to these layers."""
+    units_before = 1
+    for weight in order:
+        units, inputs, *_ = shapes[weight]
+        # After a convolution, a layer may have several inputs for each channel.
+        if inputs % units_before != 0:
+            raise InputError(NO_CHAIN)
+        units_before = units
+    tensors_of_layers = {*order, *map(_bias_of, order)}
+    if not tensors_of_layers.issuperset(shapes):
+        raise InputError(NO_CHAIN)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -151,7 +194,10 @@ class HeteroFL(WithEta):
 
     def factors_of(self, nodes: NDArray[np.int64], like: torch.Tensor) -> torch.Tensor:
         """Return the factors of the submodels of these nodes, `[nodes, dim]`."""
-        return torch.stack([self._factors[node % len(self.rates)] for node in (0, *nodes)])[1:].to(like)
+        rows = [self._factors[node % len(self.rates)] for node in nodes]
+        if not rows:
+            return like.new_empty(0, len(self._factors[0]))
+        return torch.stack(rows).to(like)
 
     def submodels(self, x: torch.Tensor, nodes: NDArray[np.int64]) -> Packed:
         """Return the messages with the parts of x that these nodes have."""
@@ -199,16 +245,24 @@ class HeteroFL(WithEta):
             if self.robust is not None:
                 return None, self._robust_mean(uploads, trained, s, f)
             weights = trained * self._weights[nodes, None].to(s.x)
-            mean = (uploads * weights).sum(dim=0) / weights.sum(dim=0)
-            unchanged = 0 * s.x if self._sends_changes else s.x
-            return None, torch.where(weights.any(dim=0), mean, unchanged)
+            return None, self._weighted_mean(uploads, weights, s)
 
-        sent = await self.sent(self.submodels(message[0], f.nodes).dense, f)
-        if isinstance(sent, torch.Tensor):
-            sent = self.submodels(sent, f.nodes)
-        _, mean = await Serve(sent, combine)
-        memory = {} if self.robust is None else {"change": mean}
-        return (mean,), memory
+        _, mean = await Serve(await self._uploads(message[0], f), combine)
+        changed_fields = {} if self.robust is None else {"change": mean}
+        return (mean,), changed_fields
+
+    async def _uploads(self, rows: torch.Tensor, f: Oracle) -> Any:
+        """Return the clients' packets with the submodels of these rows, after the attack and the compression."""
+        sent = await self.sent(self.submodels(rows, f.nodes).dense, f)
+        if isinstance(sent, torch.Tensor):  # not compressed
+            return self.submodels(sent, f.nodes)
+        return sent
+
+    def _weighted_mean(self, uploads: torch.Tensor, weights: torch.Tensor, s: ServerState) -> torch.Tensor:
+        """Return the mean with `weights [clients, dim]`. Parameters whose weights are all 0 stay unchanged."""
+        mean = (uploads * weights).sum(dim=0) / weights.sum(dim=0)
+        unchanged = 0 * s.x if self._sends_changes else s.x
+        return torch.where(weights.any(dim=0), mean, unchanged)
 
     def _robust_mean(self, changes: torch.Tensor, trained: torch.Tensor, s: ServerState, f: Oracle) -> torch.Tensor:
         """Apply the robust rule to each parameter, over the clients that have trained it.

@@ -92,19 +92,25 @@ class HierarchicalFedAvg(WithEta):
 
     def resolve(self, setting: Setting) -> Self:
         """Store the weights of the nodes and groups. Raise an error for missing edges, and for too small groups."""
-        nodes = np.arange(1, setting.n)
-        # The first node of a group is its edge server. The server of the edge servers is node 0, the cloud.
-        servers = np.where(nodes % self.group, nodes - nodes % self.group, 0)
-        # An edge (u, v) is encoded as the number u n + v.
-        needed_edges = servers * setting.n + nodes
-        missing = nodes[~np.isin(needed_edges, setting.edges @ [setting.n, 1])]
-        if len(missing):
-            raise InputError(f"topology: node {missing[0]} has no edge to its server. Use a graph such as complete")
+        self._check_edges_to_servers(setting)
         group_starts = np.arange(0, setting.n, self.group)
-        if setting.n - group_starts[-1] < self.min_clients or self.group < self.min_clients:
+        last_group_size = setting.n - group_starts[-1]
+        if min(last_group_size, self.group) < self.min_clients:
             raise InputError(f"algorithm.robust: the rule needs {self.min_clients} nodes in every group. Reduce bad")
         masses = np.add.reduceat(setting.problem.scale, group_starts)
         return super().resolve(setting).derived(_scales=setting.problem.scale, _masses=torch.from_numpy(masses))
+
+    def _check_edges_to_servers(self, setting: Setting) -> None:
+        """Raise an error unless each node has an edge to its edge server, and each edge server one to node 0."""
+        nodes = np.arange(1, setting.n)
+        group_starts = nodes - nodes % self.group
+        is_edge_server = nodes == group_starts
+        servers = np.where(is_edge_server, 0, group_starts)
+        # An edge (u, v) is encoded as the number u n + v.
+        has_edge = np.isin(servers * setting.n + nodes, setting.edges @ [setting.n, 1])
+        if not has_edge.all():
+            node = nodes[~has_edge][0]
+            raise InputError(f"topology: node {node} has no edge to its server. Use a graph such as complete")
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
         """Start every node at its own point, unless an option needs a model that a server and its clients share."""
@@ -112,7 +118,8 @@ class HierarchicalFedAvg(WithEta):
         if not needs_shared_model:
             return State(x0)
         x = await self.begin(x0, f)
-        return State(x.expand_as(x0).clone(), None, None if self.server is None else x, self.memory(x))
+        cloud = None if self.server is None else x
+        return State(x.expand_as(x0).clone(), cloud=cloud, moments=self.memory(x))
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Choose the clients, which the engine only does for a single server, and run the common round."""
@@ -141,12 +148,7 @@ class HierarchicalFedAvg(WithEta):
         sent = await self.sent(message[0], f)
         edge_servers = f.nodes - f.nodes % self.group  # the first node of each group
         at_edge = await Route(_weighted(sent, f, rows), edge_servers[rows], rows)
-        senders = np.split(at_edge.source, at_edge.offsets[1:-1])
-        # A group's weight is the sum over its participants, which are all its nodes unless clients are sampled.
-        if self._is_client is None:
-            weights = self._masses[f.nodes // self.group, None].to(s.x)
-        else:
-            weights = s.x.new_tensor([[self._scales[nodes].sum()] for nodes in senders])
+        weights = self._weights_of_senders(at_edge, s, f)
         if self.robust is not None:
             changes, last = self._robust_changes(at_edge, s, f)
             return (weights * (s.x + changes), weights), {"change": last}
@@ -154,6 +156,14 @@ class HierarchicalFedAvg(WithEta):
         if self._sends_changes:
             sums = sums + weights * s.x
         return (sums, weights), {}
+
+    def _weights_of_senders(self, received: Routed, s: State, f: Oracle) -> torch.Tensor:
+        """Return the total weight of the participants of each group, in the row of its edge server, `[rows, 1]`."""
+        all_take_part = self._is_client is None
+        if all_take_part:
+            return self._masses[f.nodes // self.group, None].to(s.x)
+        senders_by_row = np.split(received.source, received.offsets[1:-1])
+        return s.x.new_tensor([[self._scales[senders].sum()] for senders in senders_by_row])
 
     def _robust_changes(self, received: Routed, s: State, f: Oracle) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the result of the rule in the rows that have enough clients, and the last result of every row."""
@@ -178,19 +188,26 @@ class HierarchicalFedAvg(WithEta):
 
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
         """Send the models of the edge servers to their groups. In every `every`-th round, the cloud averages them."""
-        # `to` is the result of `target`: for each row, the group's model and its term in the sum of the cloud.
-        means = to[:, 0].clone()
+        group_models, cloud_terms = to.unbind(dim=1)  # as `target` has stacked them
         server_rows = np.flatnonzero(f.nodes % self.group == 0)
         is_cloud_round = (k + 1) % self.every == 0
         if is_cloud_round:
-            at_cloud = await Route(to[server_rows, 1], np.zeros_like(server_rows), server_rows)
-            means[server_rows] = await answered(at_cloud, totals(at_cloud) / float(self._masses.sum()))
-        x = await self._sent_to_groups(means, server_rows, f)
+            group_models = group_models.clone()
+            group_models[server_rows] = await self._mean_at_cloud(cloud_terms, server_rows)
+        x = await self._sent_to_groups(group_models, server_rows, f)
         if not is_cloud_round or s.cloud is None:
             return {"x": x}
+
         # The server's step needs only the mean, which all nodes now have. So they can compute it in place of the cloud.
         cloud, moments = await self.advance(ServerState(s.cloud, s.moments), k // self.every, x[:1], f)
         return {"x": cloud.expand_as(x).clone(), "cloud": cloud, "moments": moments}
+
+    async def _mean_at_cloud(self, weighted_models: torch.Tensor, server_rows: NDArray[np.int64]) -> torch.Tensor:
+        """Send the edge servers' weighted models to the cloud, and return the mean that each of them gets back."""
+        cloud_node = np.zeros_like(server_rows)
+        at_cloud = await Route(weighted_models[server_rows], cloud_node, server_rows)
+        mean = totals(at_cloud) / float(self._masses.sum())
+        return await answered(at_cloud, mean)
 
     async def _sent_to_groups(self, models: torch.Tensor, servers: NDArray[np.int64], f: Oracle) -> torch.Tensor:
         """Return the model of each node's edge server. As in FedAvg, only the participants' downloads count."""

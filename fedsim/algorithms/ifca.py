@@ -106,31 +106,38 @@ class IFCA(Personalised):
         return Update(x[:, : f.dim], (x[:, f.dim :], chosen.to(x)))
 
     def message(self, s: ClusterState, update: Update, f: Oracle) -> Parts:
-        start = s.models[0, update.extra[1].long(), : f.dim]
+        """Return the clients' messages, whose changes refer to the models of their clusters."""
+        clusters = update.extra[1].long()
+        start = s.models[0, clusters, : f.dim]
         return super().message(ServerState(start), update, f)
 
     async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Return the mean model of each cluster."""
-        # The models are `[clusters, dim + running statistics]`.
-        models = s.models[0]
+        models = s.models[0]  # [clusters, dim + running statistics]
         last_change = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
-
-        def means(parts: Parts) -> Parts:
-            sent, statistics, clusters = parts
-            new_models = models.to("cpu", copy=True)
-            for cluster, model in enumerate(new_models):
-                rows = torch.cat([sent, statistics], dim=1)[clusters == cluster]
-                if len(rows) >= self.min_clients:
-                    model[:] = self.of_cluster(rows, model[: f.dim], last_change[cluster].cpu(), f.rng)
-            return (new_models,)
-
-        (new_models,) = await Collect((await self.sent(message[0], f), *message[1:]), means)
+        parameters, *other_parts = message
+        uploads = (await self.sent(parameters, f), *other_parts)
+        (new_models,) = await Collect(uploads, lambda parts: (self._cluster_means(parts, models, last_change, f),))
         if not self.aggregates_robustly:
             return (new_models,), {}
-        change = (new_models - s.models)[..., : f.dim]
+
         # A cluster that has not changed keeps its last change.
+        change = (new_models - s.models)[..., : f.dim]
         has_changed = change.any(dim=2, keepdim=True)
         return (new_models,), {"change": change.where(has_changed, last_change)}
+
+    def _cluster_means(
+        self, uploads: Parts, models: torch.Tensor, last_change: torch.Tensor, f: Oracle
+    ) -> torch.Tensor:
+        """Return the new model of each cluster, on the CPU. A cluster with too few clients keeps its model."""
+        parameters, statistics, chosen_clusters = uploads
+        client_rows = torch.cat([parameters, statistics], dim=1)
+        new_models = models.to("cpu", copy=True)
+        for cluster, model in enumerate(new_models):
+            members = client_rows[chosen_clusters == cluster]
+            if len(members) >= self.min_clients:
+                model[:] = self.of_cluster(members, model[: f.dim], last_change[cluster].cpu(), f.rng)
+        return new_models
 
     def target(self, s: ClusterState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
         return received[0], {}

@@ -90,14 +90,14 @@ class LEAD(GradientMethod):
         """Compute gamma and alpha. Store the sizes of the model's tensors, and whether the start is common."""
         resolved = super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes), _common=setting.common_start)
         omega = self.compress.usual_omega(resolved._sizes)
-        if omega is None:
-            automatic = {name: value for name, value in PAPER.items() if field_values(self)[name] == "auto"}
-            return resolved.derived(**automatic)
+        is_biased = omega is None
         if self.gamma == "auto":
-            resolved = resolved.derived(gamma=stable_gamma(omega, self.step, setting))
-        if self.alpha != "auto":
-            return resolved
-        return resolved.derived(alpha=min(0.5, 1 / (1 + omega)))
+            gamma = PAPER["gamma"] if is_biased else stable_gamma(omega, self.step, setting)
+            resolved = resolved.derived(gamma=gamma)
+        if self.alpha == "auto":
+            alpha = PAPER["alpha"] if is_biased else min(0.5, 1 / (1 + omega))
+            resolved = resolved.derived(alpha=alpha)
+        return resolved
 
     def scheduled(self, rounds: int, setting: Setting) -> Self:
         """Compute gamma from the smallest step size of a schedule, because larger steps allow a larger gamma."""
@@ -120,27 +120,33 @@ class LEAD(GradientMethod):
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a note if gamma or alpha is too large for the compressor."""
         omega = self.compress.usual_omega(self._sizes)
-        if omega is None:
-            kind = self.compress.kind
-            return (
-                *super().notes(setting),
-                f"algorithm.compress: lead needs an unbiased compressor, and {kind} is biased here, so that the nodes'"
-                " models may drift apart. Use qsgd, natural, uniform or random_k with unbiased: true, or another method"
-                " such as choco_sgd or beer",
-            )
-        allowed = {"gamma": stable_gamma(omega, self.step, setting), "alpha": 1 / (1 + omega)}
-        too_large = [name for name, value in allowed.items() if float(field_values(self)[name]) > 2 * value]
-        warnings = [
-            f"algorithm.{name}: {field_values(self)[name]:g} is too large for {self.compress.kind} with omega ="
-            f" {omega:.3g}, so that the nodes' models may drift apart. Leave {name} out, or take {allowed[name]:.2g}"
-            for name in too_large
-        ]
-        return (*super().notes(setting), *warnings)
+        if omega is not None:
+            return (*super().notes(setting), *self._large_step_notes(omega, setting))
+        bias_note = (
+            f"algorithm.compress: lead needs an unbiased compressor, and {self.compress.kind} is biased here, so that"
+            " the nodes' models may drift apart. Use qsgd, natural, uniform or random_k with unbiased: true, or another"
+            " method such as choco_sgd or beer"
+        )
+        return (*super().notes(setting), bias_note)
+
+    def _large_step_notes(self, omega: float, setting: Setting) -> list[str]:
+        """Return a note for gamma and for alpha, if it is more than twice as large as the compressor allows."""
+        safe_values = {"gamma": stable_gamma(omega, self.step, setting), "alpha": 1 / (1 + omega)}
+        notes = []
+        for name, safe_value in safe_values.items():
+            value = field_values(self)[name]
+            if float(value) > 2 * safe_value:
+                notes.append(
+                    f"algorithm.{name}: {value:g} is too large for {self.compress.kind} with omega = {omega:.3g}, so"
+                    f" that the nodes' models may drift apart. Leave {name} out, or take {safe_value:.2g}"
+                )
+        return notes
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> LeadState:
         """Take a local step. Send the starting points if the neighbours do not know them."""
         g, memory = self.estimator(f, x0, self.estimator.start(f, x0), 0, self.batch, rng)
-        return LeadState(x0 - self.step * g, torch.zeros_like(x0), x0, x0 if self._common else await Mix(x0), memory)
+        mixed_start = x0 if self._common else await Mix(x0)
+        return LeadState(x=x0 - self.step * g, d=torch.zeros_like(x0), h=x0, hw=mixed_start, memory=memory)
 
     async def round(self, s: LeadState, k: int, f: Oracle, rng: Draws) -> LeadState:
         """Run one round: one gradient, one compressed mixing."""
@@ -159,19 +165,22 @@ class LEAD(GradientMethod):
 
 def stable_gamma(omega: float, eta: float, setting: Setting) -> float:
     """Return the largest `gamma` for which the nodes' models stay together. The class has the formula."""
-
-    def largest(b: float) -> float:
-        """Return gamma for `b = 1 - lambda_min(W)`, which is at most 2."""
-        # Gamma is the larger of the theorem's bound, which needs strong convexity, and a bound without mu.
-        e = eta * (setting.mu or 0.0) * (2 - eta * (setting.mu or 0.0))
-        if 0 < e < 2:
-            theorem = min(2 / ((3 * omega + 1) * b), 2 * e / ((2 - e) * omega * b))
-        else:
-            theorem = 0.0
-        return min(1.0, max(theorem, 3 / (b * omega * (2 + omega) ** 2)))
-
-    # Fine compressors do not need the eigenvalues, which are expensive to compute for large graphs.
-    if omega == 0 or largest(2.0) == 1:
+    eta_mu = eta * (setting.mu or 0.0)
+    # Fine compressors allow 1 on the worst graph. This saves the eigenvalues, which are expensive for large graphs.
+    if omega == 0 or _largest_gamma(omega, eta_mu, b=2.0) == 1:
         return 1.0
-    smallest_eigenvalue = (setting.mixing_eigenvalues or (-1.0, 0.0))[0]
-    return largest(1 - smallest_eigenvalue)
+    if setting.mixing_eigenvalues is None:
+        return _largest_gamma(omega, eta_mu, b=2.0)
+    smallest_eigenvalue, _ = setting.mixing_eigenvalues
+    return _largest_gamma(omega, eta_mu, b=1 - smallest_eigenvalue)
+
+
+def _largest_gamma(omega: float, eta_mu: float, b: float) -> float:
+    """Return the larger of a measured bound of gamma and the theorem's, at most 1. `b` is `1 - lambda_min(W)`."""
+    measured_bound = 3 / (b * omega * (2 + omega) ** 2)
+    e = eta_mu * (2 - eta_mu)
+    theorem_applies = 0 < e < 2
+    if not theorem_applies:
+        return min(1.0, measured_bound)
+    theorem_bound = min(2 / ((3 * omega + 1) * b), 2 * e / ((2 - e) * omega * b))
+    return min(1.0, max(theorem_bound, measured_bound))

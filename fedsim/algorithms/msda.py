@@ -131,8 +131,12 @@ class MSDA(SyncAlgorithm):
 def _coefficients(smallest: float, largest: float, edges: int) -> Chebyshev:
     """Return the Chebyshev coefficients from the extreme positive eigenvalues of the Laplacian."""
     g = smallest / largest
-    if g > 1 - 1e-12:
-        return Chebyshev(edges, 1, math.inf, edges / largest, 0.0)
+    are_eigenvalues_equal = g > 1 - 1e-12
+    if are_eigenvalues_equal:
+        return Chebyshev(scale=edges, K=1, c2=math.inf, c3=edges / largest, q=0.0)
     root = math.sqrt(g)
     K = math.floor((1 + 1e-7) / root)  # for stars of K^2 nodes, g = 1/K^2 up to 1e-8
-    return Chebyshev(edges, K, (1 + g) / (1 - g), 2 * edges / ((1 + g) * largest), ((1 - root) / (1 + root)) ** K)
+    c1 = (1 - root) / (1 + root)
+    c2 = (1 + g) / (1 - g)
+    c3 = 2 * edges / ((1 + g) * largest)
+    return Chebyshev(scale=edges, K=K, c2=c2, c3=c3, q=c1**K)

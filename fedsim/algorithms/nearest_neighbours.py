@@ -37,6 +37,12 @@ class NearestNeighbours:
         return max(self.bad + 1, needed_clients(self.then))
 
     def __call__(self, v: torch.Tensor, last: torch.Tensor | None, rng: Draws | None = None) -> torch.Tensor:
-        # Sorting puts NaN last, so a client with such values is far from all others.
-        nearest = (((v - row) ** 2).sum(dim=1).argsort(stable=True)[: len(v) - self.bad] for row in v)
-        return applied(self.then, torch.stack([v[rows].mean(dim=0) for rows in nearest]), last, rng)
+        """Replace each row of `v [clients, dim]` by the mean of its nearest rows, and apply the rule `then`."""
+        n_nearest = len(v) - self.bad
+        means = []
+        for row in v:
+            squared_distances = ((v - row) ** 2).sum(dim=1)
+            # Sorting puts NaN last, so a client with such values is far from all others.
+            nearest = squared_distances.argsort(stable=True)[:n_nearest]
+            means.append(v[nearest].mean(dim=0))
+        return applied(self.then, torch.stack(means), last, rng)

@@ -11,8 +11,8 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from itertools import accumulate, pairwise
-from typing import Annotated, Any, Literal, TypeVar
+from itertools import accumulate
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import torch
 from pydantic import AfterValidator, Field
@@ -30,6 +30,26 @@ Number = int | torch.Tensor
 Step = float | torch.Tensor
 Places = tuple[tuple[int, int], ...]
 Missing = Mapping[tuple[int, int], Sequence[int]]
+
+
+class _Idle(NamedTuple):
+    """The columns `begin:end` of a network's tensor, and the rows in which it has no gradient."""
+
+    rows: list[int]
+    begin: int
+    end: int
+
+
+def _saved(tensor: torch.Tensor, indices: Sequence[tuple[Any, ...]], n_rows: int) -> list[torch.Tensor]:
+    """Return copies of some parts of a tensor. If it has only one row, this stands for `n_rows` equal ones."""
+    all_rows = tensor.expand(n_rows, *tensor.shape[1:])
+    return [all_rows[index] for index in indices]
+
+
+def _restore(tensor: torch.Tensor, indices: Sequence[tuple[Any, ...]], saved: Sequence[torch.Tensor]) -> None:
+    """Write saved values back to their parts of a tensor."""
+    for index, values in zip(indices, saved, strict=True):
+        tensor[index] = values
 
 
 @dataclass(frozen=True)
@@ -62,28 +82,38 @@ class _Rule(ABC):
         """
         if not (missing or self._skipped):
             return self._step(x, g, moments, k, step, reuse)
+
         # As in torch, a tensor without a gradient keeps its values and its moments. Save them, and put them back.
         n_rows = max(len(x), len(g))
-        candidates = dict.fromkeys(self._skipped, range(n_rows)) if missing is None else missing
-        saved_values = []
-        saved_moments = []
-        for (begin, end), possible_rows in candidates.items():
-            is_zero = (~g.expand(n_rows, -1)[:, begin:end].any(dim=1)).tolist()
-            skipped_rows = [row for row in possible_rows if is_zero[row]]
-            if not skipped_rows:
-                continue
-            columns = slice(begin, end)
-            saved_values.append((skipped_rows, columns, x.expand(n_rows, -1)[skipped_rows, columns]))
-            if moments is not None:
-                for part in self._moments_of(begin, end, x.shape[1]):
-                    saved_moments.append((skipped_rows, part, moments.expand(n_rows, -1, -1)[skipped_rows, :, part]))
+        idle = self._idle_tensors(g.expand(n_rows, -1), missing)
+        value_indices = [(tensor.rows, slice(tensor.begin, tensor.end)) for tensor in idle]
+        moment_indices = self._moment_indices(idle, x.shape[1])
+        saved_values = _saved(x, value_indices, n_rows)
+        saved_moments = None if moments is None else _saved(moments, moment_indices, n_rows)
         new_x, new_moments = self._step(x, g, moments, k, step, reuse)
-        for skipped_rows, columns, values in saved_values:
-            new_x[skipped_rows, columns] = values
-        if new_moments is not None:
-            for skipped_rows, part, values in saved_moments:
-                new_moments[skipped_rows, :, part] = values
+        _restore(new_x, value_indices, saved_values)
+        if new_moments is not None and saved_moments is not None:
+            _restore(new_moments, moment_indices, saved_moments)
         return new_x, new_moments
+
+    def _idle_tensors(self, g: torch.Tensor, missing: Missing | None) -> list[_Idle]:
+        """Return the tensors that got no gradient, with those of their rows in which g is 0."""
+        if missing is None:
+            missing = dict.fromkeys(self._skipped, range(len(g)))
+        idle = []
+        for (begin, end), possible_rows in missing.items():
+            has_gradient = g[:, begin:end].any(dim=1).tolist()
+            rows = [row for row in possible_rows if not has_gradient[row]]
+            if rows:
+                idle.append(_Idle(rows, begin, end))
+        return idle
+
+    def _moment_indices(self, tensors: Sequence[_Idle], dim: int) -> list[tuple[list[int], slice, slice]]:
+        """Return the indices at which the moments `[rows, moments, columns]` have the values of these tensors."""
+        indices = []
+        for rows, begin, end in tensors:
+            indices += [(rows, slice(None), columns) for columns in self._moments_of(begin, end, dim)]
+        return indices
 
     @abstractmethod
     def _step(
@@ -123,29 +153,25 @@ class SGD(_Rule):
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
+        """Take a step of SGD. The moments `[rows, 1, dim]` are the momentum buffers, or None without momentum."""
         step = self.step if step is None else step
         assert step is not None
         if moments is None and not self.weight_decay:
             return descended(x, g, step, reuse), None
-        # The moments are `[rows, 1, dim]`. Working in parts of the columns keeps the intermediate results small.
+
         new_x = _rows_for(x, g, reuse)
-        if reuse or moments is None:
-            buffers = moments
-        else:
-            buffers = moments.new_empty(len(new_x), *moments.shape[1:])
-        for part in parts(new_x):
-            point = x[:, part]
+        new_moments = moments
+        if moments is not None and not reuse:
+            new_moments = moments.new_empty(len(new_x), *moments.shape[1:])
+        for part in parts(new_x):  # parts of the columns keep the intermediate results small
             direction = g[:, part]
             if self.weight_decay:
-                direction = direction + self.weight_decay * point
-            if moments is not None and buffers is not None:
-                buffer = torch.add(self.momentum * moments[:, 0, part], direction, out=buffers[:, 0, part])
-                if self.nesterov:
-                    direction = direction + self.momentum * buffer
-                else:
-                    direction = buffer
-            torch.sub(point, step * direction, out=new_x[:, part])
-        return new_x, buffers
+                direction = direction + self.weight_decay * x[:, part]
+            if moments is not None and new_moments is not None:
+                buffer = torch.add(self.momentum * moments[:, 0, part], direction, out=new_moments[:, 0, part])
+                direction = direction + self.momentum * buffer if self.nesterov else buffer
+            torch.sub(x[:, part], step * direction, out=new_x[:, part])
+        return new_x, new_moments
 
 
 @dataclass(frozen=True)
@@ -187,38 +213,40 @@ class Adam(_Rule):
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
+        """Take a step of Adam. The first two moments are the mean gradient and the mean squared gradient."""
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
         step = warmed_up(step, self.warm_up_steps, k, x)
         corrections = _bias_corrections(self, k, x)
+        stores_corrections = moments.shape[1] == 4
         new_x = _rows_for(x, moments[:, 0], reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
-        # The moments are `[rows, 2, dim]`: the mean gradient and the mean squared gradient.
         for part in parts(new_x):
-            point, slope = x[:, part], g[:, part]
-            if self.weight_decay:
-                decayed = _without(point, self._biases, part.start)
-                if self.kind == "adam":
-                    slope = slope + self.weight_decay * decayed
-                else:
-                    point = point - step * self.weight_decay * decayed
-            old_moments = moments[:, 0, part], moments[:, 1, part]
-            # If tensors skip steps at varying times, two more moments hold the bias corrections of each parameter.
-            if moments.shape[1] == 4:
-                new_moments[:, 2, part] = self.beta1 * moments[:, 2, part] + (1.0 - self.beta1)
-                new_moments[:, 3, part] = self.beta2 * moments[:, 3, part] + (1.0 - self.beta2)
-                corrections = new_moments[:, 2, part], new_moments[:, 3, part]
-            _adam(
-                self,
-                point,
-                slope,
-                old_moments,
-                step,
-                corrections,
-                (new_x[:, part], new_moments[:, 0, part], new_moments[:, 1, part]),
-            )
+            old, new = moments[:, :, part], new_moments[:, :, part]
+            point, slope = self._with_weight_decay(x[:, part], g[:, part], step, part.start)
+            if stores_corrections:
+                corrections = self._update_corrections(old, new)
+            into = new_x[:, part], new[:, 0], new[:, 1]
+            _adam(self, point, slope, (old[:, 0], old[:, 1]), step, corrections, into)
         return new_x, new_moments
+
+    def _with_weight_decay(
+        self, x: torch.Tensor, g: torch.Tensor, step: Step, first_column: int
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return some columns of the point and of the gradient after weight decay: adam changes g, and adamw x."""
+        if not self.weight_decay:
+            return x, g
+        decayed = _without(x, self._biases, first_column)
+        if self.kind == "adam":
+            return x, g + self.weight_decay * decayed
+        return x - step * self.weight_decay * decayed, g
+
+    def _update_corrections(self, old: torch.Tensor, new: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Advance the bias corrections of each parameter, which are moments 2 and 3, and return them."""
+        new[:, 2] = self.beta1 * old[:, 2] + (1.0 - self.beta1)
+        new[:, 3] = self.beta2 * old[:, 3] + (1.0 - self.beta2)
+        return new[:, 2], new[:, 3]
 
 
 @dataclass(frozen=True)
@@ -281,43 +309,61 @@ class Muon(_Rule):
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
+        """Take a step of Muon in the matrices, and one of AdamW in all other parameters."""
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
         step = warmed_up(step, self.warm_up_steps, k, x)
-        # The moments have the mean gradient in their first dim columns, followed by the mean squares for AdamW.
         dim = x.shape[1]
         new_x = _rows_for(x, moments[:, 0, :dim], reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
-        # Matrices take a step along their orthogonalised Nesterov momentum.
+        old, new = moments[:, 0], new_moments[:, 0]
+
         for begin, rows, columns in self._matrices:
             part = slice(begin, begin + rows * columns)
-            fresh = (1.0 - self.momentum) * g[:, part]
-            mean = torch.add(self.momentum * moments[:, 0, part], fresh, out=new_moments[:, 0, part])
-            change = fresh + self.momentum * mean
-            # The rounding of a matrix product depends on the size of its batch and on its place in memory. So each
-            # client's matrix is copied and multiplied separately.
-            for row in change:
-                row.copy_(_orthogonal(row.clone().view(rows, columns)).reshape(-1))
+            direction = self._orthogonal_momentum(g[:, part], old[:, part], new[:, part], (rows, columns))
             point = x[:, part]
             if self.weight_decay:
                 point = point - step * self.weight_decay * point
-            torch.sub(point, 0.2 * max(rows, columns) ** 0.5 * step * change, out=new_x[:, part])
-        # All other parameters take a step of AdamW. `squares_start` is the column of their next mean squares.
-        squares_start = dim
+            torch.sub(point, 0.2 * max(rows, columns) ** 0.5 * step * direction, out=new_x[:, part])
+
         corrections = _bias_corrections(self, k, x)
+        for part, squares in self._adamw_parts(x):
+            point = x[:, part]
+            if self.weight_decay:
+                point = point - step * self.weight_decay * _without(point, self._biases, part.start)
+            into = new_x[:, part], new[:, part], new[:, squares]
+            _adam(self, point, g[:, part], (old[:, part], old[:, squares]), step, corrections, into)
+        return new_x, new_moments
+
+    def _orthogonal_momentum(
+        self, g: torch.Tensor, old_mean: torch.Tensor, new_mean: torch.Tensor, shape: tuple[int, int]
+    ) -> torch.Tensor:
+        """Write a matrix's mean gradient to `new_mean`, and return its orthogonalised Nesterov momentum."""
+        fresh = (1.0 - self.momentum) * g
+        torch.add(self.momentum * old_mean, fresh, out=new_mean)
+        direction = fresh + self.momentum * new_mean
+        # The rounding of a matrix product depends on the size of its batch and on its place in memory. So each
+        # client's matrix is copied and multiplied separately.
+        for row in direction:
+            row.copy_(_orthogonal(row.clone().view(shape)).reshape(-1))
+        return direction
+
+    def _adamw_parts(self, x: torch.Tensor) -> list[tuple[slice, slice]]:
+        """Split the columns outside of matrices into small parts, each with the columns of its mean squares.
+
+        In the moments, the mean squares follow the `dim` mean gradients.
+        """
+        dim = x.shape[1]
+        squares_start = dim
+        pairs = []
         for other in self._others(dim):
             for part in parts(x[:, other]):
-                here = slice(other.start + part.start, other.start + part.stop)
+                columns = slice(other.start + part.start, other.start + part.stop)
                 squares = slice(squares_start + part.start, squares_start + part.stop)
-                point = x[:, here]
-                if self.weight_decay:
-                    point = point - step * self.weight_decay * _without(point, self._biases, here.start)
-                old_moments = moments[:, 0, here], moments[:, 0, squares]
-                into = new_x[:, here], new_moments[:, 0, here], new_moments[:, 0, squares]
-                _adam(self, point, g[:, here], old_moments, step, corrections, into)
+                pairs.append((columns, squares))
             squares_start += other.stop - other.start
-        return new_x, new_moments
+        return pairs
 
     def _moments_of(self, begin: int, end: int, dim: int) -> list[slice]:
         # A matrix has one moment. All other tensors have a second one, which is stored behind the first moments.
@@ -328,8 +374,13 @@ class Muon(_Rule):
 
     def _others(self, dim: int) -> list[slice]:
         """Return the parts of x that belong to no matrix."""
-        ends = [0, *(end for begin, rows, columns in self._matrices for end in (begin, begin + rows * columns)), dim]
-        return [slice(*pair) for pair in list(pairwise(ends))[::2] if pair[0] < pair[1]]
+        gaps = []
+        gap_start = 0
+        for begin, rows, columns in self._matrices:
+            gaps.append(slice(gap_start, begin))
+            gap_start = begin + rows * columns
+        gaps.append(slice(gap_start, dim))
+        return [gap for gap in gaps if gap.start < gap.stop]
 
 
 def _rows_for(x: torch.Tensor, other: torch.Tensor, reuse: bool) -> torch.Tensor:
@@ -346,18 +397,17 @@ def _adam(
     g: torch.Tensor,
     moments: tuple[torch.Tensor, torch.Tensor],
     step: Step,
-    missing: tuple[Step, Step],
+    bias_corrections: tuple[Step, Step],
     into: tuple[torch.Tensor, torch.Tensor, torch.Tensor],
 ) -> None:
-    """Write the point after one step of Adam, the mean gradient and the mean squared gradient to `into`.
-
-    `missing` has the bias corrections of the two moments.
-    """
-    new_x, first, second = into
-    torch.add(options.beta1 * moments[0], (1.0 - options.beta1) * g, out=first)
-    torch.add(options.beta2 * moments[1], (1.0 - options.beta2) * g * g, out=second)
-    denominator = (second / missing[1]).sqrt_().add_(options.epsilon)
-    torch.sub(x, (step * (first / missing[0])).div_(denominator), out=new_x)
+    """Write the point after one step of Adam, the mean gradient and the mean squared gradient to `into`."""
+    old_mean, old_square = moments
+    mean_correction, square_correction = bias_corrections
+    new_x, mean, square = into
+    torch.add(options.beta1 * old_mean, (1.0 - options.beta1) * g, out=mean)
+    torch.add(options.beta2 * old_square, (1.0 - options.beta2) * g * g, out=square)
+    denominator = (square / square_correction).sqrt_().add_(options.epsilon)
+    torch.sub(x, (step * (mean / mean_correction)).div_(denominator), out=new_x)
 
 
 def _orthogonal(u: torch.Tensor) -> torch.Tensor:
@@ -423,29 +473,41 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
     if isinstance(optimiser, Adam) and problem.skips_vary:
         fields["_counts"] = True
     if isinstance(optimiser, Muon):
-        fields["_matrices"] = tuple(problem.hidden_matrices)
-        begins = accumulate(problem.tensor_sizes, initial=0)
-        matrix_begins = {begin for begin, _, _ in fields["_matrices"]}
-        fields["_names"] = tuple(
-            name
-            for name, tensor_begin in zip(problem.tensor_names, begins, strict=False)
-            if tensor_begin in matrix_begins
-        )
-        if not fields["_matrices"]:
-            raise InputError(
-                f"algorithm.optimiser: muon trains the matrices inside a network, and problem {problem.kind!r} has "
-                "none except for embeddings and the last layer. Use adamw"
-            )
+        fields["_matrices"] = _hidden_matrices(problem)
+        fields["_names"] = _names_of_matrices(problem, fields["_matrices"])
     if isinstance(optimiser, Adam | Muon) and not optimiser.decay_biases:
-        fields["_biases"] = tuple(problem.biases)
-        if not fields["_biases"]:
-            raise InputError(
-                f"algorithm.optimiser.decay_biases: got false, but problem {problem.kind!r} has no biases or norms. "
-                "Remove it"
-            )
-    if not fields:
-        return optimiser
-    return with_fields(optimiser, **fields)
+        fields["_biases"] = _bias_places(problem)
+    return with_fields(optimiser, **fields) if fields else optimiser
+
+
+def _hidden_matrices(problem: Problem) -> tuple[tuple[int, int, int], ...]:
+    """Return the position and the shape of each matrix that Muon trains. Raise an error if there are none."""
+    matrices = tuple(problem.hidden_matrices)
+    if not matrices:
+        raise InputError(
+            f"algorithm.optimiser: muon trains the matrices inside a network, and problem {problem.kind!r} has "
+            "none except for embeddings and the last layer. Use adamw"
+        )
+    return matrices
+
+
+def _names_of_matrices(problem: Problem, matrices: Sequence[tuple[int, int, int]]) -> tuple[str, ...]:
+    """Return the names of the tensors that begin where one of the matrices `(begin, rows, columns)` does."""
+    matrix_begins = {begin for begin, _, _ in matrices}
+    tensor_begins = accumulate(problem.tensor_sizes, initial=0)
+    tensors = zip(problem.tensor_names, tensor_begins, strict=False)
+    return tuple(name for name, begin in tensors if begin in matrix_begins)
+
+
+def _bias_places(problem: Problem) -> Places:
+    """Return the column ranges of biases and norms. Raise an error if there are none."""
+    places = tuple(problem.biases)
+    if not places:
+        raise InputError(
+            f"algorithm.optimiser.decay_biases: got false, but problem {problem.kind!r} has no biases or norms. "
+            "Remove it"
+        )
+    return places
 
 
 def refitted(optimiser: AnyOptimiser, before: SGD | Adam | Muon) -> AnyOptimiser:

@@ -11,7 +11,7 @@ import torch
 
 from fedsim.api.algorithm import Constant, Setting, SyncAlgorithm
 from fedsim.api.frozen import field_values
-from fedsim.api.privacy import Planned, refuse_contradictions
+from fedsim.api.privacy import Planned, Privacy, refuse_contradictions
 from fedsim.api.requests import Mean
 from fedsim.errors import InputError
 from fedsim.privacy.noise_multipliers import multipliers, spent
@@ -53,23 +53,26 @@ class PrivateAlgorithm(SyncAlgorithm):
             InputError: a clipping radius is missing, `privacy.unit` does not fit the algorithm, or the problem has no
                 separate records.
         """
-        kind = self.called
         if self.unit == "record":
-            setting.require(f"algorithm {kind}", "records")
-        privacy = setting.privacy
-        if privacy is not None:
-            refuse_contradictions(privacy, setting.n)
-            if privacy.unit != self.unit:
-                raise InputError(
-                    f"privacy.unit: got {privacy.unit!r}, but {kind} protects single {self.unit}s. Set unit: "
-                    f"{self.unit}"
-                )
-            for name in self.radii:
-                if field_values(self)[name] is None:
-                    raise InputError(
-                        f"algorithm.{name}: missing. Set a clipping radius, because the noise depends on it"
-                    )
+            setting.require(f"algorithm {self.called}", "records")
+        if setting.privacy is not None:
+            refuse_contradictions(setting.privacy, setting.n)
+            self._check_protects(setting.privacy.unit)
+            self._check_radii_are_set()
         return self.derived(_common=setting.common_start)
+
+    def _check_protects(self, unit: str) -> None:
+        """Raise an error if the scenario asks to protect another unit than this algorithm does."""
+        if unit != self.unit:
+            raise InputError(
+                f"privacy.unit: got {unit!r}, but {self.called} protects single {self.unit}s. Set unit: {self.unit}"
+            )
+
+    def _check_radii_are_set(self) -> None:
+        """Raise an error if one of the clipping radii is missing."""
+        for name in self.radii:
+            if field_values(self)[name] is None:
+                raise InputError(f"algorithm.{name}: missing. Set a clipping radius, because the noise depends on it")
 
     def secret_counts(self, setting: Setting) -> tuple[str, ...]:
         """Return the counts that reveal how many records or workers were sampled (call it on a resolved instance)."""
@@ -86,26 +89,9 @@ class PrivateAlgorithm(SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the weight of one unit, and the noise of every kind of release."""
         weight = Constant("unit weight", setting.unit_weight, f"largest weight of one {self.unit} in the objective")
-        privacy = setting.privacy
-        if privacy is None:
+        if setting.privacy is None:
             return (weight,)
-        plan = self.plan(setting)
-        noise_multipliers = multipliers(privacy, plan)
-        counts = {kind.name: kind.count for kind in plan}
-        source = "from the scenario"
-        if privacy.epsilon is not None:
-            source = f"as epsilon = {privacy.epsilon:g} needs ({privacy.calibration} calibration)"
-        constants = [
-            Constant(f"z {name}", value, f"noise over sensitivity of {counts[name]} releases, {source}")
-            for name, value in noise_multipliers.items()
-        ]
-        if privacy.epsilon is None and any(counts.values()):
-            constants.append(
-                Constant(
-                    "epsilon", spent(privacy, noise_multipliers, plan), f"that these spend at delta = {privacy.delta:g}"
-                )
-            )
-        return (weight, *constants)
+        return (weight, *_noise_constants(setting.privacy, self.plan(setting)))
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return notes about missing protection, and about the assumptions of `add_remove`."""
@@ -113,26 +99,40 @@ class PrivateAlgorithm(SyncAlgorithm):
             return ("no privacy section: no noise is added, and the run is not differentially private",)
         notes = []
         if setting.privacy.relation == "add_remove":
-            if self.unit == "user":
-                sizes = "number of workers"
-            else:
-                sizes = "numbers of records"
+            sizes = "number of workers" if self.unit == "user" else "numbers of records"
             notes.append(f"add_remove: sums are divided by the {sizes}, which therefore count as public")
+        return (*notes, *self._large_delta_notes(setting.privacy.delta, setting))
+
+    def _large_delta_notes(self, delta: float, setting: Setting) -> tuple[str, ...]:
+        """Return a note if delta is so large that it would allow publishing one random unit."""
         if self.unit == "user":
-            n_units = setting.n
+            n_units, one_unit = setting.n, "all data of one worker"
         else:
-            n_units = int(setting.records.sum())
-        delta = setting.privacy.delta
-        if n_units and delta >= 1 / n_units:
-            if self.unit == "user":
-                one_unit = "all data of one worker"
-            else:
-                one_unit = "one record"
-            notes.append(
-                f"privacy.delta = {delta:g} is too large: even publishing {one_unit}, sampled at random from"
-                f" {n_units:,}, would satisfy it. Use much less than 1/{n_units} = {1 / n_units:.2g}"
-            )
-        return tuple(notes)
+            n_units, one_unit = int(setting.records.sum()), "one record"
+        if n_units == 0 or delta < 1 / n_units:
+            return ()
+        return (
+            f"privacy.delta = {delta:g} is too large: even publishing {one_unit}, sampled at random from"
+            f" {n_units:,}, would satisfy it. Use much less than 1/{n_units} = {1 / n_units:.2g}",
+        )
+
+
+def _noise_constants(privacy: Privacy, plan: tuple[Planned, ...]) -> list[Constant]:
+    """Return the noise multiplier of each kind of release and, if the scenario sets these, the epsilon they spend."""
+    noise_multipliers = multipliers(privacy, plan)
+    counts = {kind.name: kind.count for kind in plan}
+    if privacy.epsilon is None:
+        source = "from the scenario"
+    else:
+        source = f"as epsilon = {privacy.epsilon:g} needs ({privacy.calibration} calibration)"
+    constants = [
+        Constant(f"z {name}", value, f"noise over sensitivity of {counts[name]} releases, {source}")
+        for name, value in noise_multipliers.items()
+    ]
+    if privacy.epsilon is None and any(counts.values()):
+        epsilon = spent(privacy, noise_multipliers, plan)
+        constants.append(Constant("epsilon", epsilon, f"that these spend at delta = {privacy.delta:g}"))
+    return constants
 
 
 def radius(value: float | None, distance: float = 1.0) -> float:

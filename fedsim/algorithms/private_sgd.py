@@ -61,12 +61,13 @@ class DPGD(PrivateAlgorithm):
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Take one step along the private gradient."""
         charge = self.charge
-        c = radius(self.clip_grad)
         await Spend(k, (charge,))
-        weights = await Subsample(k, charge) if charge.rate < 1 else None
-        clip = Clip(c, self.clipping == "per_layer")
-        v = await Release(k, f.clipped(s.x, clip, weights=weights), charge, c)
-        return ServerState(*self.optimiser(s.x, v + f.regular_gradient(s.x), s.moments, k, self.eta))
+        record_weights = await Subsample(k, charge) if charge.rate < 1 else None
+        max_norm = radius(self.clip_grad)
+        clip = Clip(max_norm, self.clipping == "per_layer")
+        private_gradient = await Release(k, f.clipped(s.x, clip, weights=record_weights), charge, max_norm)
+        x, moments = self.optimiser(s.x, private_gradient + f.regular_gradient(s.x), s.moments, k, self.eta)
+        return ServerState(x, moments)
 
 
 @dataclass(frozen=True)

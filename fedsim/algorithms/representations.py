@@ -20,6 +20,17 @@ from fedsim.errors import InputError, did_you_mean, few
 FAR = 1e4  # distance from the prototype of a class that no client has sent
 
 
+def _check_has_layer(problem: Problem, head: str) -> None:
+    """Raise an error unless the problem is a network with a layer of this name."""
+    # Only networks have masks, so this call raises the error for other problems.
+    problem.mask(["*"], "algorithm.head")
+    layers = [] if problem.module is None else [name for name, _ in problem.module.named_modules()]
+    if head not in layers:
+        hint = did_you_mean(head, layers)
+        inner_layers = layers[1:]  # the first one is the whole model
+        raise InputError(f"algorithm.head: the model has no layer {head!r}{hint}. Use one of {few(inner_layers)}")
+
+
 @dataclass(frozen=True, kw_only=True)
 class OnFeatures(Personalised):
     """Base of methods that use the features of a network, which are the input of one of its layers.
@@ -32,17 +43,10 @@ class OnFeatures(Personalised):
 
     def resolve(self, setting: Setting) -> Self:
         """Find the head. Raise an error if the problem is no network, or if it has no such layer."""
-        if self.head is None:
-            head = setting.problem.tensor_names[-1].rpartition(".")[0]
-        else:
-            head = self.head
-        # Only networks have masks, so this call raises the error for other problems.
-        setting.problem.mask(["*"], "algorithm.head")
-        module = setting.problem.module
-        layers = [] if module is None else [name for name, _ in module.named_modules()]
-        if head not in layers:
-            hint = did_you_mean(head, layers)
-            raise InputError(f"algorithm.head: the model has no layer {head!r}{hint}. Use one of {few(layers[1:])}")
+        head = self.head
+        if head is None:
+            head, _, _ = setting.problem.tensor_names[-1].rpartition(".")  # the layer of the last tensor
+        _check_has_layer(setting.problem, head)
         return super().resolve(setting).derived(head=head)
 
 
@@ -81,9 +85,15 @@ class MOON(OnFeatures):
 
     def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, *others: torch.Tensor) -> torch.Tensor:
         """Return the losses of the records. `others` are the server's model and the client's last one."""
-        outputs, z = model(inputs, layer=self.head)
-        cosines = [cosine_similarity(z.flatten(1), model(inputs, w, self.head)[1].flatten(1)) for w in others]
-        return model.loss(outputs, labels) - self.gamma * (torch.stack(cosines) / self.temperature).log_softmax(0)[0]
+        outputs, features = model(inputs, layer=self.head)
+        cosines = []
+        for other_model in others:
+            _, other_features = model(inputs, other_model, self.head)
+            cosines.append(cosine_similarity(features.flatten(1), other_features.flatten(1)))
+        losses = model.loss(outputs, labels)
+        log_probabilities = (torch.stack(cosines) / self.temperature).log_softmax(0)
+        agreement_with_server = log_probabilities[0]
+        return losses - self.gamma * agreement_with_server
 
     def given(self, s: PersonalState, f: Oracle) -> tuple[torch.Tensor, ...]:
         return f.whole(f.with_layers(s.x)), s.own
@@ -99,16 +109,27 @@ class MOON(OnFeatures):
 def _linear_layer(problem: Problem, head: str) -> str:
     """Return the name of the linear layer that gets the features: the head, or the layer after its dropout."""
     assert problem.module is not None
-    layers = [(name, layer) for name, layer in problem.module.named_modules() if not list(layer.children())]
-    prefix = f"{head}." if head else ""
-    first = next(place for place, (name, _) in enumerate(layers) if f"{name}.".startswith(prefix))
-    # In an evaluation, these layers do not change the features.
-    passive_types = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
-    name = next((name for name, layer in layers[first:] if not isinstance(layer, passive_types)), "?")
+    name = _first_active_layer(problem.module, head)
     needed = {f"{name}.{tensor}".lstrip(".") for tensor in ("weight", "bias")}
     if not needed.issubset(problem.tensor_names):
         raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
     return name
+
+
+def _first_active_layer(module: torch.nn.Module, head: str) -> str:
+    """Return the name of the first layer from the head onwards that changes its input in an evaluation, or "?"."""
+    passive_types = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
+    prefix = f"{head}." if head else ""
+    has_reached_head = False
+    for name, layer in module.named_modules():
+        is_container = bool(list(layer.children()))
+        if is_container:
+            continue
+        if f"{name}.".startswith(prefix):
+            has_reached_head = True
+        if has_reached_head and not isinstance(layer, passive_types):
+            return name
+    return "?"
 
 
 @dataclass
@@ -185,7 +206,8 @@ class FedProto(OnFeatures):
     def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, prototypes: torch.Tensor) -> torch.Tensor:
         """Return the losses of the records. A class without a prototype has no distance."""
         outputs, z = model(inputs, layer=self.head)
-        distance = (z.flatten(1) - prototypes[labels, :-1]).square().mean(1) * prototypes[labels, -1]
+        centres, has_prototype = prototypes[labels, :-1], prototypes[labels, -1]
+        distance = (z.flatten(1) - centres).square().mean(1) * has_prototype
         return model.loss(outputs, labels) + self.gamma * distance
 
     def sums(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -193,8 +215,10 @@ class FedProto(OnFeatures):
         if labels.is_floating_point() or labels.dim() > 1:
             raise InputError("algorithm: fedproto needs one class for each record. Use another method")
         outputs, z = model(inputs, layer=self.head)
-        # An appended 1 counts the records. The result is `[classes, features + 1]`.
-        return one_hot(labels, max(2, outputs[0].numel())).to(z).T @ pad(z.flatten(1), (0, 1), value=1.0)
+        n_classes = max(2, outputs[0].numel())
+        membership = one_hot(labels, n_classes).to(z)
+        features_and_one = pad(z.flatten(1), (0, 1), value=1.0)  # the 1 counts the records
+        return membership.T @ features_and_one
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> PrototypeState:
         return PrototypeState(x0)
@@ -219,14 +243,21 @@ class FedProto(OnFeatures):
     async def exchange(self, s: PrototypeState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Return the sum of the messages. An attack forges features, but not which classes a client has."""
         (means,) = message
-        # `means` is `[rows, classes, features + 1]`. The last number says whether the client has the class.
         if self._attacked:
-            has_class = means[..., -1:]
-            old = 0.0 if s.prototypes is None else s.prototypes[..., :-1]
-            change = has_class * (means[..., :-1] - old)
-            forged = await self.attacked(change.flatten(1))
-            means = torch.cat([has_class * (old + forged.view(change.shape)), has_class], dim=2)
-        return ((await Sum(means.flatten(1))).reshape(1, *means.shape[1:]),), {}
+            means = await self._with_forged_features(means, s)
+        flat_sum = await Sum(means.flatten(1))
+        return (flat_sum.reshape(1, *means.shape[1:]),), {}
+
+    async def _with_forged_features(self, means: torch.Tensor, s: PrototypeState) -> torch.Tensor:
+        """Apply the attack to the differences between the mean features and the prototypes.
+
+        `means` is `[rows, classes, features + 1]`. The last number says whether the client has the class.
+        """
+        features, has_class = means[..., :-1], means[..., -1:]
+        prototypes = 0.0 if s.prototypes is None else s.prototypes[..., :-1]
+        change = has_class * (features - prototypes)
+        forged_change = (await self.attacked(change.flatten(1))).view(change.shape)
+        return torch.cat([has_class * (prototypes + forged_change), has_class], dim=2)
 
     def target(self, s: PrototypeState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
         return received[0] / received[0][..., -1:].clamp(min=1), {}
