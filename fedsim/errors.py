@@ -83,7 +83,11 @@ def folder_of(error: BaseException) -> Path | None:
 
 def refusal(mistakes: Sequence[Mistake]) -> InputError:
     """Return an error that lists all mistakes, one per line."""
-    error = InputError("\n".join(": ".join(filter(None, (".".join(path), text))) for path, text in mistakes))
+    lines = []
+    for path, text in mistakes:
+        key = ".".join(path)
+        lines.append(": ".join(part for part in (key, text) if part))
+    error = InputError("\n".join(lines))
     error.mistakes = tuple(mistakes)
     return error
 
@@ -91,12 +95,14 @@ def refusal(mistakes: Sequence[Mistake]) -> InputError:
 def did_you_mean(given: str, allowed: Iterable[str]) -> str:
     """Return `" (did you mean 'x'?)"` for the closest allowed name, or an empty string."""
     names = list(allowed)
-    lower = {name.lower(): name for name in reversed(names)}
-    close = difflib.get_close_matches(given, names, n=1, cutoff=0.6)
-    close = close or difflib.get_close_matches(given.lower(), lower, n=1, cutoff=0.6)
-    if not close:
+    by_lower_case = {name.lower(): name for name in reversed(names)}
+    matches = difflib.get_close_matches(given, names, n=1, cutoff=0.6)
+    if not matches:
+        matches = difflib.get_close_matches(given.lower(), by_lower_case, n=1, cutoff=0.6)
+    if not matches:
         return ""
-    return f" (did you mean {lower.get(close[0], close[0])!r}?)"
+    closest = by_lower_case.get(matches[0], matches[0])
+    return f" (did you mean {closest!r}?)"
 
 
 def few(names: Iterable[str], most: int = 10) -> str:
@@ -146,17 +152,14 @@ def with_user_traceback() -> Iterator[None]:
 
 def _own_calls(error: BaseException) -> list[FrameSummary]:
     """Return the calls in a traceback that are outside of all libraries, with the innermost one last."""
-    libraries = "<frozen", *(f"{folder}{os.sep}" for folder in (Path(__file__).parent, get_path("stdlib")))
-    calls = extract_tb(error.__traceback__)
-    # Compiled modules name their source files without a folder.
-    compiled = ".pyx", ".pxd", ".pxi"
-    own_calls = []
-    for call in calls:
-        file = call.filename
-        is_of_library = file.startswith(libraries) or "site-packages" in file or file.endswith(compiled)
-        if not is_of_library:
-            own_calls.append(call)
-    return own_calls
+    return [call for call in extract_tb(error.__traceback__) if not _is_library_file(call.filename)]
+
+
+def _is_library_file(file: str) -> bool:
+    """Return whether a source file belongs to fedsim, to Python itself, or to an installed package."""
+    folders = (f"{Path(__file__).parent}{os.sep}", f"{get_path('stdlib')}{os.sep}")
+    is_compiled = file.endswith((".pyx", ".pxd", ".pxi"))  # such modules name their source files without a folder
+    return file.startswith(("<frozen", *folders)) or "site-packages" in file or is_compiled
 
 
 class Stopped(BaseException):

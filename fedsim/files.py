@@ -40,7 +40,8 @@ def whole(path: Path) -> Iterator[IO[bytes]]:
 
 def patiently(change: Callable[[], object]) -> None:
     """Replace or remove a file. On Windows, wait up to a second until no process has it open."""
-    for _ in range(50 if sys.platform == "win32" else 0):
+    n_retries = 50 if sys.platform == "win32" else 0
+    for _ in range(n_retries):
         try:
             change()
             return
@@ -57,11 +58,11 @@ def unwritable(place: Path | str, error: OSError) -> RunError:
     """Return the error of a run whose results cannot be written."""
     # If NumPy can write only a part of the data, it raises an error without an error number.
     is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, None)
-    limit = "Raise the limit on the size of files (ulimit -f)"
+
     if is_full:
         remedy = "Free some space"
     elif error.errno == errno.EFBIG:
-        remedy = limit
+        remedy = "Raise the limit on the size of files (ulimit -f)"
     else:
         remedy = "Make it writable"
     return RunError(f"{place}: results cannot be written: {error.strerror or error}. {remedy}")

@@ -126,17 +126,16 @@ class AcceleratedGossip(_Averaging):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return chi1, chi2 and the three constants of the acceleration."""
         formulas = {"eta": "1 / (2 sqrt(chi1 chi2))", "alpha": "1 / 2", "alpha_t": "sqrt(chi1/chi2) / 2"}
-        auto = momentum(setting)
-        head = (
+        automatic_values = momentum(setting)
+        constants = [
             Constant("chi1", setting.chi1, "1 / lambda_2(Lam)"),
             Constant("chi2", setting.chi2, "half the largest effective resistance over edges"),
-        )
-        values = {name: float(field_values(self)[name]) for name in formulas}
-        constants = [
-            Constant(name, value, formulas[name] if value == auto[name] else "from the scenario")
-            for name, value in values.items()
         ]
-        return (*head, *constants)
+        for name, formula in formulas.items():
+            value = float(field_values(self)[name])
+            origin = formula if value == automatic_values[name] else "from the scenario"
+            constants.append(Constant(name, value, origin))
+        return tuple(constants)
 
 
 def momentum(setting: Setting) -> dict[str, float]:

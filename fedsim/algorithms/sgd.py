@@ -90,37 +90,56 @@ class AllReduceSGD(Aggregating):
         """Run one round: one gradient, one all-reduce."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         if self.order == "prox_first":
-            x, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
-            x = f.prox(x, self.eta)
-            if not self._sends_changes:
-                return ModelState((await Mean(x)).expand_as(x).clone(), moments)
-            mean, change = await self._mean_change(x - s.x, s, f)
-            return ModelState(s.x + mean, moments, change)
+            return await self._average_proximal_steps(s, g, k, f)
+        mean, change = await self._mean_gradient(g, s, f)
+        x, moments = self._common_step(s, mean, k)
+        return ModelState(f.prox(x, self.eta), moments, change)
+
+    async def _average_proximal_steps(self, s: ModelState, g: torch.Tensor, k: int, f: Oracle) -> ModelState:
+        """Let every node take a proximal step along its own gradient, and average the results."""
+        x, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
+        x = f.prox(x, self.eta)
+        if not self._sends_changes:
+            return ModelState((await Mean(x)).expand_as(x).clone(), moments)
+        mean, change = await self._mean_change(x - s.x, s, f)
+        return ModelState(s.x + mean, moments, change)
+
+    async def _mean_gradient(
+        self, g: torch.Tensor, s: ModelState, f: Oracle
+    ) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Return the aggregate of the gradients, and the result that a robust rule remembers."""
+        if not self._sends_changes:
+            return await Mean(g), None
         # Rules and compressors depend on the length of a change, so they get the step `-eta g`. Attacks only need `-g`.
-        has_scale = self.robust is not None or self.compress is not None
-        factor = -(self.eta or 1.0) if has_scale else -1.0
-        change = None
-        if self._sends_changes:
-            mean, change = await self._mean_change(factor * g, s, f)
-            mean = mean / factor
-        else:
-            mean = await Mean(g)
-        if len(mean) > 1:
-            # Local layers differ between nodes.
-            x, moments = self.optimiser(s.x, mean, s.moments, k, self.eta)
-            return ModelState(f.prox(x, self.eta), moments, change)
+        length_matters = self.robust is not None or self.compress is not None
+        factor = -self.eta if length_matters and self.eta != 0 else -1.0
+        mean_change, remembered = await self._mean_change(factor * g, s, f)
+        return mean_change / factor, remembered
+
+    def _common_step(
+        self, s: ModelState, mean_gradient: torch.Tensor, k: int
+    ) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Return the models and moments of all nodes after the optimiser's step along the mean gradient."""
+        has_local_layers = len(mean_gradient) > 1
+        if has_local_layers:
+            return self.optimiser(s.x, mean_gradient, s.moments, k, self.eta)
+
         # All rows are equal, so the optimiser computes only the first one.
         first_moments = None if s.moments is None else s.moments[:1]
-        x, moments = self.optimiser(s.x[:1], mean, first_moments, k, self.eta)
-        if len(g) != 1:
-            x = x.expand_as(g).clone()
-            moments = None if moments is None else moments.expand(len(g), -1, -1)
-        return ModelState(f.prox(x, self.eta), moments, change)
+        x, moments = self.optimiser(s.x[:1], mean_gradient, first_moments, k, self.eta)
+        n_rows = len(s.x)
+        if n_rows == 1:
+            return x, moments
+        if moments is not None:
+            moments = moments.expand(n_rows, -1, -1)
+        return x.expand_as(s.x).clone(), moments
 
     async def _mean_change(self, v: torch.Tensor, s: ModelState, f: Oracle) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Return the aggregated changes, and the same as a robust rule remembers it."""
-        mean = await self.mean(v, f, v.new_zeros(1, f.dim) if s.change is None else s.change)
-        return mean, self.remembered((mean,), f) if self.aggregates_robustly else None
+        last = v.new_zeros(1, f.dim) if s.change is None else s.change
+        mean = await self.mean(v, f, last)
+        remembered = self.remembered((mean,), f) if self.aggregates_robustly else None
+        return mean, remembered
 
 
 @dataclass
@@ -172,19 +191,18 @@ class DecentralizedSGD(WithUpdateRule):
     async def round(self, s: HalfState, k: int, f: Oracle, rng: Draws) -> HalfState:
         """Run one round: one gradient, one mixing."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
-        mix_first = self.order == "mix_first"
-        last_pass = f.take_pass()
-        if mix_first:
-            x = await Mix(last_pass.applied(s.x))
-        else:
-            x = last_pass.applied(s.x)
+        last_pass = f.take_pass()  # a network's pass may itself change the model
+        x = last_pass.applied(s.x)
+        if self.order == "mix_first":
+            x = await Mix(x)
         x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last_pass.missing)
         del g  # before the mixing needs memory
         half = f.prox(x, self.eta)
         if type(self).round is DecentralizedSGD.round:
             # Large models need this memory for the mixing. A custom subclass may still read the old state.
             del s.x, s.half, x
-        return HalfState(half if mix_first else await Mix(half), half, moments)
+        x = await Mix(half) if self.order == "step_first" else half
+        return HalfState(x, half, moments)
 
 
 @dataclass

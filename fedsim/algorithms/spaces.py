@@ -136,25 +136,39 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
         return _checked(cls, cls.search_space(scales))
     kind = name if name in PRESETS else _own_kind(cls)
     further_keys = _further_keys(scales).get(kind, {})
-    step_keys = [key for key in (step_key(cls), *_step_fields(cls)) if key and key not in further_keys]
-    space = {**dict.fromkeys(step_keys, Around(1 / scales.L)), **further_keys}
+    usual_step = Around(1 / scales.L)
+    space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in further_keys}
+    space.update(further_keys)
+    for key in _required_real_keys(cls):
+        # Without a known step size, the first number starts where a step size would.
+        space.setdefault(key, Around(0.5) if space else usual_step)
+    return space
+
+
+def _step_keys(cls: type) -> list[str]:
+    """Return the dotted keys of all step sizes of a method, with the main one first. Keys may occur twice."""
+    main_key = step_key(cls)
+    return [main_key, *_step_fields(cls)] if main_key else _step_fields(cls)
+
+
+def _required_real_keys(cls: type) -> list[str]:
+    """Return the keys of a class that are real numbers without a default."""
+    keys = []
     for key, field in keys_of(cls).items():
         is_required = field.default is MISSING and field.default_factory is MISSING
-        if is_required and is_real(cls, key) and key not in space:
-            # Without a known step size, the first number starts where a step size would.
-            space[key] = Around(0.5 if space else 1 / scales.L)
-    return space
+        if is_required and is_real(cls, key):
+            keys.append(key)
+    return keys
 
 
 def _checked(cls: type, space: Any) -> Space:
     """Return the result of a custom `search_space`, or raise an error if it has another form."""
-    axes = space.values() if isinstance(space, dict) else [None]
-    if not all(isinstance(axis, Around | list | tuple) for axis in axes):
-        raise InputError(
-            f"{cls.__name__}.search_space: got {space!r}. Return a dictionary with a fedsim.Around, or a list of"
-            " choices, for each key"
-        )
-    return space
+    if isinstance(space, dict) and all(isinstance(axis, Around | list | tuple) for axis in space.values()):
+        return space
+    raise InputError(
+        f"{cls.__name__}.search_space: got {space!r}. Return a dictionary with a fedsim.Around, or a list of"
+        " choices, for each key"
+    )
 
 
 def step_key(cls: type) -> str | None:
@@ -172,13 +186,20 @@ def step_key(cls: type) -> str | None:
 def is_real(cls: type, key: str) -> bool:
     """Return whether a key of a class is a real number, and not a count, a choice or a section."""
     types = _types_of(cls, key)
-    return float in types and (StepSize in types or list not in [getattr(one, "__origin__", one) for one in types])
+    if float not in types:
+        return False
+    if StepSize in types:  # a step size is a number, although its schedule may be a list
+        return True
+    origins = [getattr(hint, "__origin__", hint) for hint in types]
+    return list not in origins
 
 
 def _own_kind(cls: type) -> str:
     """Return the kind of the nearest class of fedsim among the bases, or an empty text."""
-    ours = (base for base in cls.__mro__ if base.__module__.startswith("fedsim."))
-    return next((vars(base)["kind"] for base in ours if "kind" in vars(base)), "")
+    for base in cls.__mro__:
+        if base.__module__.startswith("fedsim.") and "kind" in vars(base):
+            return vars(base)["kind"]
+    return ""
 
 
 def keys_of(cls: Any) -> dict[str, Any]:

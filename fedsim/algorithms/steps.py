@@ -22,8 +22,9 @@ def clipped(g: torch.Tensor, limit: float | None) -> torch.Tensor:
 
 def quality_constants(quality: Quality, of: str = "") -> tuple[Constant, ...]:
     """Return the guaranteed constants of a compressor with their meaning. `of` names the compressed variable."""
-    constants = {
-        "delta": (quality.delta, "E ||v - Q(v)||^2 <= (1 - delta) ||v||^2"),
-        "omega": (quality.omega, "E Q(v) = v, E ||Q(v) - v||^2 <= omega ||v||^2"),
-    }
-    return tuple(Constant(f"{name}{of}", value, text) for name, (value, text) in constants.items() if value is not None)
+    constants = []
+    if quality.delta is not None:
+        constants.append(Constant(f"delta{of}", quality.delta, "E ||v - Q(v)||^2 <= (1 - delta) ||v||^2"))
+    if quality.omega is not None:
+        constants.append(Constant(f"omega{of}", quality.omega, "E Q(v) = v, E ||Q(v) - v||^2 <= omega ||v||^2"))
+    return tuple(constants)

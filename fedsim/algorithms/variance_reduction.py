@@ -138,8 +138,8 @@ class SVRG(_Estimator):
         """Compute two gradients on the same records, and at some nodes also the gradient of all records."""
         assert memory is not None
         minibatch = f.sample(batch or ONE, rng)
-        # The memory is `[rows, 2, dim]`: the reference point, and the gradient of all records there.
-        v = f.gradient(x, minibatch) - f.gradient(memory[:, 0].contiguous(), minibatch) + memory[:, 1]
+        reference_point, reference_gradient = memory.unbind(dim=1)
+        v = f.gradient(x, minibatch) - f.gradient(reference_point.contiguous(), minibatch) + reference_gradient
         renews = rng.shared(f"snapshot {k}").random(f.n) < self.probability
         new_memory = torch.stack([x, f.gradient(x, None, rng, renews)], dim=1)
         row_renews = torch.from_numpy(renews[f.nodes]).to(x.device)
@@ -181,8 +181,8 @@ class SARAH(_Estimator):
             v = f.gradient(x)
         else:
             minibatch = f.sample(batch or ONE, rng)
-            # The memory is `[rows, 2, dim]`: the last point, and the estimate there.
-            v = f.gradient(x, minibatch) - f.gradient(memory[:, 0].contiguous(), minibatch) + memory[:, 1]
+            last_point, last_estimate = memory.unbind(dim=1)
+            v = f.gradient(x, minibatch) - f.gradient(last_point.contiguous(), minibatch) + last_estimate
         return v, torch.stack([x, v], dim=1)
 
 

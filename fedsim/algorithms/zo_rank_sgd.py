@@ -19,6 +19,14 @@ class State:
     x: Rows
 
 
+def _weights_of_directions(ranks: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
+    """Return for each point the number of better points minus that of worse ones, over the pairs without a tie."""
+    # `is_worse[row, i, j]` is 1 if point i ranks worse than j, -1 if it ranks better, and 0 for a tie.
+    is_worse = (ranks[:, :, None] - ranks[:, None]).sign()
+    n_ordered_pairs = (is_worse > 0).sum(dim=(1, 2)).clamp(min=1)
+    return is_worse.sum(dim=2).to(like) / n_ordered_pairs[:, None]
+
+
 @dataclass(frozen=True)
 class ZORankSGD(SyncAlgorithm):
     """Descent without function values: nodes only rank random points near the model.
@@ -71,12 +79,11 @@ class ZORankSGD(SyncAlgorithm):
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Rank m points around the model, in the directions xi `[rows, m, dim]`, and step towards the better ones."""
-        xi = rng.normal("directions", self.m * s.x.shape[1]).view(len(s.x), self.m, -1).to(s.x)
+        rows, dim = s.x.shape
+        xi = rng.normal("directions", self.m * dim).view(rows, self.m, -1).to(s.x)
         ranks = f.rank(s.x[:, None] + self.mu * xi, best=self.k, batch=f.sample(self.batch, rng))
-        # `worse[row, i, j]` is 1 if point i ranks worse than j, -1 if better, else 0. The weight of direction i
-        # is its sum over j, divided by the number of pairs without a tie.
-        worse = (ranks[:, :, None] - ranks[:, None]).sign()
-        ordered_pairs = (worse > 0).sum(dim=(1, 2)).clamp(min=1)
-        weights = worse.sum(dim=2).to(xi) / ordered_pairs[:, None]
-        g = sum((weights[:, j, None] * xi[:, j] for j in range(self.m)), torch.zeros_like(s.x))
+        weights = _weights_of_directions(ranks, like=xi)
+        g = torch.zeros_like(s.x)
+        for j in range(self.m):
+            g = g + weights[:, j, None] * xi[:, j]
         return State(f.inside(s.x - self.eta * await Mean(g)))

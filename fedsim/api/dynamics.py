@@ -60,30 +60,37 @@ class Dynamics:
 
     def __post_init__(self) -> None:
         """Convert the coefficients to contiguous float64 arrays. Raise an error for wrong shapes or values."""
+        for name, shape in self._expected_shapes().items():
+            value = field_values(self)[name]
+            if value is not None:
+                object.__setattr__(self, name, self._checked_array(name, value, shape))
+        self._refuse_misfits()
+
+    def _expected_shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shape that each array of coefficients must have, by its name."""
         k = self.k
         # With a schedule, the gradient jump and the gradient map have a leading axis for the gradients of a node.
-        counts = np.shape(self.gradient_jump)[:-1]
+        schedule_axis = np.shape(self.gradient_jump)[:-1]
         vector_names = ("point", "residual", "message", "gossip_jump", "output", "edge_jump")
         shapes = {
             "flow": (k, k),
             **dict.fromkeys(vector_names, (k,)),
             "start": (k, 3),
-            "gradient_jump": (*counts, k),
-            "gradient_map": (*counts, k, k),
+            "gradient_jump": (*schedule_axis, k),
+            "gradient_map": (*schedule_axis, k, k),
         }
         if self.edge_scale is not None:
             shapes["edge_scale"] = (np.size(self.edge_scale),)
-        for name, shape in shapes.items():
-            value = field_values(self)[name]
-            if value is None:
-                continue
-            array = np.ascontiguousarray(value, dtype=np.float64)
-            if array.shape != shape:
-                raise InputError(f"Dynamics.{name}: got the shape {array.shape}. {k} variables need {shape}")
-            if not np.isfinite(array).all():
-                raise InputError(f"Dynamics.{name}: not finite: {array}")
-            object.__setattr__(self, name, array)
-        self._refuse_misfits()
+        return shapes
+
+    def _checked_array(self, name: str, value: Vector, shape: tuple[int, ...]) -> Vector:
+        """Return coefficients as a contiguous float64 array. Raise an error unless it has this shape and is finite."""
+        array = np.ascontiguousarray(value, dtype=np.float64)
+        if array.shape != shape:
+            raise InputError(f"Dynamics.{name}: got the shape {array.shape}. {self.k} variables need {shape}")
+        if not np.isfinite(array).all():
+            raise InputError(f"Dynamics.{name}: not finite: {array}")
+        return array
 
     def _refuse_misfits(self) -> None:
         if (self.edge_jump is None) != (self.edge_scale is None):

@@ -102,7 +102,7 @@ class ModuleRecords:
         if together:
             self._gradients = vmap(record_gradient, in_dims=(None, 0, 0), randomness="error")
         else:
-            self._gradients = _each(record_gradient)
+            self._gradients = _record_by_record(record_gradient)
         self.chunk = max(1, CHUNK_BYTES // (sum(sizes) * dtype.itemsize))
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Explicit:
@@ -110,13 +110,13 @@ class ModuleRecords:
         return Explicit(self._gradients(x, *self._records(node, records)), self._sizes)
 
 
-def _each(one: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
-    """Return a function that computes `one(x, a, b)` for one record after another."""
+def _record_by_record(record_gradient: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
+    """Return a function that computes the gradients of several records in a loop, as a substitute for `vmap`."""
 
-    def gradients(x: torch.Tensor, a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-        rows = x.new_empty(len(a), len(x))
-        for place, record in enumerate(zip(a, b, strict=True)):
-            rows[place] = one(x, *record)
+    def gradients(x: torch.Tensor, features: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        rows = x.new_empty(len(features), len(x))
+        for place, (record, label) in enumerate(zip(features, labels, strict=True)):
+            rows[place] = record_gradient(x, record, label)
         return rows
 
     return gradients

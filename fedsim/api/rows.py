@@ -60,24 +60,37 @@ def parts(rows: torch.Tensor) -> Iterator[slice]:
 
     Intermediate results then need little memory. The results of elementwise operations do not depend on the ranges.
     """
-    size = max((PART if rows.device.type == "cpu" else PART_ON_GPU) // max(len(rows), 1), 1 << 10)
-    return (slice(begin, min(begin + size, rows.shape[1])) for begin in range(0, rows.shape[1], size))
+    numbers_per_part = PART if rows.device.type == "cpu" else PART_ON_GPU
+    n_rows = max(len(rows), 1)
+    width = max(numbers_per_part // n_rows, 1 << 10)
+    dim = rows.shape[1]
+    return (slice(begin, min(begin + width, dim)) for begin in range(0, dim, width))
 
 
 def joined(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the rows of all blocks, `[rows, ...]`. This is a view if they are already next to each other in memory."""
     first = blocks[0]
-    next_address = blocks[0].data_ptr()
     if len(blocks) == 1 and first.is_contiguous() and not alike(first):
         return first
-    for part in blocks:
-        is_next = part.data_ptr() == next_address and part.is_contiguous() and part.dtype == first.dtype
-        if not is_next or part.untyped_storage().data_ptr() != first.untyped_storage().data_ptr():
-            return torch.cat(list(blocks))
-        next_address += part.nbytes
+    if not _are_adjacent(blocks):
+        return torch.cat(list(blocks))
     # The stride of the rows is set anew: a single row can have stride 0, which `alike` takes for equal nodes.
-    shape = first.shape[1:]
-    return first.as_strided((sum(map(len, blocks)), *shape), (shape.numel(), *first.stride()[1:]))
+    n_rows = sum(map(len, blocks))
+    row_shape = first.shape[1:]
+    return first.as_strided((n_rows, *row_shape), (row_shape.numel(), *first.stride()[1:]))
+
+
+def _are_adjacent(blocks: Sequence[torch.Tensor]) -> bool:
+    """Return whether the blocks are contiguous, have one type, and follow each other in one storage."""
+    first = blocks[0]
+    next_address = first.data_ptr()
+    for block in blocks:
+        if block.data_ptr() != next_address or not block.is_contiguous() or block.dtype != first.dtype:
+            return False
+        if block.untyped_storage().data_ptr() != first.untyped_storage().data_ptr():
+            return False
+        next_address += block.nbytes
+    return True
 
 
 @njit(cache=True)
@@ -187,17 +200,28 @@ def descended(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool = False
     Args:
         reuse: write the result to x if possible.
     """
-    is_large = x.numel() >= LARGE and x.is_cpu and isinstance(step, int | float)
-    is_alike = is_large and x.dtype == g.dtype and x.shape == g.shape
-    can_use_kernel = is_alike and all(part.is_contiguous() and not part.requires_grad for part in (x, g))
-    if not can_use_kernel:
-        change = step * g
-        if change.shape == x.shape:
-            return torch.sub(x, change, out=change)
-        return x - change
+    if x.numel() >= LARGE and _fits_kernel(x, g, step):
+        return _descended_by_kernel(x, g, step, reuse)
+    change = step * g
+    if change.shape == x.shape:
+        return torch.sub(x, change, out=change)
+    return x - change
+
+
+def _fits_kernel(x: torch.Tensor, g: torch.Tensor, step: float) -> bool:
+    """Return whether the compiled step can take these: plain CPU tensors of one type and shape, and a number."""
+    if not (x.is_cpu and isinstance(step, int | float)):
+        return False
+    if x.dtype != g.dtype or x.shape != g.shape:
+        return False
+    return all(tensor.is_contiguous() and not tensor.requires_grad for tensor in (x, g))
+
+
+def _descended_by_kernel(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool) -> torch.Tensor:
+    """Return `x - step * g` from a single compiled pass. With `reuse`, it overwrites x."""
     # NumPy asks the system for huge pages, which are much faster to obtain.
     out = x if reuse else torch.from_numpy(empty_array(tuple(x.shape), x.numpy().dtype))
-    x_values, g_values, out_values = (part.view(-1).numpy() for part in (x, g, out))
+    x_values, g_values, out_values = (tensor.view(-1).numpy() for tensor in (x, g, out))
     _descend(x_values, g_values, x_values.dtype.type(step), out_values)
     return out
 

@@ -167,16 +167,17 @@ else:
 
 def by_round(part: Any, rounds: int) -> dict[str, Callable[[int], Any]]:
     """Return the scheduled fields of a component, by name, as functions of the round."""
+    if not is_dataclass(part):
+        return {}
     functions: dict[str, Callable[[int], Any]] = {}
-    if is_dataclass(part):
-        for name in [f.name for f in fields(part)]:
-            value = getattr(part, name, None)
-            if isinstance(value, Schedule | Listed):
-                functions[name] = partial(value.value, rounds=rounds)
-            elif is_dataclass(value):
-                inner = by_round(value, rounds)
-                if inner:
-                    functions[name] = partial(_in_round, value, inner)
+    for declared in fields(part):
+        value = getattr(part, declared.name, None)
+        if isinstance(value, Schedule | Listed):
+            functions[declared.name] = partial(value.value, rounds=rounds)
+            continue
+        inner_schedules = by_round(value, rounds)  # of a component such as an optimiser
+        if inner_schedules:
+            functions[declared.name] = partial(_in_round, value, inner_schedules)
     return functions
 
 

@@ -66,23 +66,32 @@ def largest_places(v: torch.Tensor, kept: Sequence[tuple[int, int]]) -> torch.Te
     for (size, k), equal_blocks in groupby(kept):
         n_blocks = len(list(equal_blocks))
         blocks = v[:, begin : begin + size * n_blocks].reshape(len(v), n_blocks, size)
-        magnitude = blocks.abs().nan_to_num_(nan=torch.inf, posinf=torch.inf)
-        least = magnitude.topk(k, dim=2, sorted=False).values.amin(dim=2, keepdim=True)
-        # Larger entries come first, and then the equal ones from the left.
-        order = torch.arange(size, 0, -1, dtype=torch.int32 if size < 1 << 30 else torch.int64, device=v.device)
-        priority = torch.where(magnitude > least, size + 1, order * (magnitude == least))
-        places = priority.topk(k, dim=2, sorted=False).indices.sort(dim=2).values
-        starts = begin + size * torch.arange(n_blocks, device=v.device)
-        parts.append((places + starts[:, None]).flatten(1))
+        block_starts = begin + size * torch.arange(n_blocks, device=v.device)
+        parts.append((_largest_in_blocks(blocks, k) + block_starts[:, None]).flatten(1))
         begin += size * n_blocks
     return torch.cat(parts, dim=1)
+
+
+def _largest_in_blocks(blocks: torch.Tensor, k: int) -> torch.Tensor:
+    """Return the ascending places of the k largest magnitudes along the last axis of `blocks [rows, blocks, size]`."""
+    size = blocks.shape[2]
+    magnitude = blocks.abs().nan_to_num_(nan=torch.inf, posinf=torch.inf)
+    kth_largest = magnitude.topk(k, dim=2, sorted=False).values.amin(dim=2, keepdim=True)
+    # Larger entries have the highest priority. They are followed by the equal ones, from left to right.
+    index_type = torch.int32 if size < 1 << 30 else torch.int64
+    priority_of_ties = torch.arange(size, 0, -1, dtype=index_type, device=blocks.device)
+    priority = torch.where(magnitude > kth_largest, size + 1, priority_of_ties * (magnitude == kth_largest))
+    return priority.topk(k, dim=2, sorted=False).indices.sort(dim=2).values
 
 
 def support_lengths(places: torch.Tensor, dim: int) -> Ints:
     """Return the bytes that a `SparsePacket` needs for the places of each row."""
     gaps = places.diff(dim=1, prepend=places.new_full((len(places), 1), -1)) - 1
+    # A gap takes one byte, and one more for every further 7 bits.
     further_bytes = torch.stack([(gaps >= 1 << bits).sum(dim=1) for bits in (7, 14, 21, 28, 35)]).sum(dim=0)
-    return (places.shape[1] + further_bytes).clamp(max=-(-dim // 8)).cpu().numpy()
+    gap_bytes = places.shape[1] + further_bytes
+    bitmap_bytes = (dim + 7) // 8
+    return gap_bytes.clamp(max=bitmap_bytes).cpu().numpy()
 
 
 def levels_packet(
@@ -113,17 +122,29 @@ def few_bits_packet(v: torch.Tensor, kept: tuple[tuple[int, int], ...], s: int) 
 
 def powers_packet(v: torch.Tensor, drawn: torch.Tensor) -> Body:
     """Return v rounded to powers of two. `2^e (1 + m)` is rounded up if its random number is below m."""
-    magnitude = v.double().abs()
-    mantissa, exponent = torch.frexp(magnitude)
-    # A code is the rounded exponent + 127. Tiny numbers become 0 (code 0) or the smallest power (code 1).
-    codes = (exponent - 1 + (drawn < 2.0 * mantissa - 1.0)).clamp_(max=127) + 127
-    least = 2.0**LEAST_EXPONENT
-    codes = torch.where(magnitude < least, drawn * least < magnitude, codes).masked_fill_(~v.isfinite(), NO_NUMBER)
-    power_of_code = torch.from_numpy(of_powers(np.arange(256, dtype=np.uint8), np.zeros(256, bool))).to(v)
+    codes = _exponent_codes(v, drawn)
+    all_codes = np.arange(256, dtype=np.uint8)
+    power_of_code = torch.from_numpy(of_powers(all_codes, negative=np.zeros(256, bool))).to(v)
     powers = power_of_code[codes]
     negative = v < 0
     dense = torch.where(negative & (codes > 0), -powers, powers)
     return _packet(PowersPacket, dense, codes=codes.to(torch.uint8), negative=negative)
+
+
+def _exponent_codes(v: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
+    """Round magnitudes to powers of two with the uniform numbers `drawn`, and return the exponents plus 127.
+
+    Tiny numbers become 0 (code 0) or the smallest power (code 1). Numbers that are not finite get `NO_NUMBER`.
+    """
+    magnitude = v.double().abs()
+    # The mantissa of frexp is in [1/2, 1), so a number is `2^(exponent - 1) (1 + m)` with `m = 2 mantissa - 1`.
+    mantissa, exponent = torch.frexp(magnitude)
+    rounds_up = drawn < 2.0 * mantissa - 1.0
+    codes = (exponent - 1 + rounds_up).clamp_(max=127) + 127
+    smallest_power = 2.0**LEAST_EXPONENT
+    tiny_rounds_up = drawn * smallest_power < magnitude
+    codes = torch.where(magnitude < smallest_power, tiny_rounds_up, codes)
+    return codes.masked_fill_(~v.isfinite(), NO_NUMBER)
 
 
 def sign_packet(v: torch.Tensor, sizes: tuple[int, ...]) -> Body:

@@ -30,6 +30,62 @@ class Advice:
     why: str
 
 
+_DEFAULT_SHARE = 0.8  # of the budget for refreshes, as in the paper
+
+
+@dataclass(frozen=True)
+class _Run:
+    """The numbers that determine the noise of DIFF2. See `advise` for most of them.
+
+    Attributes:
+        mu: the budget of refreshes and differences, in Gaussian differential privacy.
+        factor: sensitivity of a sum to one record, in clipping radii.
+    """
+
+    mu: float
+    factor: int
+    rounds: int
+    dim: int
+    unit_weight: float
+    clip_grad: float
+    clip_diff: float
+    eta: float
+
+    def stable_period(self, refresh_share: float) -> float:
+        """Return the period at which the noise of differences begins to amplify itself."""
+        # Noise of a difference, divided by its noise multiplier and the norm of the gradient.
+        relative_noise = self.eta * self.factor * self.clip_diff * self.unit_weight
+        return (1 - refresh_share) * self.mu**2 / (self.dim * self.rounds * relative_noise**2)
+
+    def recommended_period(self, refresh_share: float) -> int:
+        """Return half of the stable period, but at most a tenth of the rounds, and at least 1."""
+        half_stable = math.floor(self.stable_period(refresh_share) / 2)
+        return max(1, min(half_stable, self.rounds // 10))
+
+    def best_share(self) -> float:
+        """Return the share of refreshes by a fixed-point iteration, since share and period depend on each other."""
+        share = _DEFAULT_SHARE
+        for _ in range(20):
+            share = self._balanced_share(share, self.recommended_period(share))
+        return share
+
+    def _balanced_share(self, share: float, period: int) -> float:
+        """Return the share `sqrt(A) / (sqrt(A) + sqrt(B))` for refreshes, limited to the range from 0.5 to 0.95.
+
+        A and B are the errors of refreshes and of differences. B uses the step length that results from the noise of
+        refreshes.
+        """
+        refreshes = math.ceil(self.rounds / period)
+        differences = self.rounds - refreshes
+        if differences == 0:
+            return _DEFAULT_SHARE
+        sensitivity = self.factor * self.unit_weight * self.clip_grad
+        refresh_noise = self.dim * refreshes / (share * self.mu**2) * sensitivity**2
+        root_a = math.sqrt(refreshes * self.clip_grad**2)
+        root_b = math.sqrt(period / 2 * differences * self.clip_diff**2 * self.eta**2 * refresh_noise)
+        return min(0.95, max(0.5, root_a / (root_a + root_b)))
+
+
 def advise(
     privacy: Privacy,
     rounds: int,
@@ -56,46 +112,24 @@ def advise(
     """
     assert privacy.epsilon is not None
     mu = math.sqrt(part) * mu_of(privacy.epsilon, privacy.delta)
-    # Noise of a difference, divided by its noise multiplier and the norm of the gradient.
-    relative_noise = eta * privacy.factor * clip_diff * unit_weight
+    run = _Run(mu, privacy.factor, rounds, dim, unit_weight, clip_grad, clip_diff, eta)
+    share = refresh_share if refresh_share else run.best_share()
+    period = run.recommended_period(share)
+    # A period of 1 has no differences, so a recommended share has no meaning for it.
+    is_share_meaningful = period > 1 or bool(refresh_share)
+    stable_period = run.stable_period(share if is_share_meaningful else _DEFAULT_SHARE)
+    return _explained(stable_period, period, share, rounds)
 
-    def stable(share: float) -> float:
-        """Return the period at which the noise of differences begins to amplify itself."""
-        return (1 - share) * mu**2 / (dim * rounds * relative_noise**2)
 
-    def balanced(share: float, period: int) -> float:
-        """Return the share `sqrt(A) / (sqrt(A) + sqrt(B))` for refreshes, limited to the range from 0.5 to 0.95.
-
-        A and B are the errors of refreshes and of differences. B uses the step length that results from the noise of
-        refreshes.
-        """
-        refreshes = math.ceil(rounds / period)
-        differences = rounds - refreshes
-        if not differences:
-            return 0.8
-        noise = dim * refreshes / (share * mu**2) * (privacy.factor * unit_weight * clip_grad) ** 2
-        of_refreshes = refreshes * clip_grad**2
-        of_differences = period / 2 * differences * clip_diff**2 * eta**2 * noise
-        return min(0.95, max(0.5, math.sqrt(of_refreshes) / (math.sqrt(of_refreshes) + math.sqrt(of_differences))))
-
-    def recommended(share: float) -> int:
-        return max(1, min(math.floor(stable(share) / 2), rounds // 10))
-
-    share = refresh_share or 0.8
-    if not refresh_share:
-        # This is a fixed-point iteration, since share and period depend on each other.
-        for _ in range(20):
-            share = balanced(share, recommended(share))
-    period = recommended(share)
-    # A period of 1 has no differences and no meaningful share, so the stable period then uses the default share.
-    stable_period = stable(share if period > 1 or refresh_share else 0.8)
+def _explained(stable_period: float, period: int, share: float, rounds: int) -> Advice:
+    """Return a recommendation with its reason, or the advice to use DP-GD if the stable period is below 2."""
     if stable_period < 2:
         why = (
             f"DIFF2 does not help here, because the noise of its differences grows after {stable_period:.3g} rounds."
             " Set restart_period: 1, which is DP-GD, or use more records, fewer rounds or parameters, or a smaller"
             " eta * clip_diff"
         )
-        return Advice(stable_period, 1, 1.0, why)
+        return Advice(stable_period, period=1, refresh_share=1.0, why=why)
     why = (
         f"the recommended restart_period is {period}: half of the stable period {stable_period:.3g}, and at most a"
         f" tenth of {rounds} rounds. Full gradients use {share:.0%} of the privacy budget"

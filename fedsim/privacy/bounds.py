@@ -21,40 +21,52 @@ def certified_epsilon(statistic: NDArray[np.float64], upper: NDArray[np.bool_], 
     Half of the trials determine the threshold, and the other half gives bounds for both error rates at this threshold
     (Clopper & Pearson, *Biometrika* 26, 1934): `eps >= log((true - delta) / false)`, for both orders of the data sets.
     """
-    is_for_threshold = np.arange(len(statistic)) % 2 == 0
-    best = 0.0
-    # The error is divided among two orders of the data sets, with two rates each.
-    for sign in (1.0, -1.0):
-        signed = sign * statistic
-        is_positive = upper == (sign > 0)
-        first_half = signed[is_for_threshold], is_positive[is_for_threshold]
-        second_half = signed[~is_for_threshold], is_positive[~is_for_threshold]
-        thresholds = np.quantile(signed[is_for_threshold], np.linspace(0.02, 0.999, 200))
-        guesses = [_epsilon(*_counts(*first_half, threshold), delta, error / 4) for threshold in thresholds]
-        threshold = thresholds[int(np.argmax(guesses))]
-        best = max(best, _epsilon(*_counts(*second_half, threshold), delta, error / 4))
-    return best
+    error_per_rate = error / 4  # two orders of the data sets, with two rates each
+    in_given_order = _held_out_epsilon(statistic, upper, delta, error_per_rate)
+    in_reverse_order = _held_out_epsilon(-statistic, np.logical_not(upper), delta, error_per_rate)
+    return max(0.0, in_given_order, in_reverse_order)
 
 
-def _counts(s: NDArray[np.float64], u: NDArray[np.bool_], threshold: float) -> tuple[int, int, int, int]:
-    said = s > threshold
-    return int((said & u).sum()), int(u.sum()), int((said & ~u).sum()), int((~u).sum())
+def _held_out_epsilon(
+    statistic: NDArray[np.float64], is_positive: NDArray[np.bool_], delta: float, error: float
+) -> float:
+    """Choose the best threshold on the even trials, and return the bound on epsilon that it gives on the odd ones."""
+
+    def epsilon_on(trials: slice, threshold: float) -> float:
+        return _epsilon(*_counts(statistic[trials], is_positive[trials], threshold), delta, error)
+
+    even, odd = slice(0, None, 2), slice(1, None, 2)
+    thresholds = np.quantile(statistic[even], np.linspace(0.02, 0.999, 200))
+    guesses = [epsilon_on(even, threshold) for threshold in thresholds]
+    return epsilon_on(odd, thresholds[int(np.argmax(guesses))])
 
 
-def _epsilon(true: int, positives: int, false: int, negatives: int, delta: float, error: float) -> float:
+def _counts(
+    statistic: NDArray[np.float64], is_positive: NDArray[np.bool_], threshold: float
+) -> tuple[int, int, int, int]:
+    """Return the numbers of true positives, of all positives, of false positives, and of all negatives."""
+    is_flagged = statistic > threshold
+    true_positives = int((is_flagged & is_positive).sum())
+    false_positives = int((is_flagged & ~is_positive).sum())
+    return true_positives, int(is_positive.sum()), false_positives, int((~is_positive).sum())
+
+
+def _epsilon(
+    true_positives: int, positives: int, false_positives: int, negatives: int, delta: float, error: float
+) -> float:
     """Return the bound on epsilon from the true and false positives of an attack.
 
     It uses a lower confidence limit of the true positive rate, and an upper one of the false positive rate.
     """
     from scipy.special import betaincinv
 
-    if not true or not negatives:
+    if not true_positives or not negatives:
         return 0.0
-    true_rate_low = float(betaincinv(true, positives - true + 1, error))
-    if false == negatives:
+    true_rate_low = float(betaincinv(true_positives, positives - true_positives + 1, error))
+    if false_positives == negatives:
         false_rate_high = 1.0
     else:
-        false_rate_high = float(betaincinv(false + 1, negatives - false, 1 - error))
+        false_rate_high = float(betaincinv(false_positives + 1, negatives - false_positives, 1 - error))
     return math.log((true_rate_low - delta) / false_rate_high) if true_rate_low > delta else 0.0
 
 
@@ -87,8 +99,13 @@ def simulated_delta(
         for losses, true_mean, other_mean in ((with_record, first, second), (without_record, second, first)):
             released = noise + true_mean * is_sampled
             losses += _log_density(released, true_mean, z, rate) - _log_density(released, other_mean, z, rate)
-    excesses = [np.maximum(0.0, -np.expm1(epsilon - losses)) for losses in (with_record, without_record)]
-    return max((float(part.mean()), float(part.std() / math.sqrt(draws))) for part in excesses)
+    return max(_delta_with_error(with_record, epsilon), _delta_with_error(without_record, epsilon))
+
+
+def _delta_with_error(losses: NDArray[np.float64], epsilon: float) -> tuple[float, float]:
+    """Return the mean of `max(0, 1 - exp(epsilon - loss))` over sampled privacy losses, and its standard error."""
+    excess = np.maximum(0.0, -np.expm1(epsilon - losses))
+    return float(excess.mean()), float(excess.std() / math.sqrt(len(losses)))
 
 
 def _log_density(seen: NDArray[np.float64], contribution: float, z: float, rate: float) -> NDArray[np.float64] | float:

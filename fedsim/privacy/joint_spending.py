@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError
-from fedsim.privacy.ledger import FILE, Ledger, read, whole
-from fedsim.privacy.sampled import total_epsilon
+from fedsim.privacy.ledger import FILE, Entry, Ledger, read, whole
+from fedsim.privacy.sampled import Events, total_epsilon
 
 SAME = ("unit", "relation", "delta")
 
@@ -46,24 +46,30 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
     ledgers = [read(text) for text in texts if whole(text)]  # an empty ledger means that the run had no release
     if not ledgers:
         return None
-    first_header = ledgers[0][0]
-    # Releases are counted by their noise multiplier and their sampling rate.
+    header, _ = ledgers[0]
+    epsilon = total_epsilon(_joint_events(ledgers), header["delta"], header["relation"])
+    n_unprotected = len(folders) - len(ledgers)
+    return {
+        "unit": header["unit"],
+        "relation": header["relation"],
+        "delta": header["delta"],
+        "runs": len(ledgers),
+        "unprotected_runs": n_unprotected,
+        "epsilon_of_private_runs": epsilon,
+        "epsilon": epsilon if n_unprotected == 0 else math.inf,
+        "note": "all runs used the same data: together they spend this, at the same delta",
+    }
+
+
+def _joint_events(ledgers: Sequence[tuple[dict[str, Any], list[Entry]]]) -> Events:
+    """Return the releases of all runs, counted by their noise multiplier and their sampling rate.
+
+    The most exposed workers can differ between runs, so the result is an upper bound.
+    """
     counts = Counter[tuple[float, float]]()
     for header, entries in ledgers:
         ledger = Ledger(header["delta"], header["relation"], header["exposure"])
         ledger.write(entries)
-        # The most exposed workers can differ between runs, so the sum is an upper bound.
         for z, rate, count in ledger.bound():
             counts[z, rate] += count
-    all_events = tuple((z, rate, count) for (z, rate), count in sorted(counts.items()))
-    spent = total_epsilon(all_events, first_header["delta"], first_header["relation"])
-    return {
-        "unit": first_header["unit"],
-        "relation": first_header["relation"],
-        "delta": first_header["delta"],
-        "runs": len(ledgers),
-        "unprotected_runs": len(folders) - len(ledgers),
-        "epsilon_of_private_runs": spent,
-        "epsilon": spent if len(ledgers) == len(folders) else math.inf,
-        "note": "all runs used the same data: together they spend this, at the same delta",
-    }
+    return tuple((z, rate, count) for (z, rate), count in sorted(counts.items()))

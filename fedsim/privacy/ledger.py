@@ -12,7 +12,7 @@ import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any
@@ -103,16 +103,19 @@ class Ledger:
         """Return the new entries for these releases. A release that is already in the ledger adds nothing."""
         new = []
         for entry in entries:
-            # A resumed run reaches a release from before the interruption. `_come_to` adds it to the totals so far.
-            if entry.place in self._ahead:
-                self._come_to(self._ahead.pop(entry.place))
-            last = self._last.get(entry.place)
-            if last is None:
+            self._catch_up_with(entry)
+            earlier = self._last.get(entry.place)
+            if earlier is None:
                 new.append(entry)
-            elif self._fresh or (last.cost, last.key) != (entry.cost, entry.key):
+            elif self._fresh or (earlier.cost, earlier.key) != (entry.cost, entry.key):
                 # With fresh noise, or with another cost or key, a repeated release reveals more. It counts again.
-                new.append(Entry(**{**asdict(entry), "attempt": last.attempt + 1}))
+                new.append(replace(entry, attempt=earlier.attempt + 1))
         return new
+
+    def _catch_up_with(self, entry: Entry) -> None:
+        """If an interrupted process has made a release at the same position, count that one as reached."""
+        if entry.place in self._ahead:
+            self._count_as_reached(self._ahead.pop(entry.place))
 
     def write(self, entries: Iterable[Entry]) -> None:
         """Add releases. They are written to disk first."""
@@ -123,7 +126,7 @@ class Ledger:
             self._add(entry, line)
             # While older releases are still ahead, the totals so far are separate and need the new entry, too.
             if self._ahead:
-                self._come_to(entry)
+                self._count_as_reached(entry)
 
     def _add(self, entry: Entry, line: str) -> None:
         """Add a release to the seal and to the totals in memory. `line` is its text in the file."""
@@ -135,7 +138,7 @@ class Ledger:
         if entry.rate == 1:
             self._square = self._square + self._squares(entry)
 
-    def _come_to(self, entry: Entry) -> None:
+    def _count_as_reached(self, entry: Entry) -> None:
         """Add a release to the totals of those that the resumed run has reached so far."""
         self._costs_so_far[entry.cost] += 1
         if entry.rate == 1:
@@ -176,11 +179,11 @@ class Ledger:
         for cost, count in costs.items():
             if count:
                 bounds[cost] = int(min(_rounded_up(count), count * growth + 1e-6))
-        return self._worst(bounds)
+        return self._largest_epsilon(bounds)
 
     def _epsilon(self, costs: Counter[tuple[float, float, int | None]], square: NDArray[np.float64]) -> float:
         if any(rate < 1 for _, rate, _ in costs):
-            return self._worst(costs)
+            return self._largest_epsilon(costs)
         return epsilon_of(math.sqrt(float(square.max())), self.delta)
 
     def by_worker(self) -> list[float]:
@@ -211,12 +214,12 @@ class Ledger:
         # Skip the accountant if the costs are within an earlier result, or within the promised events.
         if any(costs_after <= allowed for allowed in self._allowed):
             return True
-        if self.promised and _less(_at_most(costs_after), self.promised):
+        if self.promised and _is_contained(_at_most(costs_after), self.promised):
             return True
         # Test `_stride` repetitions of the new releases at once, and halve this number until they fit.
         while self._stride >= 1:
             costs_ahead = self._costs + Counter({cost: self._stride * count for cost, count in extra.items()})
-            if self._worst(costs_ahead) <= budget * (1 + TOLERANCE):
+            if self._largest_epsilon(costs_ahead) <= budget * (1 + TOLERANCE):
                 # Only the last eight results are remembered.
                 self._allowed = [*self._allowed[-7:], costs_ahead]
                 return True
@@ -224,28 +227,29 @@ class Ledger:
         self._stride = 1
         return False
 
-    def _worst(self, costs: Counter[tuple[float, float, int | None]]) -> float:
-        return max(total_epsilon(events, self.delta, self.relation) for events in self._distinct(costs))
+    def _largest_epsilon(self, costs: Counter[tuple[float, float, int | None]]) -> float:
+        return max(total_epsilon(events, self.delta, self.relation) for events in self._candidate_events(costs))
 
-    def _distinct(self, costs: Counter[tuple[float, float, int | None]]) -> set[Events]:
-        """Return the different sets of events of the workers, without those that another set contains.
+    def _candidate_events(self, costs: Counter[tuple[float, float, int | None]]) -> set[Events]:
+        """Return the events of only those workers that may have the largest epsilon. The accountant is slow."""
+        candidates = {self._events(costs, worker) for worker in self._most_exposed_workers(costs)}
 
-        Among workers with the same individual releases, only the most exposed one counts, because the accountant is
-        slow.
-        """
+        def is_contained_in_another(events: Events) -> bool:
+            return any(events != other and _is_contained(events, other) for other in candidates)
+
+        return {events for events in candidates if not is_contained_in_another(events)}
+
+    def _most_exposed_workers(self, costs: Counter[tuple[float, float, int | None]]) -> list[int]:
+        """Return the most exposed worker of each group of workers with the same individual releases."""
         individual: dict[int, list[tuple[float, float, int]]] = {}
-        for (z, rate, of_worker), count in costs.items():
-            if of_worker is not None:
-                individual.setdefault(of_worker, []).append((z, rate, count))
-        # Of the workers with the same individual releases, the most exposed one has the largest epsilon.
-        most_exposed: dict[tuple[tuple[float, float, int], ...], int] = {}
-        for worker in np.argsort(self.exposure).tolist():
-            most_exposed[tuple(sorted(individual.get(worker, ())))] = worker
-        candidates = {self._events(costs, worker) for worker in most_exposed.values()}
-        # `_less(a, b)` says that the events b contain the events a, so that a cannot cost more.
-        return {
-            events for events in candidates if not any(events != other and _less(events, other) for other in candidates)
-        }
+        for (z, rate, worker), count in costs.items():
+            if worker is not None:
+                individual.setdefault(worker, []).append((z, rate, count))
+        most_exposed = {}
+        for worker in np.argsort(self.exposure).tolist():  # more exposed workers come later, and replace the others
+            releases = tuple(sorted(individual.get(worker, ())))
+            most_exposed[releases] = worker
+        return list(most_exposed.values())
 
     def bound(self) -> list[tuple[float, float, int]]:
         """Return an upper bound for the events (z, rate, count) of any worker.
@@ -263,8 +267,8 @@ class Ledger:
                     largest_counts[z, rate] = max(count, largest_counts.get((z, rate), 0))
             largest_mu_squared = max(largest_mu_squared, mu_squared)
         # Releases without sampling compose to a single Gaussian release.
-        events = [(largest_mu_squared**-0.5, 1.0, 1)] if largest_mu_squared else []
-        return events + [(z, rate, count) for (z, rate), count in largest_counts.items()]
+        sampled_events = [(z, rate, count) for (z, rate), count in largest_counts.items()]
+        return _as_one_gaussian_event(largest_mu_squared) + sampled_events
 
     def _events(self, costs: Counter[tuple[float, float, int | None]], worker: int) -> Events:
         """Return the events of a worker. Those without sampling are combined into one Gaussian release."""
@@ -279,9 +283,8 @@ class Ledger:
                 mu_squared += count / multiplier**2
             else:
                 sampled[multiplier, rate] += count
-        events = [(mu_squared**-0.5, 1.0, 1)] if mu_squared else []
-        events += [(z, rate, count) for (z, rate), count in sorted(sampled.items())]
-        return tuple(events)
+        sampled_events = [(z, rate, count) for (z, rate), count in sorted(sampled.items())]
+        return (*_as_one_gaussian_event(mu_squared), *sampled_events)
 
     @property
     def reached(self) -> int:
@@ -309,14 +312,10 @@ class Ledger:
         self._sink = sink
         if not again:
             sink.truncate(0)
-        text = file.read_text(encoding="utf-8", errors="replace")
-        complete_text = whole(text)
-        if complete_text != text:
-            with file.open("r+b") as stream:
-                stream.truncate(len(complete_text.encode()))
-        if complete_text and not complete_text.endswith("\n"):
+        text = _remove_incomplete_line(file)
+        if text and not text.endswith("\n"):
             self._append("\n", durable=False)
-        return complete_text
+        return text
 
     def begin(self, header: Mapping[str, Any]) -> None:
         """Write the first line of a new ledger."""
@@ -351,32 +350,34 @@ class Ledger:
         Raises:
             RunError: releases are missing or different, or a line is invalid.
         """
-        entries = read(text)[1] if text else []
-        if len(entries) < least:
-            raise RunError(
-                f"{FILE}: contains {len(entries)} releases, but the checkpoint has counted {least}. The run can only be"
-                " resumed with the complete file"
-            )
-        # Fresh noise cannot be repeated, so all earlier releases count at once, and none is ahead.
-        if self._fresh:
+        entries = _entries_of(text, at_least=least)
+        if self._fresh:  # fresh noise cannot be repeated, so all earlier releases count at once
             reached = len(entries)
         elif reached is None:
             reached = least
+
         for count, entry in enumerate(entries, start=1):
-            # From here on, the releases have used the budget, but the resumed run has not reached them yet.
             if count == reached + 1:
-                self._costs_so_far = self._costs.copy()
-                self._square_so_far = self._square
-            if entry.place in self._ahead:  # The same release exists with different noise, so both count.
-                self._come_to(self._ahead.pop(entry.place))
+                self._separate_totals_so_far()
+            self._catch_up_with(entry)  # if the same release exists with different noise, both count
             self._add(entry, _line(entry))
             if count > reached:
                 self._ahead[entry.place] = entry
-            if count == least and seal and self.seal != seal:
-                raise RunError(
-                    f"{FILE}: the first {least} releases are not those that the checkpoint has counted; the run cannot"
-                    " be resumed on a ledger that was changed"
-                )
+            if count == least and seal:
+                self._check_seal(seal, least)
+
+    def _separate_totals_so_far(self) -> None:
+        """Keep the totals so far apart from now on: later releases have used the budget, but are not yet reached."""
+        self._costs_so_far = self._costs.copy()
+        self._square_so_far = self._square
+
+    def _check_seal(self, checkpoint_seal: bytes, n_releases: int) -> None:
+        """Raise an error unless the releases so far are those that the checkpoint has sealed."""
+        if self.seal != checkpoint_seal:
+            raise RunError(
+                f"{FILE}: the first {n_releases} releases are not those that the checkpoint has counted; the run cannot"
+                " be resumed on a ledger that was changed"
+            )
 
     def close(self) -> None:
         """Close the file.
@@ -406,11 +407,11 @@ def _line(entry: Entry) -> str:
     """Return a release as a line of JSON. It caches the part that is the same for thousands of releases."""
     worker = "null" if entry.worker is None else entry.worker
     place = f'"round": {entry.round}, "step": {entry.step}, "worker": {worker}, "attempt": {entry.attempt}'
-    return f"{{{place}, {_price_tag(entry.release, entry.z, entry.rate, entry.key)}}}\n"
+    return f"{{{place}, {_shared_json_fields(entry.release, entry.z, entry.rate, entry.key)}}}\n"
 
 
 @lru_cache(maxsize=256)
-def _price_tag(release: str, z: float, rate: float, key: str) -> str:
+def _shared_json_fields(release: str, z: float, rate: float, key: str) -> str:
     return json.dumps({"release": release, "z": z, "rate": rate, "key": key})[1:-1]
 
 
@@ -427,11 +428,42 @@ def _at_most(costs: Mapping[tuple[float, float, int | None], int]) -> Events:
     return tuple((z, rate, common[z, rate] + individual.get((z, rate), 0)) for z, rate in kinds)
 
 
-def _less(a: Events, b: Events) -> bool:
+def _is_contained(a: Events, b: Events) -> bool:
     """Return whether b contains a: a has no more sampled events of any kind, and at least as much Gaussian noise."""
-    many = {(z, rate): count for z, rate, count in b if rate < 1}
-    square = [sum(count / z**2 for z, rate, count in events if rate == 1) for events in (a, b)]
-    return square[0] <= square[1] and all(count <= many.get((z, rate), 0) for z, rate, count in a if rate < 1)
+    sampled_counts_of_b = {(z, rate): count for z, rate, count in b if rate < 1}
+    has_no_more_sampled = all(count <= sampled_counts_of_b.get((z, rate), 0) for z, rate, count in a if rate < 1)
+    return _mu_squared(a) <= _mu_squared(b) and has_no_more_sampled
+
+
+def _mu_squared(events: Events) -> float:
+    """Return mu^2 of the events without sampling, in Gaussian differential privacy."""
+    return sum(count / z**2 for z, rate, count in events if rate == 1)
+
+
+def _as_one_gaussian_event(mu_squared: float) -> list[tuple[float, float, int]]:
+    """Return the single event `(z, rate, count)` without sampling that has this mu^2, or none if it is 0."""
+    return [(mu_squared**-0.5, 1.0, 1)] if mu_squared else []
+
+
+def _remove_incomplete_line(file: Path) -> str:
+    """Cut off the last line of a ledger file if it is incomplete, and return the remaining text."""
+    text = file.read_text(encoding="utf-8", errors="replace")
+    complete_text = whole(text)
+    if complete_text != text:
+        with file.open("r+b") as stream:
+            stream.truncate(len(complete_text.encode()))
+    return complete_text
+
+
+def _entries_of(text: str, at_least: int) -> list[Entry]:
+    """Return the releases in the text of a ledger. Raise an error if the checkpoint has counted more."""
+    _, entries = read(text) if text else ({}, [])
+    if len(entries) < at_least:
+        raise RunError(
+            f"{FILE}: contains {len(entries)} releases, but the checkpoint has counted {at_least}. The run can only be"
+            " resumed with the complete file"
+        )
+    return entries
 
 
 def read(text: str) -> tuple[dict[str, Any], list[Entry]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import cast
 
@@ -75,8 +75,18 @@ def _fitting(epsilon: float, delta: float, relation: str, plan: tuple[Planned, .
     Raises:
         InputError: the sampling rate is so small that delta alone covers the releases, without noise.
     """
-    from scipy.optimize import brentq
+    _check_noise_is_needed(delta, plan)
 
+    def excess(log_factor: float) -> float:
+        events = tuple((math.exp(log_factor) * z[kind.name], kind.rate, kind.count) for kind in plan)
+        # The epsilon is 0 if delta alone covers all releases.
+        return math.log(max(epsilon_of_events(events, delta, relation) / epsilon, 1e-9))
+
+    return math.exp(_safe_root(excess))
+
+
+def _check_noise_is_needed(delta: float, plan: Sequence[Planned]) -> None:
+    """Raise an error if a unit is so rarely sampled that delta alone covers all releases."""
     sampling_probability = 1 - math.prod((1 - kind.rate) ** kind.count for kind in plan)
     if sampling_probability <= delta:
         raise InputError(
@@ -84,27 +94,30 @@ def _fitting(epsilon: float, delta: float, relation: str, plan: tuple[Planned, .
             "so no noise would be needed. Use a value far below 1 divided by the number of units"
         )
 
-    def excess(log_factor: float) -> float:
-        events = tuple((math.exp(log_factor) * z[kind.name], kind.rate, kind.count) for kind in plan)
-        # The epsilon is 0 if delta alone covers all releases.
-        return math.log(max(epsilon_of_events(events, delta, relation) / epsilon, 1e-9))
 
-    low = -0.25
-    high = 0.25
-    while excess(low) < 0:
+def _safe_root(decreasing: Callable[[float], float]) -> float:
+    """Return the root of a decreasing function, rounded towards the side on which the function is not positive."""
+    from scipy.optimize import brentq
+
+    low, high = -0.25, 0.25
+    while decreasing(low) < 0:
         low -= 0.5
-    while excess(high) > 0:
+    while decreasing(high) > 0:
         high += 0.5
-    root = cast(float, brentq(excess, low, high, xtol=1e-5))
-    # If the root is slightly over the budget, its tolerance is added to the noise.
-    return math.exp(root + 1e-5 if excess(root) > 0 else root)
+    tolerance = 1e-5
+    root = cast(float, brentq(decreasing, low, high, xtol=tolerance))
+    return root + tolerance if decreasing(root) > 0 else root
 
 
 def promised(z: dict[str, float], plan: Sequence[Planned]) -> Events:
     """Return the events of the most exposed unit in a plan. Those without sampling are one Gaussian release."""
-    square = sum(kind.count / z[kind.name] ** 2 for kind in plan if kind.count and kind.rate == 1)
-    sampled = [(z[kind.name], kind.rate, kind.count) for kind in plan if kind.count and kind.rate < 1]
-    return (*([(square**-0.5 / (1 + 1e-12), 1.0, 1)] if square else []), *sampled)
+    occurring = [kind for kind in plan if kind.count]
+    mu_squared = sum(kind.count / z[kind.name] ** 2 for kind in occurring if kind.rate == 1)
+    sampled_events = tuple((z[kind.name], kind.rate, kind.count) for kind in occurring if kind.rate < 1)
+    if mu_squared == 0:
+        return sampled_events
+    joint_z = mu_squared**-0.5 / (1 + 1e-12)  # slightly less noise, as a margin for rounding
+    return (joint_z, 1.0, 1), *sampled_events
 
 
 def spent(privacy: Privacy, z: dict[str, float], plan: Sequence[Planned]) -> float:

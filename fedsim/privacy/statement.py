@@ -17,20 +17,24 @@ def statement(facts: dict[str, Any]) -> list[str]:
     privacy = facts.get("privacy")
     if not privacy:
         return []
-    if "runs" in privacy:
-        lines = [
-            f"privacy  {_pair(privacy, 'epsilon_of_private_runs')} for all {privacy['runs']} private runs on the"
-            " same data together"
-        ]
-        if privacy["unprotected_runs"]:
-            lines.append(
-                f"         no guarantee for the whole study, because {privacy['unprotected_runs']} runs are not private"
-            )
-        return lines
-    if math.isinf(privacy["epsilon_server"]):
-        server = "but not from the server"
-    else:
-        server = "including the server"
+    is_study = "runs" in privacy
+    return _lines_of_study(privacy) if is_study else _lines_of_run(privacy)
+
+
+def _lines_of_study(privacy: dict[str, Any]) -> list[str]:
+    """Return the joint guarantee of a study's private runs, and a warning if it has other runs."""
+    guarantee = _pair(privacy, "epsilon_of_private_runs")
+    lines = [f"privacy  {guarantee} for all {privacy['runs']} private runs on the same data together"]
+    if privacy["unprotected_runs"]:
+        lines.append(
+            f"         no guarantee for the whole study, because {privacy['unprotected_runs']} runs are not private"
+        )
+    return lines
+
+
+def _lines_of_run(privacy: dict[str, Any]) -> list[str]:
+    """Return the guarantee of a run, from whom it protects, and what it does not cover."""
+    server = "but not from the server" if math.isinf(privacy["epsilon_server"]) else "including the server"
     return [
         f"privacy  {_pair(privacy, 'epsilon')}, if one {privacy['unit']} {MEANING[privacy['relation']]}",
         f"         protects from everyone who receives the models, {server} (trust: {privacy['trust']})",

@@ -12,6 +12,19 @@ from fedsim.api.algorithm import Oracle
 from fedsim.surrogate.history import History
 
 
+def _counts_before_and_after(
+    f: Oracle, counts: NDArray[np.int64], asks: int, memory: int | None
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return how many old queries each client keeps, and how many it stores after the `asks` queries of this round.
+
+    Participating clients drop their oldest queries, so that they never store more than `memory`.
+    """
+    takes_part = np.ones(f.n, dtype=bool) if f.cohort is None else np.isin(np.arange(f.n), f.cohort)
+    max_kept = np.inf if memory is None else max(0, memory - asks)
+    n_kept = np.where(takes_part, np.minimum(counts, max_kept).astype(np.int64), counts)
+    return n_kept, n_kept + asks * takes_part
+
+
 class Clients:
     """Query histories of the clients in one round, with one row per client.
 
@@ -43,25 +56,17 @@ class Clients:
         `memory` queries.
         """
         self._f = f
-        if f.cohort is None:
-            taking_part = np.ones(f.n, dtype=bool)
-        else:
-            taking_part = np.isin(np.arange(f.n), f.cohort)
-        # Participating clients drop their oldest points, to make room for the new ones.
-        max_kept = np.inf if memory is None else max(0, memory - asks)
-        n_kept = np.where(taking_part, np.minimum(counts, max_kept).astype(np.int64), counts)
-        self.counts: NDArray[np.int64] = n_kept + asks * taking_part
+        n_kept, self.counts = _counts_before_and_after(f, counts, asks, memory)
         capacity = int(self.counts.max())
         self.points = points.new_zeros((len(f.nodes), capacity, points.shape[2]))
         self.values = values.new_zeros((len(f.nodes), capacity))
+        self.histories: list[History] = []
         for row, node in enumerate(f.nodes):
-            size = n_kept[node]
-            newest = slice(counts[node] - n_kept[node], counts[node])
+            size = int(n_kept[node])
+            newest = slice(counts[node] - size, counts[node])
             self.points[row, :size] = points[row, newest]
             self.values[row, :size] = values[row, newest]
-        self.histories = [
-            make(self.points[row], self.values[row], int(n_kept[node])) for row, node in enumerate(f.nodes)
-        ]
+            self.histories.append(make(self.points[row], self.values[row], size))
 
     def ask(self, points: torch.Tensor) -> None:
         """Evaluate the clients' functions at `points [rows, count, dim]`, and store the values."""

@@ -19,6 +19,25 @@ from fedsim.surrogate.kernels import Kernel, Name, lower_gram
 PART = 3 << 18
 
 
+def _solve_with_noise(lower: torch.Tensor, values: torch.Tensor, noise: float) -> tuple[torch.Tensor, int]:
+    """Solve `(K + noise I) alpha = values` for the lower triangle of K, which is overwritten.
+
+    While the factorisation fails, the noise grows tenfold. Return alpha, and how often that has happened.
+    """
+    n_raised = 0
+    while True:
+        lower.diagonal().add_(noise)
+        factor, failure = torch.linalg.cholesky_ex(lower)
+        if int(failure) == 0:
+            return torch.cholesky_solve(values[:, None], factor)[:, 0], n_raised
+        if noise == 0.0:  # it cannot grow, so use least squares
+            symmetric = lower.tril() + lower.tril(-1).T
+            return torch.linalg.lstsq(symmetric, values[:, None], driver="gelsd").solution[:, 0], n_raised
+        lower.diagonal().sub_(noise)
+        noise *= 10.0
+        n_raised += 1
+
+
 class Features:
     """Random features of one seed.
 
@@ -68,23 +87,9 @@ class Features:
         """
         cosines = self._cosines(points, scale)
         gram = lower_gram(cosines, self.amplitude**2)
-        n_raised = 0
         if not bool(gram.diagonal().isfinite().all()):
-            return torch.full_like(self.phases, math.nan), n_raised
-        # Only the lower triangle of `gram` is valid. If its factorisation fails, try ten times the noise.
-        while True:
-            gram.diagonal().add_(noise)
-            factor, info = torch.linalg.cholesky_ex(gram)
-            if int(info) == 0:
-                alpha = torch.cholesky_solve(values[:, None], factor)[:, 0]
-                break
-            if noise == 0.0:
-                symmetric_gram = gram.tril() + gram.tril(-1).T
-                alpha = torch.linalg.lstsq(symmetric_gram, values[:, None], driver="gelsd").solution[:, 0]
-                break
-            gram.diagonal().sub_(noise)
-            noise = 10.0 * noise
-            n_raised = n_raised + 1
+            return torch.full_like(self.phases, math.nan), 0
+        alpha, n_raised = _solve_with_noise(gram, values, noise)
         return (alpha @ cosines).mul_(self.amplitude), n_raised
 
 

@@ -44,10 +44,10 @@ class History:
         self.raised = 0
         self._window = window
         self._noise = noise
-        self._level = noise_level
-        self._gaps = bool((values[:count] == GAP).any())
+        self._noise_level = noise_level
+        self._has_gaps = bool((values[:count] == GAP).any())
         self._posterior: Posterior | None = None
-        self._chosen = torch.empty(0, dtype=torch.int64)
+        self._last_window = torch.empty(0, dtype=torch.int64)
         self.spread = 0.0
 
     @property
@@ -56,7 +56,7 @@ class History:
         return self._noise_of(self.spread)
 
     def _noise_of(self, spread: float) -> float:
-        return self._noise + (self._level / (spread or 1.0)) ** 2
+        return self._noise + (self._noise_level / (spread or 1.0)) ** 2
 
     def add(self, points: torch.Tensor, values: torch.Tensor) -> None:
         """Append queries `[k, dim]` and their function values `[k]`, which are nan if missing."""
@@ -64,7 +64,7 @@ class History:
         missing = values.isnan()
         self.points[self.count : end] = points
         self.values[self.count : end] = torch.where(missing, GAP, values)
-        self._gaps = self._gaps or bool(missing.any())
+        self._has_gaps = self._has_gaps or bool(missing.any())
         self.count = end
 
     def nearest(self, x: torch.Tensor, count: int | None) -> torch.Tensor:
@@ -72,14 +72,14 @@ class History:
 
         Among queries with the same distance, older ones are preferred.
         """
-        # Missing values are stored as the large number `GAP`, and `_gaps` says whether there are any.
-        if self._gaps:
+        # Missing values are stored as the large number `GAP`, and `_has_gaps` says whether there are any.
+        if self._has_gaps:
             usable = (self.values[: self.count] < GAP).nonzero()[:, 0]
         else:
             usable = torch.arange(self.count)
         if count is None or len(usable) <= count:
             return usable
-        difference = (self.points[usable] if self._gaps else self.points[: self.count]) - x
+        difference = (self.points[usable] if self._has_gaps else self.points[: self.count]) - x
         squared = torch.linalg.vecdot(difference, difference)
         closest = squared.sort(stable=True).indices[:count]
         return usable[closest.sort().values]
@@ -128,29 +128,32 @@ class History:
         """Return the indices of the `count` queries nearest to x, their values scaled to [0, 1], and their spread."""
         chosen = self.nearest(x, count)
         values = self.values[chosen]
-        if len(values):
-            low, high = map(float, values.aminmax())
-        else:
-            low, high = 0.0, 0.0
-        return chosen, (values - low) / (high - low or 1.0), high - low
+        if len(values) == 0:
+            return chosen, values, 0.0
+        low, high = map(float, values.aminmax())
+        spread = high - low
+        divisor = spread if spread != 0 else 1.0
+        return chosen, (values - low) / divisor, spread
 
     def _conditioned(self, chosen: torch.Tensor, x: torch.Tensor, spread: float) -> Posterior:
         """Return the surrogate of a window. If the window only grew, the last factorisation is extended."""
-        n_reused = 0  # points whose factorisation can be kept
-        if self._posterior is not None and self._posterior.kernel == self.kernel:
-            has_only_grown = torch.equal(chosen[: len(self._chosen)], self._chosen)
-            has_same_noise = self._level == 0.0 or spread == self.spread
-            if has_only_grown and has_same_noise:
-                n_reused = len(self._chosen)
-        if self._posterior is None or not n_reused:
+        n_reused = self._n_reusable_points(chosen, spread)
+        if self._posterior is None or n_reused == 0:
             self._posterior = Posterior(self.kernel, self._noise_of(spread))
+        uses_all_points = len(chosen) == self.count
+        points = self.points[: self.count] if uses_all_points else self.points[chosen]
+
         raised_before = self._posterior.raised
-        if len(chosen) == self.count:
-            points = self.points[: self.count]
-        else:
-            points = self.points[chosen]
         self._posterior.condition(points, x, n_reused)
         self.raised += self._posterior.raised - raised_before
-        self._chosen = chosen
+        self._last_window = chosen
         self.spread = spread
         return self._posterior
+
+    def _n_reusable_points(self, chosen: torch.Tensor, spread: float) -> int:
+        """Return the size of the last window if its factorisation is valid for the start of the new one, else 0."""
+        if self._posterior is None or self._posterior.kernel != self.kernel:
+            return 0
+        has_only_grown = torch.equal(chosen[: len(self._last_window)], self._last_window)
+        has_same_noise = self._noise_level == 0.0 or spread == self.spread
+        return len(self._last_window) if has_only_grown and has_same_noise else 0

@@ -30,6 +30,14 @@ def likelihoods(name: Name, points: torch.Tensor, values: torch.Tensor, noise: f
     return torch.tensor(by_scale, dtype=torch.float64)
 
 
+def _peak_of_parabola(left: float, middle: float, right: float) -> float:
+    """Return where the parabola through these values at -1, 0 and 1 is largest, or 0 if it has no maximum."""
+    second_difference = left - 2.0 * middle + right
+    if second_difference < 0.0:
+        return 0.5 * (left - right) / second_difference
+    return 0.0
+
+
 def best(likelihood: torch.Tensor, dim: int) -> float:
     """Return the length scale with the highest likelihood, refined by a parabola through the neighbouring grid points.
 
@@ -41,9 +49,7 @@ def best(likelihood: torch.Tensor, dim: int) -> float:
         return float(scales[STEPS // 2])  # equal likelihoods give no information
     if top in (0, STEPS - 1):
         return float(scales[top])
-    left, middle, right = (float(likelihood[top + k]) for k in (-1, 0, 1))
-    second_difference = left - 2.0 * middle + right
-    shift = 0.5 * (left - right) / second_difference if second_difference < 0.0 else 0.0
+    shift = _peak_of_parabola(*likelihood[top - 1 : top + 2].tolist())
     # The grid is even in the logarithm, and `shift` counts its points.
     log_spacing = math.log(scales[1] / scales[0])
     return float(scales[top]) * math.exp(shift * log_spacing)

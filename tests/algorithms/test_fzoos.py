@@ -165,7 +165,7 @@ def test_gamma_is_one_over_t():
     history = History(torch.zeros(1, 2).double(), torch.zeros(1).double(), 1, None, 1e-6)
     for t in range(4):
         zero = torch.zeros(2).double()
-        seen.append(made._length(t, history, zero, zero, None, 5))
+        seen.append(made._prescribed_gamma(t, history, zero, 5))
     assert seen == [1.0, 1 / 2, 1 / 3, 1 / 4]
 
 
