@@ -66,63 +66,75 @@ class Outputs:
         problem = self._run.problem
         named = algorithm.models()
         if not named:
-            return self._usual(blocks, algorithm.in_round(k))
+            return self._default_models(blocks, algorithm.in_round(k))
         # A built-in method may say that a field holds its models, which can then be read without a copy.
         field = getattr(algorithm, "_model_field", None) if name is None and self._is_built_in else None
         if field and are_large(self._run.layout.rows, self._row_bytes):
-            return self._stored(getattr(blocks[0], field))
+            return self._models_in_field(getattr(blocks[0], field))
         model = algorithm.local_model if name is None else named[name]
         if iscoroutinefunction(model):
-            return self._completed(self._requested(blocks, model))
-        models = self._computed(blocks, model)
+            return self._completed(self._models_of_coroutine(blocks, model))
+        models = self._trained_models(blocks, model)
         if problem.node_states is not None:
             problem.node_states.undo()
         return models
 
-    def _stored(self, field: ClientRows | torch.Tensor) -> Models:
+    def _models_in_field(self, field: ClientRows | torch.Tensor) -> Models:
         """Return the models in a field of the state. A call of `local_model` would copy each one from the device."""
-        return self._gathered(field.blocks()) if isinstance(field, ClientRows) else self._of_server(field)
+        return self._as_models(field.blocks()) if isinstance(field, ClientRows) else self._models_of_server(field)
 
-    def _usual(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
+    def _default_models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
         """Return the models of an algorithm that names no further ones."""
         if type(algorithm).final_model is not SyncAlgorithm.final_model:
-            return self._completed(self._requested(blocks, algorithm.final_model))
+            return self._completed(self._models_of_coroutine(blocks, algorithm.final_model))
         parts = []
         for _, s, f in self._pieces(blocks):
             x = algorithm.local_model(s, f)
             if algorithm.plays_in_cohorts and states.is_shared(x, blocks[0]):
-                return self._of_server(x.detach())
+                return self._models_of_server(x.detach())
             parts.append(x.detach() if x.requires_grad else x)
         return self._completed(parts)
 
-    def _computed(self, blocks: Sequence[Any], model: Model) -> Models:
+    def _trained_models(self, blocks: Sequence[Any], model: Model) -> Models:
         """Return models that may train during the observation, on copies of the nodes' layers and buffers."""
         problem = self._run.problem
-        device = self._run.start.device
         parts = []
         # Completing zeros gives the personal layers and the buffers of all nodes.
         zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
         stored = in_blocks(self._features.complete(zeros))
         for rows, s, block_oracle in self._pieces(blocks):
             stored_rows = stored.between(rows.start, rows.stop)
-            # A new oracle samples the same batches in every observation, and other ones than the training.
-            f = self._oracle_of(block_oracle.nodes)
-            f.draws = OBSERVATION
-            f.buffers = stored_rows[:, problem.dim :].to(device)
-            if problem.local_dim and self._run.algorithm.plays_in_cohorts:
-                f.layers = stored_rows[:, problem.dim - problem.local_dim : problem.dim].to(device)
+            f = self._observing_oracle(block_oracle.nodes, stored_rows)
             x = model(s, f).detach()
-            has_rows = x.dim() == 2 and len(x) in (1, len(stored_rows))
-            if not has_rows or x.shape[1] not in (problem.dim, stored_rows.shape[1]):
-                raise RunError(
-                    f"algorithm: a model has the shape {list(x.shape)}. Return {problem.dim} parameters for each node, "
-                    "or one row for all"
-                )
+            self._check_model_shape(x, stored_rows)
             is_one_row = len(x) == 1 or x.stride(0) == 0
             if states.is_shared(x, blocks[0]) and is_one_row:
-                return self._of_server(x)
+                return self._models_of_server(x)
             parts.append(f.whole(x) if x.shape[1] == problem.dim else x.expand(len(stored_rows), -1))
-        return self._gathered(parts)
+        return self._as_models(parts)
+
+    def _observing_oracle(self, nodes: NDArray[np.int64], whole_models: torch.Tensor) -> BlockOracle:
+        """Return an uncounted oracle with the buffers and the personal layers in these nodes' whole models."""
+        problem = self._run.problem
+        device = self._run.start.device
+        oracle = self._oracle_of(nodes)
+        # It samples the same batches in every observation, and other ones than the training.
+        oracle.draws = OBSERVATION
+        oracle.buffers = whole_models[:, problem.dim :].to(device)
+        if problem.local_dim and self._run.algorithm.plays_in_cohorts:
+            oracle.layers = whole_models[:, problem.dim - problem.local_dim : problem.dim].to(device)
+        return oracle
+
+    def _check_model_shape(self, x: torch.Tensor, whole_models: torch.Tensor) -> None:
+        """Raise RunError unless x has one row or one for each node, of parameters with or without buffers."""
+        dim = self._run.problem.dim
+        n_nodes, dim_with_buffers = whole_models.shape
+        has_rows = x.dim() == 2 and len(x) in (1, n_nodes)
+        if not has_rows or x.shape[1] not in (dim, dim_with_buffers):
+            raise RunError(
+                f"algorithm: a model has the shape {list(x.shape)}. Return {dim} parameters for each node, "
+                "or one row for all"
+            )
 
     def _pieces(self, blocks: Sequence[Any]) -> Iterator[tuple[slice, Any, BlockOracle]]:
         """Yield ranges of this rank's rows, each with its state and an oracle."""
@@ -137,7 +149,7 @@ class Outputs:
             yield slice(begin, begin + len(f.nodes)), s, f
             begin += len(f.nodes)
 
-    def _of_server(self, x: torch.Tensor) -> Models:
+    def _models_of_server(self, x: torch.Tensor) -> Models:
         """Return the models of nodes that all use the first row of x."""
         rows = repeated(x[:1].to("cpu", copy=not self._is_built_in), self._run.layout.rows)
         return self._features.complete(rows) if self._lacks_buffers(x) else rows
@@ -154,9 +166,9 @@ class Outputs:
             x = joined(parts)
             whole = self._features.complete(x.cpu() if self._run.algorithm.plays_in_cohorts else x)
             parts = list(in_blocks(whole).blocks)
-        return self._gathered(parts)
+        return self._as_models(parts)
 
-    def _gathered(self, parts: list[torch.Tensor]) -> Models:
+    def _as_models(self, parts: list[torch.Tensor]) -> Models:
         """Return the models of all nodes, given by block."""
         if self._run.algorithm.plays_in_cohorts:
             parts = [moved(part, "cpu") for part in parts]
@@ -168,7 +180,7 @@ class Outputs:
         # The next round of a custom algorithm could change the models, too, so `cat` copies them.
         return joined(parts) if self._is_built_in else torch.cat(parts)
 
-    def _requested(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
+    def _models_of_coroutine(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
         """Return the models of each block from a coroutine. Its requests do not belong to the run."""
         run = self._run
         pairs = zip(self._views(blocks), self._oracles, strict=True)
@@ -182,22 +194,18 @@ class Outputs:
         if not self._has_state_metrics:
             return {}
         algorithm = self._run.algorithm.in_round(k)
-        layout = self._run.layout
-        parts = [algorithm.state_metrics(s, f) for s, f in zip(self._views(blocks), self._oracles, strict=True)]
-        means: dict[str, float | None] = {}
-        for name in parts[0]:
-            values = []
-            for part, f in zip(parts, self._oracles, strict=True):
-                value = part[name]
-                if value is not None:
-                    # A shared quantity has one number for all rows.
-                    values.append(value.reshape(-1).expand(len(f.nodes)))
-            if values:
-                rows = torch.cat(values).cpu().double()[:, None]
-                means[name] = float(total(rows, layout)[0]) / layout.n
-            else:
-                means[name] = None
-        return means
+        by_block = [algorithm.state_metrics(s, f) for s, f in zip(self._views(blocks), self._oracles, strict=True)]
+        return {name: self._mean_over_nodes([metrics[name] for metrics in by_block]) for name in by_block[0]}
+
+    def _mean_over_nodes(self, by_block: Sequence[torch.Tensor | None]) -> float | None:
+        """Return the mean of a metric over the nodes of all ranks, or None if no block has a value."""
+        pairs = zip(by_block, self._oracles, strict=True)
+        # A shared quantity has one number for all rows.
+        values = [value.reshape(-1).expand(len(oracle.nodes)) for value, oracle in pairs if value is not None]
+        if not values:
+            return None
+        column = torch.cat(values).cpu().double()[:, None]
+        return float(total(column, self._run.layout)[0]) / self._run.layout.n
 
     def _views(self, blocks: Sequence[Any]) -> Sequence[Any]:
         """Return the states in the form that algorithms can read."""
