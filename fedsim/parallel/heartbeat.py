@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fedsim.parallel.machine import COMPILATION
 from fedsim.parallel.sockets import exactly, meet, near
+from fedsim.parallel.transport import print_last_message
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
@@ -282,8 +283,7 @@ class Watch:
             self._tell(FAILED)
             self._transport.abort(full)
         elif culprit is not None:
-            # The main thread may have redirected `sys.stderr`.
-            print(full, file=sys.__stderr__, flush=True)
+            print_last_message(full)
             os._exit(1)
 
     def _tell(self, kind: bytes, text: bytes = b"") -> None:

@@ -13,7 +13,7 @@ import numpy as np
 
 from fedsim.errors import InputError
 from fedsim.parallel.launchers import mpi_advice
-from fedsim.parallel.transport import Bytes, Transport, comes_true
+from fedsim.parallel.transport import Bytes, Transport, comes_true, print_last_message
 
 # Seconds between polls. Busy waiting would take CPU time from the peer process.
 NAP = 20e-6
@@ -115,8 +115,7 @@ class MpiTransport(Transport):
 
     def abort(self, message: str) -> None:
         """Print the message once, and end all processes of the job."""
-        # Another thread may have redirected `sys.stderr`, for example during a trial.
-        print(message, file=sys.__stderr__, flush=True)
+        print_last_message(message)
         self._comm.Abort(1)
 
     def leaves_with_all(self, seconds: float) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.parallel.transport import Bytes, Links, Tensors, Transport, comes_true
+from fedsim.parallel.transport import Bytes, Links, Tensors, Transport, comes_true, print_last_message
 
 # After a lost connection, the watch has this number of seconds to name the failed process. Then gloo's error is shown.
 PATIENCE = 5.0
@@ -141,8 +141,7 @@ class TorchTransport(Transport):
 
     def abort(self, message: str) -> None:
         """Print the message and end this process at once: torchrun then ends the others."""
-        # While torch formats a traceback in another thread, it replaces `sys.stderr` by a buffer.
-        print(message, file=sys.__stderr__, flush=True)
+        print_last_message(message)
         os._exit(1)
 
     def leaves_with_all(self, seconds: float) -> bool:

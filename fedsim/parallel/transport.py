@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
@@ -156,3 +157,11 @@ def comes_true(test: Callable[[], bool], seconds: float) -> bool:
         time.sleep(pause)
         pause = min(2 * pause, 0.01)
     return True
+
+
+def print_last_message(message: str) -> None:
+    """Print why the job ends, on the real standard error.
+
+    Another thread may have replaced `sys.stderr` by a buffer, as torch does while it formats a traceback.
+    """
+    print(message, file=sys.__stderr__, flush=True)
