@@ -59,14 +59,15 @@ class Outputs:
         """Return every node's model with its buffers, `[rows, dim + buffers]`: the one that it uses, or a named one.
 
         If all nodes have the server's model, the result is one row, expanded to all of them. Large models, and those on
-        a device, stay in their blocks. `k` is the latest round. Methods with named models, such as fine-tuned ones, use
-        the largest step sizes instead of those of this round.
+        a device, stay in their blocks. `k` is the latest round, whose step sizes apply.
         """
         algorithm = self._run.algorithm
+        if not algorithm._tunes_with_largest_step:
+            algorithm = algorithm.in_round(k)
         problem = self._run.problem
         named = algorithm.models()
         if not named:
-            return self._default_models(blocks, algorithm.in_round(k))
+            return self._default_models(blocks, algorithm)
         # A built-in method may say that a field holds its models, which can then be read without a copy.
         field = getattr(algorithm, "_model_field", None) if name is None and self._is_built_in else None
         if field and are_large(self._run.layout.rows, self._row_bytes):
