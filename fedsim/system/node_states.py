@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import json
-from base64 import b64decode, b64encode
-from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -16,12 +13,11 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.errors import few
-from fedsim.system.attributes import HOOKS, REMOVED, Attributes, State, name_of
+from fedsim.system.attributes import HOOKS, Attributes, State, name_of
+from fedsim.system.encoding import decoded, encoded
 from fedsim.system.shared_state import SharedState
 
 Bytes = NDArray[np.uint8]
-SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
-MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
 
 
 class NodeStates:
@@ -123,19 +119,19 @@ class NodeStates:
         # Encoding replaces objects of the trained model by their paths, and decoding finds those of the copy.
         paths = {id(value): path for path, value in self.attributes.objects.items()}
         entries = self._entries(of_model, paths)
-        attributes.put({(path, name): _decoded(value, attributes.objects) for path, name, value in entries})
+        attributes.put({(path, name): decoded(value, attributes.objects) for path, name, value in entries})
 
     def saved(self) -> Bytes | None:
         """Return all states for a checkpoint, or None if there are none."""
         return self._encoded(self._states) if self._states else None
 
-    def load(self, encoded: Bytes) -> None:
+    def load(self, message: Bytes) -> None:
         """Set the states that `saved` or another rank has encoded."""
         objects = self.attributes.objects
-        nodes, unsent = json.loads(encoded.tobytes())
+        nodes, unsent = json.loads(message.tobytes())
         self._unsent_names |= dict.fromkeys(unsent)
         for node, entries in nodes:
-            self._set(node, {(path, name): _decoded(value, objects) for path, name, value in entries})
+            self._set(node, {(path, name): decoded(value, objects) for path, name, value in entries})
 
     def _encoded(self, nodes: Iterable[int]) -> Bytes:
         """Return the states of these nodes, and the names that could not be encoded, as the bytes of JSON."""
@@ -159,7 +155,7 @@ class NodeStates:
                 self._unsent_names[name_of(key)] = None
                 continue
             try:
-                entries.append([path, name, _encoded(value, paths)])
+                entries.append([path, name, encoded(value, paths)])
             except TypeError:
                 if not is_hook:
                     self._unsent_names[name_of(key)] = None
@@ -179,74 +175,3 @@ class NodeStates:
                 "values, store numbers, text, tensors or containers of these"
             )
         return notes
-
-
-def _encoded(value: Any, paths: dict[int, str]) -> Any:
-    """Return a value as JSON data. Objects that the model had at the start are given by their `paths`.
-
-    Raises:
-        TypeError: the value has no encoding.
-    """
-    kind = type(value)
-    if value is None or kind in (bool, int, float, str):
-        return value
-    if value is REMOVED:
-        return ["removed"]
-    if id(value) in paths:
-        return ["known", paths[id(value)]]
-    if isinstance(value, torch.Tensor) and not value.requires_grad and value.layout == torch.strided:
-        return _encoded_tensor(value)
-    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcU":
-        return ["array", b64encode(value.tobytes()).decode(), value.dtype.str, value.shape, kind is np.ndarray]
-    return _encoded_container(value, paths)
-
-
-def _encoded_tensor(tensor: torch.Tensor) -> list[Any]:
-    """Return a tensor as JSON data: a tag, its bytes in base 64, its type, its shape and the kind of its device."""
-    flat = tensor.cpu().contiguous().reshape(-1).clone()
-    text = b64encode(flat.view(torch.uint8).numpy().data).decode()
-    return ["tensor", text, str(tensor.dtype).removeprefix("torch."), tensor.shape, tensor.device.type]
-
-
-def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
-    """Return a container as a list of its type's name and its items. A mapping alternates keys and values."""
-    kind = type(value)
-    if kind is SimpleNamespace:
-        return ["namespace", _encoded(vars(value), paths)]
-    if kind is deque:
-        return ["deque", _encoded(list(value), paths), value.maxlen]
-    if kind in SEQUENCES.values():
-        return [kind.__name__, *(_encoded(item, paths) for item in value)]
-    if kind in MAPPINGS.values():
-        return [kind.__name__, *(_encoded(part, paths) for item in value.items() for part in item)]
-    raise TypeError(kind.__name__)
-
-
-def _tensor_of_bytes(raw: bytes, shape: list[int], dtype: torch.dtype) -> torch.Tensor:
-    tensor = torch.empty(shape, dtype=dtype)
-    tensor.view(-1).view(torch.uint8).copy_(torch.tensor(np.frombuffer(raw, np.uint8)))
-    return tensor
-
-
-def _decoded(data: Any, objects: dict[str, Any]) -> Any:
-    """Return the value that `_encoded` has encoded."""
-    match data:
-        case ["removed"]:
-            return REMOVED
-        case ["known", path]:
-            return objects[path]
-        case ["tensor", text, dtype, shape, device]:
-            return _tensor_of_bytes(b64decode(text), shape, getattr(torch, dtype)).to(device)
-        case ["array", text, dtype, shape, is_array]:
-            array = np.frombuffer(b64decode(text), dtype).reshape(shape).copy()
-            return array if is_array else array[()]
-        case ["namespace", attributes]:
-            return SimpleNamespace(**_decoded(attributes, objects))
-        case ["deque", items, length]:
-            return deque(_decoded(items, objects), length)
-        case [kind, *encoded]:
-            items = [_decoded(item, objects) for item in encoded]
-            if kind in SEQUENCES:
-                return SEQUENCES[kind](items)
-            return MAPPINGS[kind](dict(zip(items[::2], items[1::2], strict=True)))
-    return data

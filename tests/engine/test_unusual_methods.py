@@ -162,6 +162,62 @@ def test_schedule_outside_of_rounds(tmp_path):
     assert result.last("reported_wall_seconds") == 7
 
 
+@dataclass(frozen=True)
+class ShowingTwo(Showing):
+    def models(self):
+        return {"other": lambda s, f: s.x - self.eta}
+
+
+def test_schedule_in_named_models(tmp_path):
+    """A method with named models also shows those of the latest round's step size, and not of the largest one."""
+    result = fedsim.run(algorithm=ShowingTwo([1, 8, 2]), **SERVER | {"schedule": {"horizon": 3}}, folder=tmp_path)
+    assert result.model(0).tolist() == [1 + 2] * 4
+
+
+@dataclass
+class Remembered:
+    x: Shared
+    first: Shared = None
+    total: Shared = 0
+    history: Shared = ()
+    table: Shared = None
+
+
+@dataclass(frozen=True)
+class Remembering(fedsim.SyncAlgorithm):
+    keeps_function: bool = False
+
+    async def start(self, x0, f, rng):
+        return Remembered(x0[:1])
+
+    async def round(self, s, k, f, rng):
+        g = await Mean(f.gradient(s.x.expand(len(f.nodes), -1), None, rng))
+        if k:
+            assert (type(s.first), type(s.history), type(s.table["norms"])) == (int, tuple, list)
+            assert s.total.shape == (1,)
+            g = g + 0.5 * s.history[0][1] / s.table["norms"][-1]
+        norms = [*(s.table or {"norms": []})["norms"], float(g.norm())]
+        table = {"norms": norms, "of": len if self.keeps_function else None}
+        return Remembered(s.x - 0.1 * g, 7, s.total + g.sum(1), (*s.history, (k, g)), table)
+
+
+def test_resume_with_python_values(tmp_path):
+    """Shared numbers, tuples and dicts keep their types and values in a checkpoint, and enter the digest."""
+    sections = SERVER | {"checkpoint": {}}
+    whole = fedsim.run(algorithm=Remembering(), **sections | {"schedule": {"horizon": 4}}, folder=tmp_path / "whole")
+    fedsim.run(algorithm=Remembering(), **sections, folder=tmp_path / "half")
+    resumed = fedsim.resume(tmp_path / "half", overrides={"schedule.horizon": 4}, algorithm=Remembering())
+    assert resumed.digest == whole.digest
+
+
+def test_resume_with_a_value_that_cannot_be_saved(tmp_path):
+    """Such a run ends normally, and its resume names the field."""
+    method = Remembering(keeps_function=True)
+    fedsim.run(algorithm=method, **SERVER, checkpoint={}, folder=tmp_path)
+    with pytest.raises(fedsim.InputError, match=r"Remembered\.table: a checkpoint cannot store a builtin_function"):
+        fedsim.resume(tmp_path, overrides={"schedule.horizon": 4}, algorithm=method)
+
+
 @dataclass
 class ServerState:
     x: torch.Tensor

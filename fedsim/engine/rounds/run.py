@@ -410,7 +410,7 @@ class Rounds(Runner):
 
     def save(self) -> dict[str, NDArray]:
         """Return the state, the round, the number of draws, and the counts of all ranks. All ranks call this."""
-        saved = states.saved_fields(self.fields(), self._layout)
+        saved = states.saved_fields(self.fields(), self._layout) | states.saved_python_values(self._states[0])
         saved["round"] = np.array([self._round, self._oracles[0].draws])
         saved |= self._features.save() | self.player.save()
         counts = reduce_counts(self.counts.as_dict(), self._layout)

@@ -1,0 +1,104 @@
+"""Encodes numbers, text, tensors and containers of these as JSON. Unlike pickle, reading them runs no code."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections import Counter, OrderedDict, deque
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.system.attributes import REMOVED
+
+SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
+MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
+
+
+def as_bytes(value: Any) -> NDArray[np.uint8]:
+    """Return a value as an array for a checkpoint.
+
+    Raises:
+        TypeError: the value has no encoding.
+    """
+    text = json.dumps(encoded(value, paths={}))
+    return np.frombuffer(text.encode(), np.uint8).copy()
+
+
+def from_bytes(array: NDArray[np.uint8]) -> Any:
+    """Return the value that `as_bytes` has encoded."""
+    return decoded(json.loads(array.tobytes()), objects={})
+
+
+def encoded(value: Any, paths: dict[int, str]) -> Any:
+    """Return a value as JSON data. Objects that the model had at the start are given by their `paths`.
+
+    Raises:
+        TypeError: the value has no encoding.
+    """
+    kind = type(value)
+    if value is None or kind in (bool, int, float, str):
+        return value
+    if value is REMOVED:
+        return ["removed"]
+    if id(value) in paths:
+        return ["known", paths[id(value)]]
+    if isinstance(value, torch.Tensor) and not value.requires_grad and value.layout == torch.strided:
+        return _encoded_tensor(value)
+    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcU":
+        return ["array", b64encode(value.tobytes()).decode(), value.dtype.str, value.shape, kind is np.ndarray]
+    return _encoded_container(value, paths)
+
+
+def _encoded_tensor(tensor: torch.Tensor) -> list[Any]:
+    """Return a tensor as JSON data: a tag, its bytes in base 64, its type, its shape and the kind of its device."""
+    flat = tensor.cpu().contiguous().reshape(-1).clone()
+    text = b64encode(flat.view(torch.uint8).numpy().data).decode()
+    return ["tensor", text, str(tensor.dtype).removeprefix("torch."), tensor.shape, tensor.device.type]
+
+
+def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
+    """Return a container as a list of its type's name and its items. A mapping alternates keys and values."""
+    kind = type(value)
+    if kind is SimpleNamespace:
+        return ["namespace", encoded(vars(value), paths)]
+    if kind is deque:
+        return ["deque", encoded(list(value), paths), value.maxlen]
+    if kind in SEQUENCES.values():
+        return [kind.__name__, *(encoded(item, paths) for item in value)]
+    if kind in MAPPINGS.values():
+        return [kind.__name__, *(encoded(part, paths) for item in value.items() for part in item)]
+    raise TypeError(kind.__name__)
+
+
+def _tensor_of_bytes(raw: bytes, shape: list[int], dtype: torch.dtype) -> torch.Tensor:
+    tensor = torch.empty(shape, dtype=dtype)
+    tensor.view(-1).view(torch.uint8).copy_(torch.tensor(np.frombuffer(raw, np.uint8)))
+    return tensor
+
+
+def decoded(data: Any, objects: dict[str, Any]) -> Any:
+    """Return the value that `encoded` has encoded."""
+    match data:
+        case ["removed"]:
+            return REMOVED
+        case ["known", path]:
+            return objects[path]
+        case ["tensor", text, dtype, shape, device]:
+            return _tensor_of_bytes(b64decode(text), shape, getattr(torch, dtype)).to(device)
+        case ["array", text, dtype, shape, is_array]:
+            array = np.frombuffer(b64decode(text), dtype).reshape(shape).copy()
+            return array if is_array else array[()]
+        case ["namespace", attributes]:
+            return SimpleNamespace(**decoded(attributes, objects))
+        case ["deque", items, length]:
+            return deque(decoded(items, objects), length)
+        case [kind, *encoded_items]:
+            items = [decoded(item, objects) for item in encoded_items]
+            if kind in SEQUENCES:
+                return SEQUENCES[kind](items)
+            return MAPPINGS[kind](dict(zip(items[::2], items[1::2], strict=True)))
+    return data
