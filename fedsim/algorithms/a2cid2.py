@@ -111,13 +111,17 @@ def steps(step: float, setting: Setting) -> tuple[Constant, ...]:
 
 
 def with_momentum(table: Dynamics, step: float, momentum: float) -> Dynamics:
-    """Add a heavy-ball buffer `b = momentum b + grad` to the dynamics. The variables then move by `-step b`."""
+    """Add a heavy-ball buffer `b = momentum b + grad` to the dynamics. The variables then move by `-step b`.
+
+    `table` has the coefficients of the dynamics without the buffer. A gradient event first multiplies the variables by
+    the matrix `gradient_map`, and then adds `gradient_jump` times the gradient.
+    """
     if momentum == 0:
         return table
-    k = table.k
-    gradient_map = np.eye(k + 1)
+    n_variables = table.k
+    gradient_map = np.eye(n_variables + 1)
     # The buffer is the last variable. Its column moves the others by `-step momentum b`, and scales b itself.
-    gradient_map[:, k] = [-step * momentum] * k + [momentum]
+    gradient_map[:, n_variables] = [-step * momentum] * n_variables + [momentum]
 
     def padded(row: np.ndarray) -> np.ndarray:
         return np.append(row, 0.0)
@@ -130,6 +134,7 @@ def with_momentum(table: Dynamics, step: float, momentum: float) -> Dynamics:
         gradient_jump=np.append(table.gradient_jump, 1.0),
         message=padded(table.message),
         gossip_jump=padded(table.gossip_jump),
+        # A row of `start` has the coefficients of x0, its gradient and the mean gradient. So b starts at 0.
         start=np.vstack([table.start, np.zeros(3)]),
         output=padded(table.output),
         gradient_map=gradient_map,

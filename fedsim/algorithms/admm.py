@@ -227,19 +227,23 @@ class LTADMM(GradientMethod):
         return EdgeState(x0, zero, zero, self.estimator.start(f, x0))
 
     async def round(self, s: EdgeState, k: int, f: Oracle, rng: Draws) -> EdgeState:
-        """Run one round: tau gradients, one exchange."""
+        """Run one round: `local_steps` gradients, one exchange."""
         x = s.x
         memory = s.memory
-        # `s.s` sums the auxiliary variables of a node over its edges, and `s.t` those of its neighbours.
+        # Both ends of an edge have an auxiliary variable. These are their sums over the edges of a node.
+        own_sum = s.s
+        opposite_sum = s.t
+
         own_weight = self.penalty * self._degrees[f.nodes].to(s.x)
-        pull = own_weight * s.x - s.s
+        pull = own_weight * s.x - own_sum
         dual_step = self.step if self.dual_step is None else self.dual_step
-        for t in range(self.local_steps):
-            g, memory = self.estimator(f, x, memory, k * self.local_steps + t, self.batch, rng)
+        for local_step in range(self.local_steps):
+            g, memory = self.estimator(f, x, memory, k * self.local_steps + local_step, self.batch, rng)
             x = x - self.step * g - dual_step * pull
+
         # The Laplacian gives `degree x_i - sum_j x_j`, so this is the penalty times the sum of the neighbours' models.
-        neighbour_sum = own_weight * x - self.penalty * await Mix(x, "laplacian")
+        weighted_neighbours = own_weight * x - self.penalty * await Mix(x, "laplacian")
         relaxation = self.relaxation
-        new_s = (1 - relaxation) * s.s - relaxation * s.t + 2 * relaxation * neighbour_sum
-        new_t = (1 - relaxation) * s.t - relaxation * s.s + 2 * relaxation * own_weight * x
-        return EdgeState(x, new_s, new_t, memory)
+        new_own = (1 - relaxation) * own_sum - relaxation * opposite_sum + 2 * relaxation * weighted_neighbours
+        new_opposite = (1 - relaxation) * opposite_sum - relaxation * own_sum + 2 * relaxation * own_weight * x
+        return EdgeState(x=x, s=new_own, t=new_opposite, memory=memory)

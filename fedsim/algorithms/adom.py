@@ -82,8 +82,8 @@ class ADOMPlus(SyncAlgorithm):
     _T: int = field(default=1, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> ADOMPlus:
-        """Compute chi and T, and store L and mu. Raise an error if mu = 0 or the graph has no edges."""
-        super().resolve(setting)
+        """Store L, mu, the condition number chi of the gossip matrix, and the number T of mixings per round."""
+        super().resolve(setting)  # only checks `needs`: it raises an error for an unknown L, mu = 0 or no edges
         assert setting.L is not None
         assert setting.mu is not None
         resolved = self.derived(_L=setting.L, _mu=setting.mu)._with_gossip_matrix(setting)
@@ -92,7 +92,11 @@ class ADOMPlus(SyncAlgorithm):
         return resolved.derived(_T=1)
 
     def _with_gossip_matrix(self, setting: Setting) -> Self:
-        """Choose the gossip matrix (`I - W`, or the scaled Laplacian), and store its condition number chi."""
+        """Choose the gossip matrix, and store its condition number chi.
+
+        It is `I - W` if the user has chosen a mixing matrix W, or if W changes between rounds. `_largest_eigenvalue =
+        0` tells `_gossip` of this choice. Otherwise, it is the Laplacian divided by its largest eigenvalue.
+        """
         if setting.mixing_changes or setting.has_mixing_section:
             setting.require(self.called, "mixing")
             return self.derived(_chi=1 / setting.mixing_gap, _largest_eigenvalue=0.0)  # no Laplacian, so no eigenvalue
@@ -100,10 +104,17 @@ class ADOMPlus(SyncAlgorithm):
         return self.derived(_chi=max(1.0, largest / smallest), _largest_eigenvalue=largest)
 
     def _with_repeated_mixing(self, setting: Setting) -> Self:
-        """Store the number T of mixings that together act like one mixing with a condition number of at most 2."""
+        """Store the number T of mixings per round, and replace chi by the condition number of all T together.
+
+        chi is the condition number of the gossip matrix. One mixing shrinks disagreement by the factor `1 - 1 / chi`.
+        So `chi ln 2` mixings at least halve it, which gives a condition number of at most 2.
+
+        Raises:
+            InputError: the mixing matrix changes between rounds.
+        """
         if setting.mixing_changes:  # mixing several times with the same matching has no further effect
             setting.require(f"{self.called} with multi_consensus", "fixed mixing")
-        n_mixings = math.ceil(self._chi * math.log(2) - 1e-12)
+        n_mixings = math.ceil(self._chi * math.log(2) - 1e-12)  # a rounding error must not add a mixing
         chi = 2.0 if n_mixings > 1 else self._chi
         return self.derived(_chi=chi, _T=n_mixings)
 

@@ -70,8 +70,8 @@ class CBO(SyncAlgorithm):
     _problem: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Store whether the particles must be scattered at the start, and the problem with its box."""
-        needs = ("edges", "row") if self.graph else ()
+        """Store the problem, the bounds of its coordinates, and whether `start` must scatter the particles."""
+        needs = ("edges", "row") if self.graph else ()  # "row" is a row-stochastic mixing matrix
         setting.require(self.called, *needs)
         problem = setting.problem
         return super().resolve(setting).derived(_scatters=setting.common_start, _box=problem.box, _problem=problem)
@@ -88,6 +88,11 @@ class CBO(SyncAlgorithm):
         return centre.expand_as(s.x)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
+        """Start the particles at x0, or scatter them if x0 is the same for all, since they would then never move.
+
+        Without bounds, they get normal noise around x0. With bounds (a box), they are uniform in the box, whatever x0
+        is. `f.inside` projects them onto the constraints of the problem.
+        """
         if not self._scatters:
             return State(x0)
         if self._box is None:

@@ -48,7 +48,7 @@ class Compressed(WithUpdateRule):
     clip: Positive | None = None
     compress: Compression = TOP
     _sizes: tuple[int, ...] = field(default=(), init=False, repr=False)
-    _scaled: tuple[str, ...] = field(default=(), init=False, repr=False)
+    _scaling_notes: tuple[str, ...] = field(default=(), init=False, repr=False)
 
     gammas: ClassVar[Mapping[str, str]] = {"gamma": "compress"}  # the compressor that limits each gossip step size
 
@@ -62,24 +62,26 @@ class Compressed(WithUpdateRule):
         return messages
 
     def resolve(self, setting: Setting) -> Any:
-        """Compute the gossip step sizes that the compressors allow for the model's tensors.
+        """Replace each gossip step size `gamma: auto` by the value that its compressor allows.
 
-        With `gamma: auto`, fedsim scales an unbiased compressor to a contraction if it is too coarse for any gamma.
+        A round has one or two messages, each with a gamma and a compressor. If an unbiased compressor is too coarse for
+        any gamma, fedsim scales it to a contraction, and stores a note for the user.
         """
         resolved = super().resolve(setting)
         sizes = tuple(setting.tensor_sizes)
         automatic = [message for message in self._messages() if message.gamma == "auto"]
         too_coarse = [message for message in automatic if _needs_scaling(message.compressor, sizes)]
-        scaled = {message.compressor_key: message.compressor.contraction() for message in too_coarse}
-        fields: dict[str, Any] = dict(scaled)
+        scaled_compressors = {message.compressor_key: message.compressor.contraction() for message in too_coarse}
+        new_options: dict[str, Any] = dict(scaled_compressors)
         for message in automatic:
-            compressor = scaled.get(message.compressor_key, message.compressor)
-            fields[message.gamma_key] = _automatic_gamma(compressor, sizes)
-        if scaled:
-            # Both messages may share one compressor. It stays unscaled for a message whose gamma is set.
-            fields = self._compressors_with_set_gamma() | fields
+            compressor = scaled_compressors.get(message.compressor_key, message.compressor)
+            new_options[message.gamma_key] = _automatic_gamma(compressor, sizes)
+        if scaled_compressors:
+            # A message without its own compressor falls back on `compress`, which may just have been scaled.
+            # If the gamma of such a message is a number, the unscaled compressor becomes its own option.
+            new_options = self._compressors_with_set_gamma() | new_options
         notes = dict.fromkeys(self._scaling_note(message.compressor, sizes) for message in too_coarse)
-        return resolved.derived(**fields, _sizes=sizes, _scaled=tuple(notes))
+        return resolved.derived(**new_options, _sizes=sizes, _scaling_notes=tuple(notes))
 
     def _compressors_with_set_gamma(self) -> dict[str, Compressor]:
         """Return the compressors of the messages whose gamma is a number, by their keys in the scenario."""
@@ -93,8 +95,11 @@ class Compressed(WithUpdateRule):
         )
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        """Return a note for each scaled compressor, and for each gamma that is too large for its compressor."""
-        notes = [*super().notes(setting), *self._scaled]
+        """Return a note for each scaled compressor, and for each gamma that is too large for its compressor.
+
+        The safe gamma is a cautious estimate, so only a gamma of more than twice that value gets a note.
+        """
+        notes = [*super().notes(setting), *self._scaling_notes]
         for message in self._messages():
             safe_gamma = allowed_gamma(message.compressor, self._sizes)
             if message.gamma > 2 * safe_gamma:
@@ -161,14 +166,20 @@ def _automatic_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
 
 
 def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
-    """Return a step size for which gossip on compressed copies is stable, or 0 if none is known.
+    """Return the largest step size for which gossip on copies is stable with the compressor `who`, or 0.
 
-    The values come from measurements, because the bounds of the papers are thousands of times smaller. The measurements
-    used rings, tori, stars and complete graphs, with and without gradients. With top-k compression, gossip is stable at
-    4 delta and diverges at 5 to 8 delta. With random-k compression, it is stable at delta and diverges at 2 delta.
-    Unbiased compressors allow 0.5 if their error is at most 0.65 of the squared norm of a typical vector. If the error
-    is as large as the squared norm, no step is small enough. Sign compression preserves most of a typical vector, far
-    more than its guarantee says.
+    The result is `2.5 delta` for top-k and `delta` for other contractions, at most 1, where delta is the contraction
+    factor. Unbiased and sign compressors get 1 if their error is below 0.65 of the squared norm of a typical vector.
+    Otherwise they get 0, which means that no stable step is known.
+
+    These rules come from measurements, because the bounds of the papers are thousands of times smaller. The
+    measurements used rings, tori, stars and complete graphs, with and without gradients:
+
+    - Top-k is stable at 4 delta, and diverges at 5 to 8 delta.
+    - Random-k is stable at delta, and diverges at 2 delta.
+    - Unbiased compressors below the limit of 0.65 are stable at 0.5, which is the most that `gamma: auto` takes.
+      If the error is as large as the squared norm, no step is small enough.
+    - Sign compression preserves most of a typical vector, far more than its guarantee says.
     """
     quality = who.quality(sizes)
     if quality.delta is None or isinstance(who, Sign):
@@ -178,7 +189,10 @@ def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
 
 
 def _guaranteed_delta(quality: Quality) -> float:
-    """Return the contraction factor that a compressor guarantees: for an unbiased one, `1 - omega` or 0."""
+    """Return the contraction factor that a compressor guarantees: for an unbiased one, `1 - omega` or 0.
+
+    A compressor that declares neither delta nor omega has no known error, and counts as exact: the result is 1.
+    """
     if quality.delta is not None:
         return quality.delta
     if quality.omega is None:
@@ -264,24 +278,31 @@ class CDProxSGT(Compressed):
         return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> CDProxSGTState:
-        """Start at x0. Variables that the neighbours do not know start at 0."""
+        """Start the models, before mixing (`half`) and after it, at x0. Trackers y and gradients g start at 0.
+
+        The public copies, which the neighbours know, start at 0. With `copies: x0`, those of the models start at x0.
+        """
         zero = torch.zeros_like(x0)
-        known = x0 if self.copies == "x0" else zero
+        public_x = x0 if self.copies == "x0" else zero
         moments = self.optimiser.start(x0)
-        return CDProxSGTState(x=x0, y=zero, g=zero, x_hat=known, y_hat=zero, half=x0, moments=moments)
+        return CDProxSGTState(x=x0, y=zero, g=zero, x_hat=public_x, y_hat=zero, half=x0, moments=moments)
 
     async def round(self, s: CDProxSGTState, k: int, f: Oracle, rng: Draws) -> CDProxSGTState:
-        """Run one round: one gradient, two compressed exchanges."""
+        """Run one round: one gradient, two compressed exchanges.
+
+        y tracks the mean gradient. h and `half` are y and x before their gossip steps. `y_hat` and `x_hat` are their
+        public copies, which neighbours build from the compressed messages.
+        """
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         h = s.y + g - s.g
         compress_y = self.compress if self.compress_y is None else self.compress_y
-        y_hat, y_sum = await self._update_and_mix_copies(compress_y, h, s.y_hat, rng, "compress y")
-        y = _gossip_step(h, self.gamma_y, y_sum, y_hat)
-        u, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
-        half = f.prox(u, self.eta)
-        x_hat, x_sum = await self._update_and_mix_copies(self.compress, half, s.x_hat, rng, "compress x")
-        x = _gossip_step(half, self.gamma_x, x_sum, x_hat)
-        return CDProxSGTState(x, y, g, x_hat, y_hat, half, moments)
+        y_hat, mixed_y_hat = await self._update_and_mix_copies(compress_y, h, s.y_hat, rng, "compress y")
+        y = _gossip_step(h, self.gamma_y, mixed_y_hat, y_hat)
+        before_prox, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
+        half = f.prox(before_prox, self.eta)
+        x_hat, mixed_x_hat = await self._update_and_mix_copies(self.compress, half, s.x_hat, rng, "compress x")
+        x = _gossip_step(half, self.gamma_x, mixed_x_hat, x_hat)
+        return CDProxSGTState(x=x, y=y, g=g, x_hat=x_hat, y_hat=y_hat, half=half, moments=moments)
 
 
 @dataclass
@@ -337,17 +358,22 @@ class ChocoSGD(Compressed):
         return ChocoState(x0, torch.zeros_like(x0), x0, self.optimiser.start(x0))
 
     async def round(self, s: ChocoState, k: int, f: Oracle, rng: Draws) -> ChocoState:
-        """Run one round: one gradient, one compressed exchange."""
+        """Run one round: one gradient, one compressed exchange.
+
+        `half` is the model before the gossip step. `x_hat` is its public copy, which neighbours build from the
+        compressed messages.
+        """
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
-        u, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
-        half = f.prox(u, self.eta)
+        before_prox, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
+        half = f.prox(before_prox, self.eta)
         exchange = self._update_and_mix_copies(self.compress, half, s.x_hat, rng, "compress x")
         # The exchange only runs when it is awaited, so memory can be freed before it starts.
-        if type(self).round is ChocoSGD.round:
+        is_round_overridden = type(self).round is not ChocoSGD.round
+        if not is_round_overridden:
             # Large models need this memory for the exchange. A custom subclass may still read the old state.
-            del s.x, s.x_hat, s.half, g, u
-        x_hat, x_sum = await exchange
-        return ChocoState(_gossip_step(half, self.gamma, x_sum, x_hat), x_hat, half, moments)
+            del s.x, s.x_hat, s.half, g, before_prox
+        x_hat, mixed_x_hat = await exchange
+        return ChocoState(_gossip_step(half, self.gamma, mixed_x_hat, x_hat), x_hat, half, moments)
 
 
 @dataclass
@@ -408,7 +434,10 @@ class BEER(Compressed):
     gamma: Gamma = "auto"
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> BEERState:
-        """Compute the first gradients."""
+        """Start the gradient trackers v at the first gradients.
+
+        The public copies of x and v (`x_hat`, `v_hat`) start at 0, and so do their mixes (`x_sum`, `v_sum`).
+        """
         g = clipped(f.gradient(x0, self.batch, rng), self.clip)
         zero = torch.zeros_like(x0)
         moments = self.optimiser.start(x0)

@@ -109,13 +109,17 @@ class EF21(CompressedGradients):
         return KnownState(x, g, await self.mean(g, f))
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
-        """Take the server's step, then receive the compressed changes."""
-        s = KnownState(s.x - self.eta * s.mean, s.known, s.mean)
-        # The packet has the compressed differences of the clients' gradients from the estimates `s.known`.
-        packet = self.news(s, f, rng)
-        mean_change = await self.mean(packet, f)
+        """Take the server's step, then receive the compressed changes.
+
+        `s.known` has the server's estimate of each client's gradient, and `s.mean` is the mean of these estimates.
+        """
+        s = KnownState(x=s.x - self.eta * s.mean, known=s.known, mean=s.mean)
+
+        compressed_changes = self.news(s, f, rng)  # the gradients at the new point, minus `s.known`
+        mean_change = await self.mean(compressed_changes, f)  # the server averages the messages
+
         # The mean only covers the participants, so it counts with their share of all clients.
-        return KnownState(s.x, s.known + packet.dense, s.mean + self.share(f) * mean_change)
+        return KnownState(x=s.x, known=s.known + compressed_changes.dense, mean=s.mean + self.share(f) * mean_change)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -167,10 +171,15 @@ class DIANA(CompressedGradients):
         return KnownState(await self.begin(x0, f), nothing.expand_as(x0), nothing)
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
-        """Receive the compressed differences, take the server's step, and update the estimates."""
-        # The packet has the compressed differences of the clients' gradients from the estimates `s.known`.
-        packet = self.news(s, f, rng)
+        """Receive the compressed differences, take the server's step, and update the estimates.
+
+        `s.known` has the server's estimate of each client's gradient, and `s.mean` is the mean of these estimates.
+        """
+        differences = self.news(s, f, rng)  # the gradients minus `s.known`, compressed
         alpha = float(self.alpha)
-        mean_difference = await self.mean(packet, f)
-        mean = s.mean + alpha * self.share(f) * mean_difference
-        return KnownState(s.x - self.eta * (s.mean + mean_difference), s.known + alpha * packet.dense, mean)
+        mean_difference = await self.mean(differences, f)  # the server averages the messages
+
+        # The mean only covers the participants, so it counts with their share of all clients.
+        new_mean_estimate = s.mean + alpha * self.share(f) * mean_difference
+        x = s.x - self.eta * (s.mean + mean_difference)
+        return KnownState(x=x, known=s.known + alpha * differences.dense, mean=new_mean_estimate)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 
@@ -45,7 +45,11 @@ class Continuized(DynamicsAlgorithm):
     needs: ClassVar[tuple[str, ...]] = ("dual", "L", "mu", "rates")
 
     def dynamics(self, setting: Setting) -> Dynamics:
-        """Return the dynamics of y and z, which have no gradient events."""
+        """Return the dynamics of y and z, which have no gradient events.
+
+        With `dual`, nodes send the dual gradient at y, so `message` must be 0. An exchange moves z by `gossip_jump`,
+        which is the same on all edges, and y by `edge_jump` times the `edge_scale` of its edge.
+        """
         eta, gamma, gamma_z, total_rate = _constants(setting)
         eta *= total_rate
         return Dynamics(
@@ -58,7 +62,7 @@ class Continuized(DynamicsAlgorithm):
             gossip_jump=np.array([0.0, -gamma_z]),
             edge_jump=np.array([-gamma, 0.0]),
             edge_scale=setting.resistances * total_rate,
-            start=np.zeros((2, 3)),
+            start=np.zeros((2, 3)),  # y = z = 0; the columns weight x0, its gradient and the mean gradient
             output=np.array([0.0, 1.0]),
             dual=True,
             node_clocks=False,
@@ -76,14 +80,27 @@ class Continuized(DynamicsAlgorithm):
         )
 
 
-def _constants(setting: Setting) -> tuple[float, float, float, float]:
-    """Return eta, gamma and gamma' for the normalised rates, and the sum of the actual rates."""
+class _Constants(NamedTuple):
+    """The flow rate and the step sizes of y and z for normalised rates, and the sum of the actual rates."""
+
+    eta: float
+    gamma: float
+    gamma_z: float
+    total_rate: float
+
+
+def _constants(setting: Setting) -> _Constants:
+    """Return the constants of the method, for rates that are normalised to one event per unit of time.
+
+    chi1 is 1 over the smallest positive eigenvalue of the rates' Laplacian, and chi2 is half the largest effective
+    resistance of an edge. `gamma_z`, the step size of z, is gamma' in the formulas.
+    """
     assert setting.L is not None
     assert setting.mu is not None
     total_rate = float(setting.rates.sum())
-    mu_g = 1 / (setting.chi1 * total_rate)
-    r_max = 2 * setting.chi2 * total_rate
-    eta = math.sqrt(mu_g / r_max * setting.mu / setting.L)
-    gamma = setting.mu / (2 * r_max)
-    gamma_z = math.sqrt(setting.L * setting.mu / (2 * mu_g * r_max))
-    return eta, gamma, gamma_z, total_rate
+    spectral_gap = 1 / (setting.chi1 * total_rate)
+    largest_resistance = 2 * setting.chi2 * total_rate
+    eta = math.sqrt(spectral_gap / largest_resistance * setting.mu / setting.L)
+    gamma = setting.mu / (2 * largest_resistance)
+    gamma_z = math.sqrt(setting.L * setting.mu / (2 * spectral_gap * largest_resistance))
+    return _Constants(eta=eta, gamma=gamma, gamma_z=gamma_z, total_rate=total_rate)

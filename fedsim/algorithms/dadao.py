@@ -93,10 +93,13 @@ class DADAO(DynamicsAlgorithm):
     beta_t: Given = "auto"
 
     def resolve(self, setting: Setting) -> DADAO:
-        """Compute the constants that are `auto`, with the formulas of the class.
+        """Choose the starting values (`init`), and compute the constants that are `auto` as in `FORMULAS`.
+
+        The formulas depend on the constant nu, by default half of the strong convexity mu.
 
         Raises:
-            InputError: L or mu > 0 is missing while constants are `auto`, or `theorem4` is used without a common start.
+            InputError: L or mu > 0 is missing while constants are `auto`. Or `init: theorem4`, the start of the paper's
+                Theorem 4, is used although the nodes start from different points.
         """
         init = self._chosen_init(setting)
         auto_names = [name for name in FORMULAS if field_values(self)[name] == "auto"]
@@ -170,14 +173,25 @@ class DADAO(DynamicsAlgorithm):
         return "from the scenario"
 
     def _is_derived(self, name: str, setting: Setting) -> bool:
-        """Return whether a constant has the value that the theory derives, given nu."""
-        if setting.L is None or (name == "nu" and not setting.mu):
+        """Return whether a constant has the value that the theory gives it.
+
+        The theory derives nu from mu, and all other constants from the nu of this run.
+        """
+        if setting.L is None:
             return False
-        nu = "auto" if name == "nu" else self.nu
-        return field_values(self)[name] == theory(setting, nu)[name]
+        if name != "nu":
+            return field_values(self)[name] == theory(setting, self.nu)[name]
+        if not setting.mu:
+            return False
+        return field_values(self)["nu"] == theory(setting)["nu"]
 
     def guarantee(self, setting: Setting) -> Guarantee | None:
-        """Return Theorem 4 with the corrected rate: `E sum_i ||x_i - x*||^2` falls by `exp(-rate t)`."""
+        """Return the bound of Theorem 4: `E sum_i ||x_i - x*||^2` falls by `exp(-rate t)`.
+
+        The rate is that of the proof, because the printed one is too large by `sqrt 2`. `slowdown` is the factor by
+        which slow communication reduces it. With another start, the bound still indicates a slope. With stochastic
+        gradients or other constants, it is void: it does not apply at all.
+        """
         if setting.L is None or not setting.mu:
             return None
         kappa = setting.L / setting.mu
@@ -253,9 +267,14 @@ def _only(variable: str) -> np.ndarray:
 
 
 def _start(init: str, nu: float) -> np.ndarray:
-    """Return the starting values `[6, 3]` as coefficients of (x0, grad f_i(x0), mean gradient).
+    """Return the starting values of the six variables, `[6, 3]`, for the option `init`.
 
-    The rows are x, xt, y, yt, z, zt.
+    The rows are x, xt, y, yt, z, zt, where xt is the momentum partner of x, and so on. A row `[a, b, c]` stands for `a
+    x0 + b grad f_i(x0) + c (mean gradient)`. nu is the method's constant, by default mu / 2.
+
+    - `authors_code`: x = x0, and all others are 0.
+    - `local`: x = xt = x0, and all others are 0.
+    - `theorem4`: x = xt = x0, y = yt = grad f_i(x0) - nu x0, and z = zt = mean y - y.
     """
     x, zero = [1.0, 0, 0], [0.0, 0, 0]
     if init == "authors_code":

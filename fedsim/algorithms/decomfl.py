@@ -72,10 +72,11 @@ class DeComFL(SyncAlgorithm):
     batch: Sampling | None = None
 
     def resolve(self, setting: Setting) -> Self:
+        """Raise an error for too many participants, or for a `batch` if the problem has no losses on minibatches."""
         if (self.participants or 0) > setting.n:
             raise InputError(f"algorithm.participants: got {self.participants} for {setting.n} clients. Use fewer")
-        needs = ["sampled values"] if self.batch else []
-        setting.require(self.called, *needs)
+        if self.batch:
+            setting.require(self.called, "sampled values")  # `called` is the method's name in the error
         return super().resolve(setting)
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64]:
@@ -117,12 +118,21 @@ class DeComFL(SyncAlgorithm):
         The state already has the model that these slopes lead to, so the server sends placeholders of the same size.
         """
         slopes_per_round = self.local_steps * self.directions
-        n_missed = s.missed[0, clients, None].cpu() * slopes_per_round
-        if not n_missed.any():
+        missed_rounds = s.missed[0, clients, None].cpu()  # [clients, 1]
+        n_missed_slopes = missed_rounds * slopes_per_round
+        if not n_missed_slopes.any():
             return
-        is_sent = torch.arange(int(n_missed.max())) < n_missed
-        placeholders = Packed(lambda slopes: slopes, (is_sent.to(s.x.dtype), is_sent))
-        await Serve(None, lambda *_: (placeholders, None))
+
+        # In a pair (values, mask), only the values inside the mask count as traffic. They need no decoding.
+        is_sent = torch.arange(int(n_missed_slopes.max())) < n_missed_slopes
+        dummy_slopes = is_sent.to(s.x.dtype)
+        placeholders = Packed(lambda slopes: slopes, (dummy_slopes, is_sent))
+
+        def reply(_uploads: object, _nodes: object) -> tuple[Packed, None]:
+            """Return the server's messages, and None because it has nothing to remember."""
+            return placeholders, None
+
+        await Serve(None, reply)  # the clients upload nothing
 
     def _slopes_along(self, z: torch.Tensor, x: torch.Tensor, f: Oracle, rng: Draws) -> torch.Tensor:
         """Return the forward differences `[rows, P]` at x along the directions `z [P, dim]`. Failed ones are 0."""

@@ -61,6 +61,7 @@ class DFedAvg(SyncAlgorithm):
         velocity = 0.0
         for _ in range(self.local_steps):
             velocity = self.momentum * velocity + f.gradient(local_model, self.batch, rng)
-            # A network's pass may itself change the model, so that change is applied before the step.
+            # A neural network may change its own parameters while it computes a gradient.
+            # `take_pass` returns this side effect, which is applied before the step.
             local_model = f.take_pass().applied(local_model) - self.eta * velocity
         return ModelState(await Mix(local_model))

@@ -168,7 +168,10 @@ class DIFF2GD(PrivateAlgorithm):
         return DIFF2State(x, x, torch.zeros_like(x), x, chosen)  # type: ignore[arg-type] - a number is shared, too
 
     async def round(self, s: DIFF2State, k: int, f: Oracle, rng: Draws) -> DIFF2State:
-        """Estimate the gradient, then take the step."""
+        """Estimate the gradient v, and let `routine` take the step along it.
+
+        `returned: random` outputs the model of one random round, `s.chosen`. `candidate` keeps that model.
+        """
         v = await self.estimate(s, k, f)
         x, new_candidate = await self.routine(s.x, v, k, f, rng)
         is_output_round = k + 1 == s.chosen
@@ -176,12 +179,13 @@ class DIFF2GD(PrivateAlgorithm):
         return DIFF2State(x=x, x_before=s.x, v=v, candidate=candidate, chosen=s.chosen)
 
     async def estimate(self, s: DIFF2State, k: int, f: Oracle) -> torch.Tensor:
-        """Return v of round k: a new private gradient, or the last v plus a private difference."""
+        """Return the gradient estimate v of round k: a new private gradient, or the last v plus a difference."""
         if k % int(self.restart_period) == 0:
             return await self._release_gradient(s.x, k, f)
         distance = float(torch.linalg.vector_norm(s.x - s.x_before))
         if distance == 0.0:
-            # All differences are 0 for any data, so nothing is released.
+            # All differences are 0 for any data, so no difference is released.
+            # The local steps of a subclass still release data in this round, and need their budget.
             await Spend(k, tuple(self.local_charges(k, f)))
             return s.v
         return s.v + await self._release_difference(s, distance, k, f)
@@ -221,19 +225,33 @@ class DIFF2GD(PrivateAlgorithm):
         return Clip(at_most, self.clipping == "per_layer", inner)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return T, the step, the budget share, the stable period, kappa T, and the noise."""
+        """Return the period T, the step, the budget share, and two measures of stability, after those of the base.
+
+        kappa is the squared noise that a gradient difference adds to a step, relative to the squared last step. It adds
+        up over T rounds, and amplifies itself if `kappa T > 1`. The stable period is the T with `kappa T = 1`. If it is
+        below 2, not even one difference fits between two full gradients.
+        """
         period = float(self.restart_period)
         constants = [Constant("T", period, "rounds from refresh to refresh"), Constant("eta", float(self.eta), "step")]
         if setting.privacy is not None:
             constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
-            constants.append(Constant("kappa T", self._kappa(setting) * period, "below 1: noise stays bounded"))
+            constants.append(
+                Constant("kappa T", self._noise_amplification(setting) * period, "below 1: noise stays bounded")
+            )
         if self._advice is not None:
+            # mu: Gaussian privacy budget, d: dimension, R: rounds, k: `privacy.factor`, C2: `clip_diff`,
+            # w: largest weight of a record.
             formula = "(1 - share) mu^2 / (d R (k eta C2 w)^2): kappa T = 1; below 2, DIFF2 cannot help"
             constants.append(Constant("stable period", self._advice.stable_period, formula))
         return (*super().constants(setting), *constants)
 
-    def _kappa(self, setting: Setting) -> float:
-        """Return the expected squared noise in a step along a difference, over the squared length of the last step."""
+    def _noise_amplification(self, setting: Setting) -> float:
+        """Return kappa: the expected squared noise that a gradient difference adds to a step, relative to the last.
+
+        The clipping radius of a difference, and thus its noise, is proportional to the length of the last step. The
+        sensitivity is this radius times the largest weight of a record (`unit_weight`), times `privacy.factor`, which
+        is 2 if a record is replaced and otherwise 1.
+        """
         privacy = setting.privacy
         assert privacy is not None
         multiplier = multipliers(privacy, self.plan(setting)).get("difference", 0.0)
@@ -243,7 +261,11 @@ class DIFF2GD(PrivateAlgorithm):
         return setting.dim * noise_per_coordinate**2
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        """Return the advice on the period, and a warning if the noise of the differences amplifies itself."""
+        """Return the advice on the period T, and notes on a step size that depends on records and on growing noise.
+
+        Noise makes a step longer, and a longer step needs more noise in the next gradient difference. The constant
+        "kappa T" measures this feedback over a period. Above 1, the noise grows.
+        """
         notes = list(super().notes(setting))
         if self._advice is not None:
             is_advised = self._advice.period == int(self.restart_period)
@@ -251,9 +273,9 @@ class DIFF2GD(PrivateAlgorithm):
             notes.append(contrast + self._advice.why)
         if setting.privacy is not None and self._step_from_L:
             notes.append("eta = 1/L: where L is computed from records, as in regressions, it is not covered by epsilon")
-        kappa = next((c.value for c in self.constants(setting) if c.name == "kappa T"), 0.0)
-        if kappa > 1 and int(self.restart_period) > 1:
+        kappa_T = next((c.value for c in self.constants(setting) if c.name == "kappa T"), 0.0)
+        if kappa_T > 1 and int(self.restart_period) > 1:
             notes.append(
-                f"kappa T = {kappa:.3g} > 1: the noise of differences amplifies itself. Use a shorter restart_period"
+                f"kappa T = {kappa_T:.3g} > 1: the noise of differences amplifies itself. Use a shorter restart_period"
             )
         return tuple(notes)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, ClassVar
 
 import numpy as np
@@ -79,15 +79,19 @@ class DIFF2BVRLSGD(DIFF2GD):
         return super().resolve(setting)
 
     def plan(self, setting: Setting) -> tuple[Planned, ...]:
-        """Return the planned releases: full gradients, differences, and those of the worker with most local steps."""
+        """Return the planned releases: full gradients, differences, and the local steps of the busiest worker.
+
+        The local steps get the share `local_part` of the privacy budget. The other two kinds divide the rest.
+        """
         releases = super().plan(setting)
         local_part = self.local_part
         if self.local_steps == 1:
             return releases
-        global_releases = tuple(Planned(p.name, p.count, p.share * (1 - local_part), p.rate) for p in releases)
+        global_releases = tuple(replace(release, share=release.share * (1 - local_part)) for release in releases)
         # The workers take turns, so each has at most rounds / n turns, rounded up.
         max_turns = (setting.rounds + setting.n - 1) // setting.n
-        return (*global_releases, Planned("local", max_turns * (self.local_steps - 1), local_part, self.batch_rate))
+        local = Planned("local", count=max_turns * (self.local_steps - 1), share=local_part, rate=self.batch_rate)
+        return (*global_releases, local)
 
     @property
     def local_part(self) -> float:
@@ -101,7 +105,11 @@ class DIFF2BVRLSGD(DIFF2GD):
     async def routine(
         self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, rng: Draws
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the last iterate of this round's worker, and a uniformly sampled one of its iterates."""
+        """Take the local steps from x, with the private gradient v. Return the last iterate and a random one.
+
+        All rows take the steps, but only the worker whose turn it is uses its records, and broadcasts its results. Each
+        step after the first has a charge, which is its cost in privacy. `regular_gradient` is that of l2.
+        """
         eta = float(self.eta)
         candidate_step = 1 + int(rng.shared("local candidate").integers(self.local_steps))
 
@@ -125,14 +133,19 @@ class DIFF2BVRLSGD(DIFF2GD):
     async def _private_difference(
         self, y: torch.Tensor, y_before: torch.Tensor, charge: Charge, k: int, f: Oracle
     ) -> torch.Tensor:
-        """Return the change of a minibatch gradient from `y_before` to y, clipped and with noise."""
+        """Return the change of a minibatch gradient from `y_before` to y, clipped and with noise.
+
+        Only the worker whose turn it is in round k computes it. `charge` is the privacy cost of this release, and has
+        the sampling rate. The secret minibatch comes as one weight for each record, which is 0 if it is not sampled.
+        """
         record_weights = await Subsample(k, charge)
         distance = torch.linalg.vector_norm(y - y_before, dim=1, keepdim=True)
         if self.clip_local is None:
             radius = torch.full_like(distance, torch.inf)
         else:
             radius = self.clip_local * distance
-        difference = f.clipped(y, self._clip(radius), before=y_before, weights=record_weights, rows=_has_turn(k, f.n))
+        clipping_rule = self._clip(radius)
+        difference = f.clipped(y, clipping_rule, before=y_before, weights=record_weights, rows=_has_turn(k, f.n))
         return await Perturb(k, difference, charge, radius)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:

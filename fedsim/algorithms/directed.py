@@ -122,10 +122,12 @@ class PushDIGing(GradientMethod):
     async def round(self, s: TrackedPushState, k: int, f: Oracle, rng: Draws) -> TrackedPushState:
         """Run one round: one gradient, one mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
-        # h tracks the mean gradient. v has the push-sum weights, and dividing u by them removes the bias of the mixing.
+        # y tracks the mean gradient, and h is y before mixing. u has the models with the bias of the mixing.
+        # v has the push-sum weights, and dividing u by them removes this bias.
         h = s.y + g - s.g
-        u, y, v = await Mix((s.u - self.step * h, h, s.v), "column", models=(True, True, False))
-        return TrackedPushState(u / v, u, v, y, g, memory)
+        is_model_or_gradient = (True, True, False)  # of each part of the message; v is only a number
+        u, y, v = await Mix((s.u - self.step * h, h, s.v), "column", models=is_model_or_gradient)
+        return TrackedPushState(x=u / v, u=u, v=v, y=y, g=g, memory=memory)
 
 
 @dataclass

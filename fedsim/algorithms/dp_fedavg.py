@@ -111,6 +111,11 @@ class DPFedAvg(PrivateAlgorithm):
             )
 
     def in_round(self, k: int) -> Self:
+        """Return a copy with the step sizes of round k.
+
+        A schedule creates a new optimiser. `refitted` gives it the positions of the model's special tensors, such as
+        biases, which `resolve` has stored in the old one.
+        """
         current = super().in_round(k)
         if current.optimiser is None or self.optimiser is None:
             return current
@@ -139,10 +144,12 @@ class DPFedAvg(PrivateAlgorithm):
         """Run the clients' local steps, then move the server's model by the private mean of the changes."""
         fedavg = self._without_privacy()
         change = fedavg.train(s.x, k, f, rng).x - s.x
-        max_norm = radius(self.clip_model)
+        max_norm = radius(self.clip_model)  # infinite without `clip_model`
         if self.clip_model is not None:
             change = _clipped(change, max_norm)
-        mean = await Release(k, change / self.client_rate, self._charge, max_norm)
+        # `Release` returns the weighted sum with noise. Dividing by the sampling rate makes this sum unbiased.
+        # The charge has this rate, too, so the radius is that of a change before the division.
+        mean = await Release(k, change / self.client_rate, charge=self._charge, radius=max_norm)
         x, moments = await fedavg.advance(s, k, s.x + self.server_eta * mean, f)
         return ServerState(x, moments)
 
@@ -154,5 +161,7 @@ def _clipped(change: torch.Tensor, max_norm: float) -> torch.Tensor:
     """
     squares = torch.linalg.vector_norm(change, dim=1, keepdim=True, dtype=torch.float64).square()
     is_usable = squares < torch.finfo(change.dtype).max
-    shrinkage = factors(torch.where(is_usable, squares, 0.0), max_norm, False, change.dtype).to(change.dtype)
+    usable_squares = torch.where(is_usable, squares, 0.0)
+    # Each row gets the factor `min(1, max_norm / norm)`.
+    shrinkage = factors(usable_squares, max_norm, per_layer=False, dtype=change.dtype).to(change.dtype)
     return torch.where(is_usable, change, 0.0) * shrinkage

@@ -125,25 +125,40 @@ class DProxSGT(WithUpdateRule):
     final: Literal["none", "prox"] = "none"
 
     def resolve(self, setting: Setting) -> Self:
-        """Replace `gossip: auto` by `ceil(1 / (1 - rho))`."""
+        """Prepare the gradient estimator, and set `gossip`, the number of mixings per exchange.
+
+        `auto` is 1 over the spectral gap of the mixing matrix, rounded up.
+        """
         resolved = super().resolve(setting)
         if self.gossip != 1:  # mixing twice with the same random matching has no further effect
             setting.require(f"{self.kind} with several mixings per exchange", "fixed mixing")
         if self.gossip == "auto":
-            n_mixings = math.ceil(1.0 / setting.mixing_gap - 1e-9)
+            n_mixings = math.ceil(1.0 / setting.mixing_gap - 1e-9)  # a rounding error must not add a mixing
         else:
             n_mixings = self.gossip
         return resolved.derived(gossip=n_mixings, estimator=self.estimator.resolve(setting, self.batch))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackedState:
-        """Start trackers and gradients at 0. Nothing is sent, and only an estimator's state needs gradients."""
+        """Start the models, before mixing (`half`) and after it, at x0. Trackers y and gradients g start at 0.
+
+        Nothing is sent. Gradients are only computed if the estimator stores some, as SAGA and SVRG do.
+        """
         zero = torch.zeros_like(x0)
         moments = self.optimiser.start(x0)
         memory = self.estimator.start(f, x0)
         return TrackedState(x=x0, y=zero, g=zero, half=x0, moments=moments, memory=memory)
 
     async def round(self, s: TrackedState, k: int, f: Oracle, rng: Draws) -> TrackedState:
-        """Run one round: one gradient, two exchanges."""
+        """Run one round: one gradient, and one mixing each of the models x and the trackers y.
+
+        `half` is the result of the proximal step. The option `order` says when this step is taken:
+
+        - `diging`: mix x and y in one message, then step along the unmixed tracker h.
+        - `semi_atc`: step along h, then mix x and y in one message.
+        - `atc` (adapt, then combine): mix y, step along it, then mix x.
+
+        The `del` statements only free memory. They are skipped if a subclass overrides this method.
+        """
         # Large models need the memory of the old state, but the round of a custom subclass may still read it.
         frees_old_state = type(self).round is DProxSGT.round
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)

@@ -63,13 +63,17 @@ class DualDiffusion(SyncAlgorithm):
         return State(x0, x0[:, f.part("y")])
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        """Take a step in the private variables, then a step of exact diffusion in the multiplier."""
-        private = f.part("x")
-        multiplier = f.part("y")
+        """Take a step in the private variables, then a step of exact diffusion in the multiplier.
+
+        A row of `s.x` has both, in the parts named "x" and "y". `self.primal` and `self.dual` are their step sizes. psi
+        is the multiplier after its gradient step, and `s.psi` is that of the last round.
+        """
+        private_columns = f.part("x")
+        multiplier_columns = f.part("y")
         z = s.x.clone()
-        z[:, private] -= self.primal * f.gradient(s.x)[:, private]
-        # The multiplier is maximised, so `f.gradient` has the opposite sign in its columns.
-        psi = z[:, multiplier] - self.dual * f.gradient(z)[:, multiplier]
-        corrected = z[:, multiplier] + psi - s.psi
-        z[:, multiplier] = (corrected + await Mix(corrected)) / 2
+        z[:, private_columns] -= self.primal * f.gradient(s.x)[:, private_columns]
+        # The multiplier is maximised. `f.gradient` already negates its columns, so subtracting them is an ascent.
+        psi = z[:, multiplier_columns] - self.dual * f.gradient(z)[:, multiplier_columns]
+        corrected = z[:, multiplier_columns] + psi - s.psi
+        z[:, multiplier_columns] = (corrected + await Mix(corrected)) / 2
         return State(z, psi)

@@ -43,7 +43,7 @@ class FiniteDifferences:
         """Return the estimator with its number of directions.
 
         Raises:
-            InputError: Q exceeds dim, although the directions must differ.
+            InputError: `directions` exceeds dim, although the directions must differ.
         """
         must_differ = self.kind in ("coordinate", "orthonormal")
         if self.directions is None:

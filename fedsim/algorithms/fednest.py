@@ -83,17 +83,28 @@ class FedNest(SyncAlgorithm):
     async def descended(
         self, f: Oracle, z: torch.Tensor, part: slice, direction: torch.Tensor, step: float, rng: Draws
     ) -> torch.Tensor:
-        """Return the point z after corrected local steps in one part, and their mean."""
+        """Take local steps in the columns `part` of the common point z, and return the mean of the clients' results.
+
+        `direction` is the global gradient at z. A client adds the change of its own gradient between z and its local
+        point. This keeps the clients from drifting towards their own minima.
+        """
         local = z.repeat(len(f.nodes), 1)
         z = z.clone()
         for _ in range(self.local_steps):
             batch = f.sample(self.batch, rng)
-            local[:, part] -= step * ((f.gradient(local, batch) - f.gradient(z, batch))[:, part] + direction)
+            gradient_change = f.gradient(local, batch) - f.gradient(z, batch)
+            local[:, part] -= step * (gradient_change[:, part] + direction)
+            del gradient_change  # before the next gradients need memory
         z[:, part] = await Mean(local[:, part])
         return z
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        """Solve the inner problem approximately, estimate the hypergradient h, and descend along it."""
+        """Solve the inner problem approximately, estimate the hypergradient h, and descend along it.
+
+        The point z has the outer variable x and the inner variable y side by side. f is the oracle of the outer
+        function, and `inner` that of the inner one. `descended` takes local steps and averages them, with the step size
+        beta in y and alpha in x.
+        """
         inner = f.of("inner")
         x_columns = f.part("x")
         y_columns = f.part("y")
@@ -103,8 +114,8 @@ class FedNest(SyncAlgorithm):
             z = await self.descended(inner, z, y_columns, mean_gradient, self.beta, rng)
 
         outer_gradient = f.gradient(z, self.batch, rng)
-        p = await self._inverse_hessian_product(inner, z, outer_gradient, y_columns, rng)
-        hypergradients = outer_gradient - inner.hessian_product(z, p, self.batch, rng)
+        inverse_hessian_gradient = await self._inverse_hessian_product(inner, z, outer_gradient, y_columns, rng)
+        hypergradients = outer_gradient - inner.hessian_product(z, inverse_hessian_gradient, self.batch, rng)
         h = await Mean(hypergradients[:, x_columns])
         return State(await self.descended(f, z, x_columns, h, self.alpha, rng))
 

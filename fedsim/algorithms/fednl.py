@@ -95,36 +95,45 @@ class FedNL(SyncAlgorithm):
         return super().resolve(setting).derived(_mu=setting.mu)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        """Send the upper triangles of the Hessians at the start to the server, which keeps their mean."""
+        """Send the Hessians at the start to the server, which keeps their mean. They are the first `learned` ones."""
 
         def keep_mean(uploads: torch.Tensor, _: Any) -> tuple[None, torch.Tensor]:
+            """Return no reply to the clients, and the mean for the server's memory."""
             return None, uploads.mean(dim=0, keepdim=True)
 
         h = hessians(f, x0)
         is_upper = torch.ones_like(h).triu() > 0
+        # Only the entries inside the mask are sent. The receiver mirrors them with `_flat_symmetric`.
         message = Packed(_flat_symmetric, (h, is_upper))
         _, mean = await Serve(message, keep_mean)
         return State(x0, learned=message.dense, mean=mean)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        """Send gradients and low-rank corrections of the learned Hessians, and take a Newton step on the server."""
+        """Send gradients and low-rank corrections of the learned Hessians, and take a Newton step on the server.
+
+        `s.learned` has each client's estimate of its Hessian, flattened, and `s.mean` is their mean. A decoded message
+        has the gradient (d numbers), the norm of the estimate's error (0 or 1 numbers), and the correction (d * d).
+        """
         d = s.x.shape[1]
         residual = hessians(f, s.x) - s.learned.view(-1, d, d)
         values, vectors = torch.linalg.eigh(residual.nan_to_num())
-        error = self._sent_error(values)
-        message = Packed(decoded, f.gradient(s.x), error, *self._largest_eigenpairs(values, vectors))
+        error_norm = self._sent_error(values)
+        message = Packed(decoded, f.gradient(s.x), error_norm, *self._largest_eigenpairs(values, vectors))
 
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
-            g, mean_error, correction = uploads.mean(dim=0).split([d, error.shape[1], d * d])
+            g, mean_error, mean_correction = uploads.mean(dim=0).split([d, error_norm.shape[1], d * d])
             step = self._newton_step(s.mean.view(d, d), g, mean_error)
-            return step[None], s.mean + correction
+            return step[None], s.mean + mean_correction
 
-        step, mean = await Serve(message, server)
-        corrections = message.dense[:, -d * d :]
-        return State(s.x - step, s.learned + corrections, mean)
+        step, mean_hessian = await Serve(message, server)
+        own_corrections = message.dense[:, -d * d :]
+        return State(s.x - step, s.learned + own_corrections, mean_hessian)
 
     def _sent_error(self, eigenvalues: torch.Tensor) -> torch.Tensor:
-        """Return the norms `[rows, 1]` of matrices with these eigenvalues. Option 1 sends none: `[rows, 0]`."""
+        """Return the norm `[rows, 1]` of each client's true minus its learned Hessian, from the eigenvalues of this.
+
+        The Newton step of the paper's option 1 does not use this norm, so the result is then empty: `[rows, 0]`.
+        """
         if self.option == 1:
             return eigenvalues[:, :0]
         order = torch.inf if self.spectral else 2

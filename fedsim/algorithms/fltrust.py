@@ -27,14 +27,20 @@ class State:
 
 
 def trusted_mean(changes: torch.Tensor, _: Any) -> tuple[torch.Tensor, None]:
-    """Return the mean of the clients' changes, scaled to the length of the server's, which is the first row."""
+    """Return the mean direction of the clients' changes, weighted by trust, with the length of the server's change.
+
+    The server's change is the first row. The signature is that of a server function for `Serve`: the second parameter
+    has the node numbers, which are not needed, and the second result is the server's memory, which is empty.
+    """
     changes = changes.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
     tiny = torch.finfo(changes.dtype).tiny
     norms = changes.norm(dim=1, keepdim=True)
     units = changes / norms.clamp(min=tiny)
     # A client's trust is the cosine between its change and the server's, or 0 if that is negative.
     trust = (units[1:] * units[0]).sum(dim=1, keepdim=True).relu()
-    return norms[0] * (trust * units[1:]).sum(dim=0, keepdim=True) / trust.sum().clamp(min=tiny), None
+    weighted_sum = (trust * units[1:]).sum(dim=0, keepdim=True)
+    total_trust = trust.sum().clamp(min=tiny)
+    return norms[0] * weighted_sum / total_trust, None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +89,9 @@ class FLTrust(WithEta):
         return False
 
     def resolve(self, setting: Setting) -> Self:
-        if setting.adversary is not None and setting.adversary.bad(setting.n)[0]:
+        """Check that node 0, the server, is honest and no client. Make clients send changes instead of models."""
+        is_byzantine = None if setting.adversary is None else setting.adversary.bad(setting.n)  # a mask of all nodes
+        if is_byzantine is not None and is_byzantine[0]:
             raise InputError("adversary.nodes: node 0 holds the records of the server in fltrust. List other nodes")
         if self.participants == setting.n:
             raise InputError(f"algorithm.participants: node 0 is no client in fltrust. Use at most {setting.n - 1}")
@@ -91,7 +99,8 @@ class FLTrust(WithEta):
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64] | None:
         """Return the participants of round k together with node 0, the server, or None for all nodes."""
-        # A custom function names nodes, whereas fedsim samples among the clients.
+        # A count or a rate samples among the clients 1 .. n - 1. A user's function returns node numbers from 0.
+        # `drawn` returns positions in `candidates`. `_base` is the folder in which it looks for the user's file.
         is_sampled = isinstance(self.participants, int | Poisson)
         candidates = np.arange(1, n) if is_sampled else np.arange(n)
         chosen = drawn(self.participants, k, len(candidates), rng, self._base)
@@ -107,12 +116,20 @@ class FLTrust(WithEta):
         packet = super().packed(change, f, purpose)
         is_server = torch.from_numpy(f.nodes == 0).to(change.device)
         values = torch.where(is_server[:, None], change, packet.dense)
-        return WrappedPacket(values, Decoded(values[:, : sum(self._sizes)].cpu(), packet.lengths()))
+        # The body is what travels: the values without personal layers, at the cost in bytes of the compressed ones.
+        without_personal_layers = values[:, : sum(self._sizes)]
+        body = Decoded(without_personal_layers.cpu(), packet.lengths())
+        return WrappedPacket(values, body)
 
     async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
-        """Return the trusted mean of the changes. Only the server has it, if the clients are sampled."""
+        """Return the trusted mean of the changes times the step size alpha, in a tuple, and no changed fields.
+
+        If the engine selects clients (`plays_in_cohorts`), the model is the server's, so its copy of the mean is used.
+        Otherwise, every node has a model, and uses the reply that it has received.
+        """
 
         def server(changes: torch.Tensor, nodes: Any) -> tuple[torch.Tensor, torch.Tensor]:
+            """Return the mean twice: as the reply to the clients, and as the server's memory."""
             mean, _ = trusted_mean(changes, nodes)
             return mean, mean
 
