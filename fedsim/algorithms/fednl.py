@@ -130,9 +130,10 @@ class FedNL(SyncAlgorithm):
         return State(s.x - step, s.learned + own_corrections, mean_hessian)
 
     def _sent_error(self, eigenvalues: torch.Tensor) -> torch.Tensor:
-        """Return the norm `[rows, 1]` of each client's true minus its learned Hessian, from the eigenvalues of this.
+        """Return the norm `[rows, 1]` of each client's error, which is its true Hessian minus its learned one.
 
-        The Newton step of the paper's option 1 does not use this norm, so the result is then empty: `[rows, 0]`.
+        `eigenvalues` are those of the errors. With `option: 1`, the Newton step does not use the norm, so the result is
+        empty: `[rows, 0]`.
         """
         if self.option == 1:
             return eigenvalues[:, :0]

@@ -217,13 +217,18 @@ class FZooS(Federated):
         return self.local_steps + self.active * (self.local_steps - 1) + at_server + self.repeat_query
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return the costs of a round per client."""
-        n_numbers = setting.dim + self.features + (STEPS if self.length_scale == "fit" else 0)
-        queries = self.per_round + 2 * self.safeguard
+        """Return the function queries and the sent numbers of a client in a round.
+
+        The printed formulas name the main terms, with T local steps and M features.
+        """
+        n_likelihoods = STEPS if self.length_scale == "fit" else 0  # one for each of the 16 candidate length scales
+        n_numbers = setting.dim + self.features + n_likelihoods
+        n_safeguard_values = 2 * self.safeguard  # the values at the old and the new point are queried and sent
+        queries = self.per_round + n_safeguard_values
         return (
             Constant("queries per client and round", queries, "T + active (T - 1) + 1 + server_active, and repeats"),
             Constant(
-                "numbers sent per client and round", n_numbers + 2 * self.safeguard, "dim + M, and 16 likelihoods"
+                "numbers sent per client and round", n_numbers + n_safeguard_values, "dim + M, and 16 likelihoods"
             ),
         )
 
@@ -232,26 +237,29 @@ class FZooS(Federated):
         return {"noise_raised": s.raised.double()}
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> FZooSState:
-        """Query points around the start, and agree on a length scale."""
+        """Query points around the start, and agree on a length scale.
+
+        The state has two length scales: `scale` for the surrogates, and `wide` for the random features.
+        """
         x = await self.begin(x0, f)
         rows = len(f.nodes)
         centre = x.double().expand(rows, -1)
         clients = self._clients_after_first_queries(centre, f, rng)
-        scale = await self._first_scale(centre, clients, f)
+        surrogate_scale = await self._first_scale(centre, clients, f)
         feature_scale = 1.0 if self.feature_scale is None else self.feature_scale
         zero_weights = torch.zeros((rows, self.features), dtype=torch.float64)
         return FZooSState(
             x=x,
             seed=torch.tensor([int(rng.shared("features").integers(2**62))]),
             counts=torch.from_numpy(clients.counts)[None],
-            here=torch.ones((1, f.n), dtype=torch.bool),
+            here=torch.ones((1, f.n), dtype=torch.bool),  # no client has missed the last round
             points=clients.points,
             values=clients.values,
-            delta=zero_weights,
-            own=zero_weights.clone() if self.gamma == "learned" else None,
-            scale=scale,
-            wide=torch.full_like(scale, feature_scale),
-            raised=torch.zeros(rows, dtype=torch.int64),
+            delta=zero_weights,  # the server's feature weights minus the client's
+            own=zero_weights.clone() if self.gamma == "learned" else None,  # the client's feature weights
+            scale=surrogate_scale,
+            wide=torch.full_like(surrogate_scale, feature_scale),
+            raised=torch.zeros(rows, dtype=torch.int64),  # how often a surrogate's noise had to be increased
         )
 
     def _clients_after_first_queries(self, centre: torch.Tensor, f: Oracle, rng: Draws) -> Clients:
@@ -259,12 +267,14 @@ class FZooS(Federated):
         rows, dim = centre.shape
         uniform = rng.uniform("initial", self.initial * dim, dtype=torch.float64)
         points = self._around(centre, self.radius, uniform, f)
-        if not self.repeat_query:  # otherwise, the first round queries the start itself
+        rounds_query_their_start = self.repeat_query
+        if not rounds_query_their_start:  # so the start itself must be queried here
             points = torch.cat([centre[:, None], points], dim=1)
         no_points = centre.new_zeros((rows, 0, dim))
         no_values = centre.new_zeros((rows, 0))
         n_queries = points.shape[1]
-        clients = Clients(f, no_points, no_values, np.zeros(f.n, np.int64), n_queries, None, self._history)
+        no_counts = np.zeros(f.n, np.int64)
+        clients = Clients(f, no_points, no_values, no_counts, asks=n_queries, memory=None, make=self._history)
         clients.ask(points)
         return clients
 
@@ -273,9 +283,9 @@ class FZooS(Federated):
         rows, dim = centre.shape
         if self.length_scale == "fit":
             joint_likelihood = await Mean(self._likelihoods(clients, centre), self.weight(f))
-            scale = best(joint_likelihood[0], dim)
-        elif isinstance(self.length_scale, str):  # each gradient fits its own scale
-            scale = 1.0
+            scale = best(joint_likelihood[0], dim)  # the length scale with the highest likelihood
+        elif isinstance(self.length_scale, str):  # `fit_each_call`
+            scale = 1.0  # the surrogate replaces this value before every gradient
         else:
             scale = self.length_scale
         return torch.full((rows,), scale, dtype=torch.float64)
@@ -288,38 +298,43 @@ class FZooS(Federated):
         return clients
 
     async def round(self, s: FZooSState, k: int, f: Oracle, rng: Draws) -> FZooSState:
-        """Run the local steps, average the points, query around the mean, and average the weights."""
-        await self._catch_up(s, f)
+        """Run the local steps, average the points, query around the mean, and average the feature weights.
+
+        `server_active` is the number of queries around the mean. With 0, points and weights travel in one message.
+        """
+        await self._count_download_of_returning_clients(s, f)
         clients = self._clients_of_round(s, f)
         x = self._local_steps(s, k, clients, f, rng)
 
         if self.server_active:
             # The weights depend on queries around the mean point, so this first message has none.
             no_weights = x[:, :0]
-            server_point, scale, _ = await self._average(x, no_weights, s, clients, f)
+            server_point, surrogate_scales, _ = await self._average(x, no_weights, s, clients, f)
             self._ask_around(server_point, x, clients, f, rng)
-            weights, feature_scales = self._weights(server_point.double().expand(len(x), -1), s, scale, clients)
+            weights, feature_scales = self._weights(
+                server_point.double().expand(len(x), -1), s, surrogate_scales, clients
+            )
             mean_weights = await self.mean(weights, f)
         else:
             weights, feature_scales = self._weights(x, s, s.scale, clients)
-            server_point, scale, mean_weights = await self._average(x, weights, s, clients, f)
+            server_point, surrogate_scales, mean_weights = await self._average(x, weights, s, clients, f)
 
         newly_raised = clients.per_row(lambda _, history: torch.tensor(history.raised), torch.zeros_like(s.raised))
         return FZooSState(
             x=server_point,
             seed=s.seed,
             counts=torch.from_numpy(clients.counts)[None],
-            here=_participation_mask(f),
+            here=_participation_mask(f),  # who has taken part in this round
             points=clients.points,
             values=clients.values,
-            delta=(mean_weights - weights).double(),
-            own=None if s.own is None else weights.double(),
-            scale=scale,
+            delta=(mean_weights - weights).double(),  # determines the correction of the next round
+            own=None if s.own is None else weights.double(),  # only kept for `gamma: learned`
+            scale=surrogate_scales,
             wide=feature_scales,
-            raised=s.raised + newly_raised,
+            raised=s.raised + newly_raised,  # how often a surrogate's noise had to be increased
         )
 
-    async def _catch_up(self, s: FZooSState, f: Oracle) -> None:
+    async def _count_download_of_returning_clients(self, s: FZooSState, f: Oracle) -> None:
         """Count the download of x for participating clients that missed the last round and therefore do not know x."""
         missed_last_round = ~s.here[0].numpy()
         if f.cohort is not None and missed_last_round[f.cohort].any():
@@ -328,24 +343,29 @@ class FZooS(Federated):
             await Sum(s.x.expand(len(f.nodes), -1), zero_weights, missed_last_round)
 
     def _local_steps(self, s: FZooSState, k: int, clients: Clients, f: Oracle, rng: Draws) -> torch.Tensor:
-        """Return the clients' points after the local steps, `[rows, dim]` float64."""
+        """Return the clients' points after the local steps, `[rows, dim]` float64.
+
+        `clients.ask` evaluates points and stores their values, which improves the surrogates. Clients query each new
+        point, and `active` further ones around it. With `repeat_query`, they also query the start again. `clip`
+        projects the points onto the problem's box.
+        """
         x = s.x.double().expand(len(f.nodes), -1)
         moments = self.optimiser.start(x)
         if self.repeat_query:
             clients.ask(x[:, None])
         is_corrected = k > 0 and self.gamma != 0.0  # the correction needs the weights of an earlier round
-        phi = self._features(s, x.shape[1]) if is_corrected else None
+        random_features = self._features(s, x.shape[1]) if is_corrected else None
         for t in range(self.local_steps):
             g = self._surrogate_gradients(x, clients)
-            if phi is not None:
-                self._add_corrections(g, s, t, x, clients, phi)
+            if random_features is not None:
+                self._add_corrections(g, s, t, x, clients, random_features)
             x, moments = self.optimiser(x, g, moments, t)
             if self.clip:
                 x = f.inside(x)
             clients.ask(x[:, None])
             is_last_step = t + 1 == self.local_steps
             if self.active and not is_last_step:
-                clients.ask(self._chosen(x, self.radius, f"candidates {t}", clients, f, rng))
+                clients.ask(self._points_to_query(x, self.radius, f"candidates {t}", clients, f, rng))
         return x
 
     def _surrogate_gradients(self, x: torch.Tensor, clients: Clients) -> torch.Tensor:
@@ -361,7 +381,12 @@ class FZooS(Federated):
     def _add_corrections(
         self, g: torch.Tensor, s: FZooSState, t: int, x: torch.Tensor, clients: Clients, phi: Features
     ) -> None:
-        """Add gamma times the correction towards the server's surrogate to each client's gradient g, in place."""
+        """Add gamma times the correction towards the server's surrogate to each client's gradient g, in place.
+
+        The random features `phi`, with the length scales `s.wide`, turn weights into the gradient of a surrogate.
+        `s.own` are a client's weights, and `s.delta` the server's minus these. With `gamma: learned`, `best_length`
+        gives the factor in [0, 1] that brings g nearest to the server's gradient.
+        """
         corrections = phi.gradients(x, s.wide, s.delta)
         if self.gamma == "learned":
             assert s.own is not None
@@ -369,7 +394,7 @@ class FZooS(Federated):
             for row, correction in enumerate(corrections):
                 g[row] += best_length(global_gradients[row] - g[row], correction) * correction
             return
-        n_clients = s.counts.shape[1]
+        n_clients = s.counts.shape[1]  # `counts` has a column for every client, also for those of other blocks
         for row, history in enumerate(clients.histories):
             g[row] += self._prescribed_gamma(t, history, x[row], n_clients) * corrections[row]
 
@@ -384,46 +409,67 @@ class FZooS(Federated):
         return float(self.gamma)
 
     async def _average(
-        self, x: torch.Tensor, additional: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
+        self, x: torch.Tensor, feature_weights: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Return the server's next point, every client's next length scale `[rows]`, and the mean of `additional`.
+        """Average the clients' points, feature weights and likelihoods of length scales, all in one exchange.
 
-        All values are sent in one exchange.
+        Returns:
+            The server's next point, which stays the old one if the safeguard rejects the mean. Then every client's
+            next length scale `[rows]`, which is the most likely one if it is fitted. Last, the mean feature weights.
         """
         likelihoods = self._likelihoods(clients, x)
-        parts = tuple(part.to(s.x.dtype) for part in (x, additional, likelihoods))
-        mean_point, mean_additional, joint_likelihood = await Mean(parts, self.weight(f), models=(True, False, False))
+        parts = tuple(part.to(s.x.dtype) for part in (x, feature_weights, likelihoods))
+        is_model = (True, False, False)  # of the three parts, only x is a model
+        mean_point, mean_weights, joint_likelihood = await Mean(parts, self.weight(f), models=is_model)
         if self.length_scale == "fit":
             scale = torch.full_like(s.scale, best(joint_likelihood[0].double(), x.shape[1]))
         else:
             scale = s.scale
-        return await self.guarded(mean_point.clone(), s.x, f), scale, mean_additional
+        return await self.guarded(mean_point.clone(), s.x, f), scale, mean_weights
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
-        """Return the clients' likelihoods of 16 length scales `[rows, 16]`, or `[rows, 0]` if there is no joint fit."""
+        """Return each client's likelihoods of the `STEPS` candidate length scales near its point, `[rows, STEPS]`.
+
+        Only `length_scale: fit` needs them, to fit one scale for all clients. Otherwise, the result has no columns, so
+        that nothing is sent.
+        """
         if self.length_scale != "fit":
             return torch.zeros((len(x), 0), dtype=torch.float64)
-        template = torch.zeros((len(x), STEPS), dtype=torch.float64)
-        return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), template)
+        shape_of_result = torch.zeros((len(x), STEPS), dtype=torch.float64)
+        return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), shape_of_result)
 
-    def _ask_around(self, new: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws) -> None:
-        """Query the server's point, and points around it within half of the client's mean drift."""
-        centre = new.double().expand(len(x), -1)
-        drift = 0.5 * (centre - x).abs().mean(dim=1)[:, None]
-        drift = torch.where(drift > 0.0, drift, self.radius)  # a single client has no drift
-        near = self._chosen(centre, drift, "server candidates", clients, f, rng)
+    def _ask_around(self, server_point: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws) -> None:
+        """Let every client evaluate and store the server's point, and `server_active` points around it.
+
+        These lie within half of the client's drift, the mean distance of its coordinates x from the server's.
+        """
+        centre = server_point.double().expand(len(x), -1)
+        half_drift = 0.5 * (centre - x).abs().mean(dim=1)[:, None]
+        radius = torch.where(half_drift > 0.0, half_drift, self.radius)  # a single client has no drift
+        near = self._points_to_query(centre, radius, "server candidates", clients, f, rng, is_at_server=True)
         clients.ask(torch.cat([centre[:, None], near], dim=1))
 
-    def _chosen(
-        self, centre: torch.Tensor, radius: torch.Tensor | float, purpose: str, clients: Clients, f: Oracle, rng: Draws
+    def _points_to_query(
+        self,
+        centre: torch.Tensor,
+        radius: torch.Tensor | float,
+        purpose: str,
+        clients: Clients,
+        f: Oracle,
+        rng: Draws,
+        *,
+        is_at_server: bool = False,
     ) -> torch.Tensor:
-        """Return the additional queries around `centre [rows, dim]`, `[rows, count, dim]`."""
+        """Return the points `[rows, count, dim]` that the clients should query within `radius` of their centres.
+
+        The count is the option `server_active` around the server's point, and `active` after a local step. `purpose`
+        names the random numbers.
+        """
 
         def random_points(count: int) -> torch.Tensor:
             uniform = rng.uniform(purpose, count * centre.shape[1], dtype=torch.float64)
             return self._around(centre, radius, uniform, f)
 
-        is_at_server = purpose.startswith("server")
         n_chosen = self.server_active if is_at_server else self.active
         if self.selection == "random":
             return random_points(n_chosen)
@@ -441,24 +487,29 @@ class FZooS(Federated):
         return f.inside(points) if self.clip else points
 
     def _weights(
-        self, centre: torch.Tensor, s: FZooSState, scale: torch.Tensor, clients: Clients
+        self, centre: torch.Tensor, s: FZooSState, surrogate_scales: torch.Tensor, clients: Clients
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the feature weights `[rows, M]` for the clients' queries around `centre`, and the length scales."""
-        if self.feature_scale is None:
-            feature_scales = scale
-        else:
-            feature_scales = torch.full_like(scale, self.feature_scale)
-        phi = self._features(s, centre.shape[1])
+        """Return the feature weights `[rows, M]` for the clients' queries around `centre`, and the features' scales.
 
-        def weights(row: int, history: History) -> torch.Tensor:
-            points, values, spread, noise = history.normalised(centre[row], self.feature_window)
+        The features have the length scales of the surrogates, unless the option `feature_scale` sets one for all.
+        """
+        if self.feature_scale is None:
+            feature_scales = surrogate_scales
+        else:
+            feature_scales = torch.full_like(surrogate_scales, self.feature_scale)
+        random_features = self._features(s, centre.shape[1])
+
+        def fit_client(row: int, history: History) -> torch.Tensor:
+            """Fit a client's weights to its values, which are scaled to [0, 1] for this, and scale them back."""
+            points, values, value_range, noise = history.normalised(centre[row], self.feature_window)
             if self.feature_noise is not None:
                 noise = self.feature_noise
-            normalised, n_raised = phi.weights(points, values, float(feature_scales[row]), noise)
-            history.raised += n_raised
-            return normalised * spread
+            unit_weights, n_noise_increases = random_features.weights(points, values, float(feature_scales[row]), noise)
+            history.raised += n_noise_increases  # a fit increases the noise until its matrix is positive definite
+            return unit_weights * value_range
 
-        return clients.per_row(weights, s.delta).to(s.x.dtype), feature_scales
+        weights = clients.per_row(fit_client, like=s.delta)  # `like` only gives the shape and the type
+        return weights.to(s.x.dtype), feature_scales
 
     def _features(self, s: FZooSState, dim: int) -> Features:
         return features(self.feature_kernel or self.kernel, self.features, dim, int(s.seed))

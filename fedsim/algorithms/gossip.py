@@ -19,8 +19,9 @@ class _Averaging(DynamicsAlgorithm):
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a note if the problem is not `consensus`, or if all nodes start from the same point."""
-        # A2CiD2 is accelerated gossip with gradients, and minimises any problem.
-        if self.dynamics(setting).gradient_jump.any():
+        # A subclass whose variables move at gradient events, such as A2CiD2, minimises any problem.
+        takes_gradient_steps = self.dynamics(setting).gradient_jump.any()
+        if takes_gradient_steps:
             return ()
         notes = []
         if setting.problem.kind != "consensus":
@@ -28,6 +29,7 @@ class _Averaging(DynamicsAlgorithm):
                 f"{self.called} takes no gradients: it averages the nodes' starts, and does not minimise this problem"
             )
         if setting.common_start:
+            # These are the two scenario settings that give the nodes different starting points.
             start = "start: {kind: problem} (of problem: consensus) or {kind: normal}"
             notes.append(f"all nodes start from one point, which averaging leaves as it is; give {start}")
         return tuple(notes)
@@ -52,12 +54,12 @@ class RandomisedGossip(_Averaging):
         return Dynamics(
             variables=("x",),
             flow=np.zeros((1, 1)),
-            point=np.ones(1),
-            residual=np.zeros(1),
+            point=np.ones(1),  # where a gradient would be taken; unused without gradient events
+            residual=np.zeros(1),  # what would be added to that gradient
             gradient_jump=np.zeros(1),
             message=np.ones(1),
             gossip_jump=np.array([-0.5]),
-            start=np.array([[1.0, 0, 0]]),
+            start=np.array([[1.0, 0, 0]]),  # x = x0; the columns weight x0, its gradient and the mean gradient
             output=np.ones(1),
             node_clocks=False,
         )
@@ -108,16 +110,20 @@ class AcceleratedGossip(_Averaging):
         return replace(self, **{name: value for name, value in auto.items() if field_values(self)[name] == "auto"})
 
     def dynamics(self, setting: Setting) -> Dynamics:
-        """Return the dynamics of x and xt."""
+        """Return the dynamics of the model x and its momentum partner xt, which attract each other at the rate eta.
+
+        An exchange moves x by alpha, and xt by `alpha_t`, times the difference of the two nodes' models.
+        """
         eta = float(self.eta)
         return Dynamics(
             variables=("x", "xt"),
             flow=np.array([[-eta, eta], [eta, -eta]]),
-            point=np.array([1.0, 0]),
-            residual=np.zeros(2),
+            point=np.array([1.0, 0]),  # a subclass with gradients takes them at x
+            residual=np.zeros(2),  # and adds nothing to them
             gradient_jump=np.zeros(2),
             message=np.array([1.0, 0]),
             gossip_jump=np.array([-float(self.alpha), -float(self.alpha_t)]),
+            # x = xt = x0. The columns weight x0, its gradient and the mean gradient.
             start=np.array([[1.0, 0, 0], [1.0, 0, 0]]),
             output=np.array([1.0, 0]),
             node_clocks=False,

@@ -70,7 +70,11 @@ class BoundedStep(GradientMethod):
         """Return the theoretical bound of `eta`, or None if a constant that it needs is unknown."""
 
     def resolve(self, setting: Setting) -> Self:
-        """Replace `eta: auto`. Raise an error if the problem or the graph lacks something that the method needs."""
+        """Replace `eta: auto` by half of the theoretical bound, because the step must be strictly below the bound.
+
+        Raises:
+            InputError: the problem or the graph lacks something that the method needs.
+        """
         resolved = super().resolve(setting)
         if self.eta != "auto":
             return resolved
@@ -78,6 +82,7 @@ class BoundedStep(GradientMethod):
             raise InputError(f"algorithm.eta: auto ({self.bound}) is for full gradients only. Give a number")
         largest_step = self.largest_step(setting)
         if largest_step is None:
+            # The bound is only unknown if one of these is missing, so this call raises the error that names it.
             setting.require(f"{self.kind} with eta: auto", "L", "symmetric mixing")
         assert largest_step is not None
         return resolved.derived(eta=largest_step / 2)

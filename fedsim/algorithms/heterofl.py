@@ -38,18 +38,24 @@ def weights_in_order(problem: Problem) -> list[str]:
 
 
 def _needed_weights(problem: Problem) -> dict[str, frozenset[str]]:
-    """Return for each weight of a network the weights that its layer's output depends on, including itself."""
+    """Return, by the name of each layer's weight, the names of all weights that this layer's output depends on.
+
+    These include its own. `problem.statistic` only serves to call `trace` with the network, which fills the result.
+    """
     needed: dict[str, frozenset[str]] = {}
 
     def trace(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        graph = _BackwardGraph({id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}, needed)
+        """Fill `needed` from the backward graph of the loss. The returned 0 is a dummy that `statistic` expects."""
+        # Biases have one dimension, and weights have more.
+        weight_names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
+        graph = _BackwardGraph(weight_names, needed)
         with torch.enable_grad():
             graph.visit(model.loss(model(inputs), labels).grad_fn)
         return torch.zeros(())
 
     # One record of the first node is enough to build the backward graph.
     first_node = np.zeros(1, np.int64)
-    problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first_node, (), records=1)
+    problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first_node, given=(), records=1)
     return needed
 
 
@@ -96,23 +102,27 @@ class _BackwardGraph:
 def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torch.Tensor:
     """Return the factor of each parameter in a submodel: 0 outside of it, 1 in its last layer, otherwise 1 / rate.
 
+    The submodel keeps the share `rate` of the units of each hidden layer. `order` has the names of the layers' weights,
+    from the input to the output.
+
     Raises:
         InputError: the shapes of the layers do not chain, or a tensor is no weight or bias of one of them.
     """
     _check_shapes_chain(shapes, order)
     parts = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
     kept_before = units_before = 1  # outputs of the previous layer: those in the submodel, and all
-    for weight in order:
-        units, inputs, *_ = shapes[weight]
-        if weight == order[-1]:
+    for weight_name in order:
+        units, inputs, *_ = shapes[weight_name]
+        if weight_name == order[-1]:
             kept_units, factor = units, 1.0
         else:
             # Without rounding, 0.55 * 100 would be above 55.
             kept_units, factor = math.ceil(round(rate * units, 9)), 1 / rate
+        # The layer keeps the same share of its inputs. After a flattened convolution, each unit gives several.
         kept_inputs = kept_before * inputs // units_before
-        parts[weight][:kept_units, :kept_inputs] = factor
-        if _bias_of(weight) in parts:
-            parts[_bias_of(weight)][:kept_units] = factor
+        parts[weight_name][:kept_units, :kept_inputs] = factor
+        if _bias_of(weight_name) in parts:
+            parts[_bias_of(weight_name)][:kept_units] = factor
         kept_before, units_before = kept_units, units
     return torch.cat([part.flatten() for part in parts.values()])
 
@@ -173,16 +183,24 @@ class HeteroFL(WithEta):
     _weights: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Compute the submodel of each rate. Raise an error if the layers form no chain, or for too many rates."""
-        shapes = {tensor["name"]: tensor["shape"] for tensor in setting.problem.tensors()[0]}
+        """Compute the submodel of each rate, and store the clients' weights in the objective.
+
+        Raises:
+            InputError: there are too many rates, or the model is no chain of layers that each feed the next one.
+        """
+        layout, _ = setting.problem.tensors()
+        shapes = {tensor["name"]: tensor["shape"] for tensor in layout}
+        # The sizes differ if the problem is no neural network, or if it has tensors that are not trained.
         if sum(map(math.prod, shapes.values())) != setting.dim:
             raise InputError(NO_CHAIN)
         if len(self.rates) > setting.n:
             raise InputError(f"algorithm.rates: got more rates than the {setting.n} clients. Use fewer")
-        order = weights_in_order(setting.problem)
-        by_rate = {rate: factors(shapes, order, rate).to(setting.problem.dtype) for rate in self.rates}
-        weights = torch.from_numpy(setting.problem.scale)
-        return super().resolve(setting).derived(_factors=[by_rate[rate] for rate in self.rates], _weights=weights)
+        layer_order = weights_in_order(setting.problem)
+        by_rate = {rate: factors(shapes, layer_order, rate).to(setting.problem.dtype) for rate in self.rates}
+        client_weights = torch.from_numpy(setting.problem.scale)
+        return (
+            super().resolve(setting).derived(_factors=[by_rate[rate] for rate in self.rates], _weights=client_weights)
+        )
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[Any] | None:
         size = self.participants
@@ -209,15 +227,20 @@ class HeteroFL(WithEta):
         return await super().round(s, k, f, rng)
 
     def train_clients(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> Update:
+        """Let every client train its submodel, which it evaluates with each parameter multiplied by its factor."""
         factors = self.factors_of(f.nodes, s.x)
 
-        def direction(f: Oracle, x: torch.Tensor) -> torch.Tensor:
-            factor = factors[: len(x)]
-            g = f.own(f.gradient(factor * x, self.batch, rng, **self._loss))
-            # The penalty applies to x, and not to the scaled `factor * x`, so its gradient is replaced.
-            return self.limited(factor * (g - f.regular_gradient(factor * x)) + f.regular_gradient(x), f)
+        def direction(active: Oracle, x: torch.Tensor) -> torch.Tensor:
+            """Return the gradients of the submodels, within the norm `clip_grad`."""
+            factor = factors[: len(x)]  # the clients that still train are the first rows
+            # `own` removes the clients' weights in the objective.
+            g = active.own(active.gradient(factor * x, self.batch, rng, **self._loss))
+            # The l2 penalty applies to x, and not to the scaled `factor * x`, so its gradient is replaced.
+            without_penalty = factor * (g - active.regular_gradient(factor * x))
+            return self.limited(without_penalty + active.regular_gradient(x), active)
 
-        return Update(self.train(self.submodels(s.x, f.nodes).dense, k, f, rng, direction=direction).x)
+        start = self.submodels(s.x, f.nodes).dense  # the server's model, with 0 outside each submodel
+        return Update(self.train(start, k, f, rng, direction=direction).x)
 
     def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> Decoded:
         """Return the changes, each compressed as a vector of the parameters of its submodel."""
@@ -238,10 +261,14 @@ class HeteroFL(WithEta):
         return Decoded(values, lengths)
 
     async def exchange(self, s: ServerState, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
-        """Return the mean of each parameter over the clients that have trained it."""
+        """Return the mean of each parameter over the clients that have trained it, and the changed state fields.
+
+        The mean is the only part of a tuple. A robust rule gets it again in the next round, from the field `change`.
+        """
 
         def combine(uploads: torch.Tensor, nodes: NDArray[np.int64]) -> tuple[None, torch.Tensor]:
-            trained = self.factors_of(nodes, s.x) > 0
+            """Return None, since the server sends no reply here, and the mean for the server's memory."""
+            trained = self.factors_of(nodes, s.x) > 0  # the factor is 0 outside a client's submodel
             if self.robust is not None:
                 return None, self._robust_mean(uploads, trained, s, f)
             weights = trained * self._weights[nodes, None].to(s.x)
@@ -252,11 +279,13 @@ class HeteroFL(WithEta):
         return (mean,), changed_fields
 
     async def _uploads(self, rows: torch.Tensor, f: Oracle) -> Any:
-        """Return the clients' packets with the submodels of these rows, after the attack and the compression."""
-        sent = await self.sent(self.submodels(rows, f.nodes).dense, f)
-        if isinstance(sent, torch.Tensor):  # not compressed
-            return self.submodels(sent, f.nodes)
-        return sent
+        """Return the clients' packets for `rows`, their models or changes, after the attack and the compression."""
+        # Attacks and compressors take whole rows, so they get zeros outside the submodels.
+        outgoing = await self.sent(self.submodels(rows, f.nodes).dense, f)
+        if isinstance(outgoing, torch.Tensor):
+            # Uncompressed rows are packed again, so that only the numbers of the submodels are sent.
+            return self.submodels(outgoing, f.nodes)
+        return outgoing
 
     def _weighted_mean(self, uploads: torch.Tensor, weights: torch.Tensor, s: ServerState) -> torch.Tensor:
         """Return the mean with `weights [clients, dim]`. Parameters whose weights are all 0 stay unchanged."""

@@ -81,9 +81,9 @@ class HierarchicalFedAvg(WithEta):
 
     group: Count
     every: Count = 2
-    _scales: Any = field(default=None, init=False, repr=False)
-    _masses: Any = field(default=None, init=False, repr=False)
-    _is_client: ClassVar[NDArray[np.bool_] | None] = None  # of all nodes in the current round; None: all take part
+    _node_weights: Any = field(default=None, init=False, repr=False)
+    _group_weights: Any = field(default=None, init=False, repr=False)
+    _takes_part: ClassVar[NDArray[np.bool_] | None] = None  # of all nodes in the current round; None: all take part
 
     # The engine runs all nodes, which send along the edges of the graph.
     cohort = SyncAlgorithm.cohort
@@ -91,14 +91,22 @@ class HierarchicalFedAvg(WithEta):
     constants = SyncAlgorithm.constants
 
     def resolve(self, setting: Setting) -> Self:
-        """Store the weights of the nodes and groups. Raise an error for missing edges, and for too small groups."""
+        """Store the weights of the nodes and groups. Raise an error for missing edges, and for too small groups.
+
+        `group` is the size of a group. A robust rule needs more nodes the larger its option `bad` is, which is the
+        number of Byzantine clients that it tolerates.
+        """
         self._check_edges_to_servers(setting)
         group_starts = np.arange(0, setting.n, self.group)
         last_group_size = setting.n - group_starts[-1]
         if min(last_group_size, self.group) < self.min_clients:
             raise InputError(f"algorithm.robust: the rule needs {self.min_clients} nodes in every group. Reduce bad")
-        masses = np.add.reduceat(setting.problem.scale, group_starts)
-        return super().resolve(setting).derived(_scales=setting.problem.scale, _masses=torch.from_numpy(masses))
+        group_weights = np.add.reduceat(setting.problem.scale, group_starts)
+        return (
+            super()
+            .resolve(setting)
+            .derived(_node_weights=setting.problem.scale, _group_weights=torch.from_numpy(group_weights))
+        )
 
     def _check_edges_to_servers(self, setting: Setting) -> None:
         """Raise an error unless each node has an edge to its edge server, and each edge server one to node 0."""
@@ -113,7 +121,11 @@ class HierarchicalFedAvg(WithEta):
             raise InputError(f"topology: node {node} has no edge to its server. Use a graph such as complete")
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        """Start every node at its own point, unless an option needs a model that a server and its clients share."""
+        """Start every node at its own point, unless an option needs a model that a server and its clients share.
+
+        That model is the common start, or the mean of the starts (`begin`). If the cloud has an optimiser (`server`),
+        the state also keeps the cloud's model and the initial moments of this optimiser (`memory`).
+        """
         needs_shared_model = self._sends_changes or self.participants is not None or self.server is not None
         if not needs_shared_model:
             return State(x0)
@@ -125,14 +137,16 @@ class HierarchicalFedAvg(WithEta):
         """Choose the clients, which the engine only does for a single server, and run the common round."""
         chosen = drawn(self.participants, k, f.n, rng, self._base)
         is_client = None if chosen is None else np.isin(np.arange(f.n), checked_members(chosen, f.n))
-        return await super(HierarchicalFedAvg, self.derived(_is_client=is_client)).round(s, k, f, rng)
+        return await super(HierarchicalFedAvg, self.derived(_takes_part=is_client)).round(s, k, f, rng)
 
     def _client_rows(self, f: Oracle) -> NDArray[np.int64]:
         """Return the rows of the participating clients."""
-        return np.arange(len(f.nodes)) if self._is_client is None else np.flatnonzero(self._is_client[f.nodes])
+        return np.arange(len(f.nodes)) if self._takes_part is None else np.flatnonzero(self._takes_part[f.nodes])
 
     def train_clients(self, s: State, k: int, f: Oracle, rng: Draws) -> Update:
-        if self._is_client is None:
+        """Train the participating clients, with the custom loss if there is one. All others keep their models."""
+        all_take_part = self._takes_part is None
+        if all_take_part:
             return super().train_clients(s, k, f, rng)
         rows = self._client_rows(f)
         x = s.x.clone()
@@ -140,56 +154,77 @@ class HierarchicalFedAvg(WithEta):
         return Update(x)
 
     async def attacked(self, change: torch.Tensor, covers: int = ROUTES) -> torch.Tensor:
-        return await Attacked(change, covers, self._is_client) if self._attacked else change
+        return await Attacked(change, covers, self._takes_part) if self._attacked else change
 
     async def exchange(self, s: State, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
-        """Return the weighted sum of a group's models and their weight, in the row of its edge server."""
+        """Send the clients' models, or their changes, to their edge servers, which add them up with their weights.
+
+        Returns:
+            The pair of a group's weighted sum of models and its total weight, both in the row of its edge server. Then
+            the changed fields of the state: `change` keeps the last results of a robust rule.
+        """
         rows = self._client_rows(f)
-        sent = await self.sent(message[0], f)
+        sent = await self.sent(message[0], f)  # the only part of the message, after the attack and the compression
         edge_servers = f.nodes - f.nodes % self.group  # the first node of each group
         at_edge = await Route(_weighted(sent, f, rows), edge_servers[rows], rows)
         weights = self._weights_of_senders(at_edge, s, f)
         if self.robust is not None:
-            changes, last = self._robust_changes(at_edge, s, f)
-            return (weights * (s.x + changes), weights), {"change": last}
+            changes, last_results = self._robust_changes(at_edge, s, f)
+            return (weights * (s.x + changes), weights), {"change": last_results}
         sums = totals(at_edge)
         if self._sends_changes:
-            sums = sums + weights * s.x
+            sums = sums + weights * s.x  # turns the sum of the changes into that of the models
         return (sums, weights), {}
 
     def _weights_of_senders(self, received: Routed, s: State, f: Oracle) -> torch.Tensor:
         """Return the total weight of the participants of each group, in the row of its edge server, `[rows, 1]`."""
-        all_take_part = self._is_client is None
+        all_take_part = self._takes_part is None
         if all_take_part:
-            return self._masses[f.nodes // self.group, None].to(s.x)
+            group_numbers = f.nodes // self.group  # `group` is the size of a group
+            return self._group_weights[group_numbers, None].to(s.x)
         senders_by_row = np.split(received.source, received.offsets[1:-1])
-        return s.x.new_tensor([[self._scales[senders].sum()] for senders in senders_by_row])
+        return s.x.new_tensor([[self._node_weights[senders].sum()] for senders in senders_by_row])
 
     def _robust_changes(self, received: Routed, s: State, f: Oracle) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the result of the rule in the rows that have enough clients, and the last result of every row."""
+        """Apply the robust rule at each edge server to the changes that it has received. Return two tensors of rows.
+
+        The first has the results of this round, and 0 in rows with too few clients, such as those of ordinary nodes.
+        The second has the old result in these rows instead. The rule gets it in the next round.
+        """
         assert self.robust is not None
         changes = torch.zeros_like(s.x)
         last = torch.zeros_like(s.x) if s.change is None else s.change.clone()
-        # Every edge server gets the same random numbers, whatever its block.
         for row, sent in enumerate(received.by_row()):
             if len(sent) >= self.min_clients:
+                # With a copy of `f.rng`, every edge server gets the same random numbers, whatever its block.
                 change = applied(self.robust, sent.cpu(), last[row].cpu(), deepcopy(f.rng))
                 changes[row] = last[row] = change.to(s.x.device)
         return changes, last
 
     def target(self, s: State, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
-        """Return the new model of each group, followed by its term in the sum of the cloud, `[rows, 2, dim]`."""
+        """Return the new model of each group, followed by its term in the sum of the cloud, `[rows, 2, dim]`.
+
+        The second result is empty, because no further field of the state changes.
+        """
         sums, weights = received
         means = torch.where(weights > 0, sums / weights, s.x)
-        # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
-        if self._is_client is not None:
-            sums = self._masses[f.nodes // self.group, None].to(s.x) * means
-        return torch.stack([means, sums], dim=1), {}
+
+        all_take_part = self._takes_part is None
+        if all_take_part:
+            cloud_terms = sums
+        else:
+            # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
+            cloud_terms = self._group_weights[f.nodes // self.group, None].to(s.x) * means
+        return torch.stack([means, cloud_terms], dim=1), {}
 
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
-        """Send the models of the edge servers to their groups. In every `every`-th round, the cloud averages them."""
+        """Send the models of the edge servers to their groups, and return the changed fields of the state by name.
+
+        In every `every`-th round, the cloud first averages these models. `to` has the model of each group, and that
+        model times the group's weight. `s.cloud` is the cloud's last model, or None if it has no optimiser.
+        """
         group_models, cloud_terms = to.unbind(dim=1)  # as `target` has stacked them
-        server_rows = np.flatnonzero(f.nodes % self.group == 0)
+        server_rows = np.flatnonzero(f.nodes % self.group == 0)  # `group` is the size of a group
         is_cloud_round = (k + 1) % self.every == 0
         if is_cloud_round:
             group_models = group_models.clone()
@@ -206,20 +241,25 @@ class HierarchicalFedAvg(WithEta):
         """Send the edge servers' weighted models to the cloud, and return the mean that each of them gets back."""
         cloud_node = np.zeros_like(server_rows)
         at_cloud = await Route(weighted_models[server_rows], cloud_node, server_rows)
-        mean = totals(at_cloud) / float(self._masses.sum())
+        mean = totals(at_cloud) / float(self._group_weights.sum())
         return await answered(at_cloud, mean)
 
-    async def _sent_to_groups(self, models: torch.Tensor, servers: NDArray[np.int64], f: Oracle) -> torch.Tensor:
+    async def _sent_to_groups(self, models: torch.Tensor, server_rows: NDArray[np.int64], f: Oracle) -> torch.Tensor:
         """Return the model of each node's edge server. As in FedAvg, only the participants' downloads count."""
-        # `members` has the nodes of each group, `[servers, group]`. The last group may be smaller.
-        members = f.nodes[servers, None] + np.arange(self.group)
+        group_size = self.group
+        # `members` has the nodes of each group, `[servers, group_size]`. The last group may be smaller.
+        members = f.nodes[server_rows, None] + np.arange(group_size)
         exists = members < f.n
-        rows = np.repeat(servers, exists.sum(axis=1))
-        items: Any = models[rows]
-        if self._is_client is not None:
+        receivers = members[exists]
+        sender_rows = np.repeat(server_rows, exists.sum(axis=1))
+
+        items: Any = models[sender_rows]
+        if self._takes_part is not None:
             # Messages to nodes that do not take part have a length of 0 bytes.
-            items = Decoded(items, self._is_client[members[exists]] * f.dim * models.element_size())
-        return (await Route(items, members[exists], rows)).values
+            model_bytes = f.dim * models.element_size()
+            lengths = self._takes_part[receivers] * model_bytes
+            items = Decoded(items, lengths)
+        return (await Route(items, receivers, sender_rows)).values
 
 
 def _weighted(sent: torch.Tensor | Packet, f: Oracle, rows: NDArray[np.int64]) -> torch.Tensor | Packet:

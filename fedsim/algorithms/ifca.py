@@ -76,15 +76,19 @@ class IFCA(Personalised):
     safeguard: bool = field(default=False, init=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Raise an error if the problem is no network, or if `starts` has the wrong shape."""
-        # Only networks have masks, so this call raises the error for other problems.
+        """Raise an error if the model is not a neural network, or if `starts` has the wrong shape."""
+        # The mask of all layers is not needed. Problems without layers raise the fitting error when asked for it.
         setting.problem.mask(["*"], "algorithm")
         if self.starts is not None and [len(start) for start in self.starts] != [setting.dim] * self.clusters:
             raise InputError(f"algorithm.starts: wrong shape. Give {self.clusters} lists of {setting.dim} numbers each")
         return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ClusterState:
-        """Start each cluster at a given model or near the common start. Running statistics follow the parameters."""
+        """Start each cluster at a given model, or near the server's first point x.
+
+        A row of `models` has a cluster's parameters, and then its running statistics. `moments` are those of the
+        server's optimiser. Both get a leading axis of length 1, as all shared fields of a state have.
+        """
         x = await self.begin(x0, f)
         noise = torch.from_numpy(rng.shared("clusters").normal(0, self.spread, (self.clusters, x.shape[1]))).to(x)
         if self.starts is None:
@@ -112,12 +116,19 @@ class IFCA(Personalised):
         return super().message(ServerState(start), update, f)
 
     async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
-        """Return the mean model of each cluster."""
-        models = s.models[0]  # [clusters, dim + running statistics]
+        """Return the mean model of each cluster as the only part of a tuple, and the changed fields of the state.
+
+        A robust rule needs the last change of each cluster, which the field `change` keeps.
+        """
+        models = s.models[0]  # [clusters, dim + running statistics], without the leading axis of shared fields
         last_change = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
         parameters, *other_parts = message
         uploads = (await self.sent(parameters, f), *other_parts)
-        (new_models,) = await Collect(uploads, lambda parts: (self._cluster_means(parts, models, last_change, f),))
+
+        def server(parts: Parts) -> Parts:
+            return (self._cluster_means(parts, models, last_change, f),)
+
+        (new_models,) = await Collect(uploads, server)  # has the leading axis again
         if not self.aggregates_robustly:
             return (new_models,), {}
 
@@ -143,10 +154,14 @@ class IFCA(Personalised):
         return received[0], {}
 
     async def server_fields(self, s: ClusterState, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
-        """Apply the server's optimiser to the parameters of each cluster that has changed."""
+        """Apply the server's optimiser to each cluster that has changed, and return the new fields of the state.
+
+        `to` has the mean model of each cluster, `[1, clusters, dim + running statistics]`. The leading axis, which all
+        shared fields have, is removed for the step and added again afterwards.
+        """
         if self.server is None:
             return {"models": to}
-        # The optimiser treats the clusters as rows. Running statistics, which follow the parameters, take no step.
+        # The optimiser treats the clusters as rows. The running statistics in the last columns take no step.
         old = ServerState(s.models[0, :, : f.dim], None if s.moments is None else s.moments[0])
         means = to[0, :, : f.dim]
         x, moments = await self.advance(old, k, means, f)
@@ -157,13 +172,25 @@ class IFCA(Personalised):
         return {"models": models[None], "moments": moments}
 
     def of_cluster(self, rows: torch.Tensor, old: torch.Tensor, last: torch.Tensor, rng: Draws | None) -> torch.Tensor:
-        """Return the new model of a cluster, from the messages of its clients with their running statistics."""
+        """Return the new model of a cluster, followed by its running statistics.
+
+        Args:
+            rows: for each of its clients, the parameters or their change, followed by the running statistics.
+            old: the cluster's parameters before this round.
+            last: the cluster's last change, for the robust rule.
+        """
         dim = len(old)
         if self.robust is None:
             mean = rows.mean(0)
         else:
-            mean = torch.cat([applied(self.robust, rows[:, :dim], last, rng), Median()(rows[:, dim:], None)])
-        return torch.cat([old + mean[:dim], mean[dim:]]) if self._sends_changes else mean
+            robust_parameters = applied(self.robust, rows[:, :dim], last, rng)
+            median_statistics = Median()(rows[:, dim:], last=None)
+            mean = torch.cat([robust_parameters, median_statistics])
+
+        if not self._sends_changes:
+            return mean
+        change, statistics = mean[:dim], mean[dim:]
+        return torch.cat([old + change, statistics])
 
     def local_model(self, s: ClusterState, f: Oracle) -> torch.Tensor:
         return s.models[0, self.chosen(s, f)]

@@ -100,11 +100,15 @@ class LEAD(GradientMethod):
         return resolved
 
     def scheduled(self, rounds: int, setting: Setting) -> Self:
-        """Compute gamma from the smallest step size of a schedule, because larger steps allow a larger gamma."""
+        """Resolve the method for a run. If the step size eta varies, compute `gamma: auto` from its smallest value.
+
+        Larger steps allow a larger gamma, so the smallest one is the limit. omega is the compressor's relative squared
+        error for a typical vector. It is None for a biased compressor, whose gamma does not depend on the step.
+        """
         resolved = super().scheduled(rounds, setting)
         if self.gamma != "auto" or "eta" not in resolved.varying:
             return resolved
-        smallest_step = min(resolved.in_round(k).step for k in range(rounds))
+        smallest_step = min(resolved.in_round(k).eta for k in range(rounds))
         omega = self.compress.usual_omega(resolved._sizes)
         if omega is None:
             return resolved
@@ -113,8 +117,9 @@ class LEAD(GradientMethod):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step sizes and the quality of the compressor."""
         quality = quality_constants(self.compress.quality(setting.tensor_sizes))
+        # After `resolve`, a given value cannot be told from one for `auto`, so the text names both sources.
         origin = "from the scenario, or the largest value that suits the compressor"
-        steps = [Constant(name, float(field_values(self)[name]), origin) for name in PAPER]
+        steps = [Constant(name, float(field_values(self)[name]), origin) for name in ("gamma", "alpha")]
         return *super().constants(setting), *steps, *quality
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
@@ -164,9 +169,13 @@ class LEAD(GradientMethod):
 
 
 def stable_gamma(omega: float, eta: float, setting: Setting) -> float:
-    """Return the largest `gamma` for which the nodes' models stay together. The class has the formula."""
+    """Return the largest dual step size `gamma`, at most 1, for which the nodes' models stay together.
+
+    omega is the relative squared error of the compressor. The bound shrinks with b, the largest eigenvalue of `I - W`,
+    which is at most 2 on any graph.
+    """
     eta_mu = eta * (setting.mu or 0.0)
-    # Fine compressors allow 1 on the worst graph. This saves the eigenvalues, which are expensive for large graphs.
+    # If even the worst case b = 2 allows 1, the eigenvalues are not needed. They are expensive for large graphs.
     if omega == 0 or _largest_gamma(omega, eta_mu, b=2.0) == 1:
         return 1.0
     if setting.mixing_eigenvalues is None:
@@ -176,11 +185,19 @@ def stable_gamma(omega: float, eta: float, setting: Setting) -> float:
 
 
 def _largest_gamma(omega: float, eta_mu: float, b: float) -> float:
-    """Return the larger of a measured bound of gamma and the theorem's, at most 1. `b` is `1 - lambda_min(W)`."""
+    """Return the larger of two bounds of gamma, at most 1: a measured one, and that of the theorem of Liu et al.
+
+    The first was measured on rings, tori, stars and complete graphs, without gradients.
+
+    Args:
+        omega: relative squared error of the compressor.
+        eta_mu: step size times strong convexity.
+        b: largest eigenvalue of `I - W`.
+    """
     measured_bound = 3 / (b * omega * (2 + omega) ** 2)
-    e = eta_mu * (2 - eta_mu)
-    theorem_applies = 0 < e < 2
+    contraction = eta_mu * (2 - eta_mu)
+    theorem_applies = 0 < contraction < 2
     if not theorem_applies:
         return min(1.0, measured_bound)
-    theorem_bound = min(2 / ((3 * omega + 1) * b), 2 * e / ((2 - e) * omega * b))
+    theorem_bound = min(2 / ((3 * omega + 1) * b), 2 * contraction / ((2 - contraction) * omega * b))
     return min(1.0, max(theorem_bound, measured_bound))

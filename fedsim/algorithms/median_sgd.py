@@ -69,7 +69,10 @@ class MedianSGD(SyncAlgorithm):
         return State(x0[:1], torch.zeros_like(x0[:1]))
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        """Move the median estimate towards the gradient of this round's client by at most tau, and step along it."""
+        # Only one client takes part, so `Mean` just sends its gradient.
         gap = await Mean(f.gradient(s.x, self.batch, rng)) - s.median
         size = gap.abs() if self.by_coordinate else gap.norm()
-        median = s.median + gap * (self.tau / size.clamp(min=self.tau))
+        clipped_gap = gap * (self.tau / size.clamp(min=self.tau))
+        median = s.median + clipped_gap
         return State(s.x - self.eta * median, median)

@@ -112,10 +112,15 @@ class MSDA(SyncAlgorithm):
         return s.theta
 
     async def _accelerated_gossip(self, x: torch.Tensor) -> torch.Tensor:
-        """Return `P_K(W) x`, where P_K is a Chebyshev polynomial of degree K. This takes K exchanges."""
+        """Return an approximation of x minus its mean over the nodes, from K exchanges.
+
+        The mean is approximated by a Chebyshev polynomial of degree K in the averaging matrix `I - c3 W`, where `W =
+        Laplacian / scale`. c2 is 1 over the largest factor by which that matrix leaves a disagreement.
+        """
         c = self._chebyshev
         assert c is not None
-        if math.isinf(c.c2):  # all positive eigenvalues are equal: I - c3 W is the average itself
+        is_one_step_exact = math.isinf(c.c2)  # all positive eigenvalues are equal
+        if is_one_step_exact:  # `(I - c3 W) x` is the mean, so `c3 W x` is x minus the mean
             return c.c3 / c.scale * (await Mix(x, "laplacian"))
         # The vectors and their normaliser a follow the same three-term recurrence.
         a_before, a = 1.0, c.c2
@@ -129,13 +134,19 @@ class MSDA(SyncAlgorithm):
 
 
 def _coefficients(smallest: float, largest: float, edges: int) -> Chebyshev:
-    """Return the Chebyshev coefficients from the extreme positive eigenvalues of the Laplacian."""
+    """Return the Chebyshev coefficients from the extreme positive eigenvalues of the Laplacian.
+
+    The names are those of Scaman et al., Algorithm 2, with the gossip matrix `W = Laplacian / edges`. K is the number
+    of mixings in a round, and `q = c1^K` measures the disagreement that they leave. c3 is the best step of plain gossip
+    `I - c3 W`, which multiplies a disagreement by at most `1 / c2`.
+    """
     g = smallest / largest
     are_eigenvalues_equal = g > 1 - 1e-12
     if are_eigenvalues_equal:
         return Chebyshev(scale=edges, K=1, c2=math.inf, c3=edges / largest, q=0.0)
     root = math.sqrt(g)
-    K = math.floor((1 + 1e-7) / root)  # for stars of K^2 nodes, g = 1/K^2 up to 1e-8
+    # The tolerance keeps rounding errors from lowering K if `1 / root` is a whole number, as for a star of K^2 nodes.
+    K = math.floor((1 + 1e-7) / root)
     c1 = (1 - root) / (1 + root)
     c2 = (1 + g) / (1 - g)
     c3 = 2 * edges / ((1 + g) * largest)

@@ -37,7 +37,11 @@ class NearestNeighbours:
         return max(self.bad + 1, needed_clients(self.then))
 
     def __call__(self, v: torch.Tensor, last: torch.Tensor | None, rng: Draws | None = None) -> torch.Tensor:
-        """Replace each row of `v [clients, dim]` by the mean of its nearest rows, and apply the rule `then`."""
+        """Replace each row of `v [clients, dim]` by the mean of its nearest rows, and aggregate these means.
+
+        `bad` is the number of Byzantine clients to tolerate, and so the number of rows that each mean leaves out. The
+        robust rule `then` aggregates. It gets `last`, the result of the round before.
+        """
         n_nearest = len(v) - self.bad
         means = []
         for row in v:

@@ -74,11 +74,14 @@ class _Rule(ABC):
     ) -> tuple[torch.Tensor, Moments]:
         """Return the point after step number k = 0, 1, ... along g, and the new moments.
 
+        A tensor of a neural network is idle in a row if it got no gradient there, and its entries of g are all 0.
+
         Args:
             k: number of the step. A tensor `[rows, 1]` has a separate number for each row.
+            step: step size. By default, it is the optimiser's own.
             reuse: write the results to x and `moments`, which saves memory.
-            missing: for tensors of a network, the rows in which they got no gradient. By default, these are the tensors
-                that got none in the trial steps of the model. They are still updated in rows in which g is not 0.
+            missing: for the columns `(begin, end)` of each tensor, the rows in which it got no gradient. None stands
+                for all rows of the tensors `_skipped`, which got none when fedsim tested the model before the run.
         """
         if not (missing or self._skipped):
             return self._step(x, g, moments, k, step, reuse)
@@ -97,7 +100,11 @@ class _Rule(ABC):
         return new_x, new_moments
 
     def _idle_tensors(self, g: torch.Tensor, missing: Missing | None) -> list[_Idle]:
-        """Return the tensors that got no gradient, with those of their rows in which g is 0."""
+        """Return the tensors of a neural network that must not be updated, each with the rows to which this applies.
+
+        `missing` maps the columns `(begin, end)` of a tensor to the rows in which it got no gradient. None stands for
+        all rows of the tensors that may get none, `_skipped`. A row is only idle if its entries of g are 0, too.
+        """
         if missing is None:
             missing = dict.fromkeys(self._skipped, range(len(g)))
         idle = []
@@ -109,10 +116,13 @@ class _Rule(ABC):
         return idle
 
     def _moment_indices(self, tensors: Sequence[_Idle], dim: int) -> list[tuple[list[int], slice, slice]]:
-        """Return the indices at which the moments `[rows, moments, columns]` have the values of these tensors."""
+        """Return the indices that select the moments of idle tensors from the array `[rows, moments, columns]`.
+
+        Each index is `(the idle rows, all moments, a range of columns)`. A tensor may have several such ranges.
+        """
         indices = []
         for rows, begin, end in tensors:
-            indices += [(rows, slice(None), columns) for columns in self._moments_of(begin, end, dim)]
+            indices += [(rows, slice(None), columns) for columns in self._moment_columns(begin, end, dim)]
         return indices
 
     @abstractmethod
@@ -121,7 +131,7 @@ class _Rule(ABC):
     ) -> tuple[torch.Tensor, Moments]:
         """Return the point and the moments after a step of all parameters."""
 
-    def _moments_of(self, begin: int, end: int, dim: int) -> list[slice]:
+    def _moment_columns(self, begin: int, end: int, dim: int) -> list[slice]:
         """Return the columns of the moments that belong to a tensor."""
         return [slice(begin, end)]
 
@@ -153,13 +163,17 @@ class SGD(_Rule):
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
-        """Take a step of SGD. The moments `[rows, 1, dim]` are the momentum buffers, or None without momentum."""
+        """Take a step of SGD, which does not depend on the step number k.
+
+        The moments `[rows, 1, dim]` are the momentum buffers, or None without momentum. With `reuse`, the results
+        overwrite x and the moments, so `new_moments` is then the same tensor as `moments`.
+        """
         step = self.step if step is None else step
         assert step is not None
         if moments is None and not self.weight_decay:
             return descended(x, g, step, reuse), None
 
-        new_x = _rows_for(x, g, reuse)
+        new_x = _output_for(x, g, reuse)
         new_moments = moments
         if moments is not None and not reuse:
             new_moments = moments.new_empty(len(new_x), *moments.shape[1:])
@@ -169,7 +183,7 @@ class SGD(_Rule):
                 direction = direction + self.weight_decay * x[:, part]
             if moments is not None and new_moments is not None:
                 buffer = torch.add(self.momentum * moments[:, 0, part], direction, out=new_moments[:, 0, part])
-                direction = direction + self.momentum * buffer if self.nesterov else buffer
+                direction = (direction + self.momentum * buffer) if self.nesterov else buffer
             torch.sub(x[:, part], step * direction, out=new_x[:, part])
         return new_x, new_moments
 
@@ -213,34 +227,41 @@ class Adam(_Rule):
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
-        """Take a step of Adam. The first two moments are the mean gradient and the mean squared gradient."""
+        """Update x by Adam, with the step size `step`. With `reuse`, the results overwrite x and the moments.
+
+        The first two moments are the mean gradient and the mean squared gradient. If tensors may miss updates, two more
+        moments have the bias corrections of each parameter.
+        """
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
         step = warmed_up(step, self.warm_up_steps, k, x)
         corrections = _bias_corrections(self, k, x)
         stores_corrections = moments.shape[1] == 4
-        new_x = _rows_for(x, moments[:, 0], reuse)
+        new_x = _output_for(x, moments[:, 0], reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
         for part in parts(new_x):
             old, new = moments[:, :, part], new_moments[:, :, part]
             point, slope = self._with_weight_decay(x[:, part], g[:, part], step, part.start)
             if stores_corrections:
                 corrections = self._update_corrections(old, new)
-            into = new_x[:, part], new[:, 0], new[:, 1]
+            into = new_x[:, part], new[:, 0], new[:, 1]  # where `_adam` writes the point and the two means
             _adam(self, point, slope, (old[:, 0], old[:, 1]), step, corrections, into)
         return new_x, new_moments
 
     def _with_weight_decay(
         self, x: torch.Tensor, g: torch.Tensor, step: Step, first_column: int
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return some columns of the point and of the gradient after weight decay: adam changes g, and adamw x."""
+        """Return the point and the gradient after weight decay: adam changes g, and adamw x.
+
+        x and g are a range of the model's columns, which begins at `first_column`. The columns in `_biases` are exempt.
+        """
         if not self.weight_decay:
             return x, g
-        decayed = _without(x, self._biases, first_column)
+        x_without_biases = _with_zeros_in(x, self._biases, first_column)
         if self.kind == "adam":
-            return x, g + self.weight_decay * decayed
-        return x - step * self.weight_decay * decayed, g
+            return x, g + self.weight_decay * x_without_biases
+        return x - step * self.weight_decay * x_without_biases, g
 
     def _update_corrections(self, old: torch.Tensor, new: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Advance the bias corrections of each parameter, which are moments 2 and 3, and return them."""
@@ -309,13 +330,17 @@ class Muon(_Rule):
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
-        """Take a step of Muon in the matrices, and one of AdamW in all other parameters."""
+        """Take a step of Muon in the matrices, and one of AdamW in all other parameters.
+
+        A row of the moments has the mean gradients of all `dim` parameters, and then the mean squares for AdamW. With
+        `reuse`, the results overwrite x and the moments.
+        """
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
         step = warmed_up(step, self.warm_up_steps, k, x)
         dim = x.shape[1]
-        new_x = _rows_for(x, moments[:, 0, :dim], reuse)
+        new_x = _output_for(x, moments[:, 0, :dim], reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
         old, new = moments[:, 0], new_moments[:, 0]
 
@@ -325,15 +350,16 @@ class Muon(_Rule):
             point = x[:, part]
             if self.weight_decay:
                 point = point - step * self.weight_decay * point
-            torch.sub(point, 0.2 * max(rows, columns) ** 0.5 * step * direction, out=new_x[:, part])
+            to_adamw_length = 0.2 * max(rows, columns) ** 0.5  # makes the step about as long as one of AdamW
+            torch.sub(point, to_adamw_length * step * direction, out=new_x[:, part])
 
         corrections = _bias_corrections(self, k, x)
-        for part, squares in self._adamw_parts(x):
+        for part, square_columns in self._adamw_parts(x):
             point = x[:, part]
             if self.weight_decay:
-                point = point - step * self.weight_decay * _without(point, self._biases, part.start)
-            into = new_x[:, part], new[:, part], new[:, squares]
-            _adam(self, point, g[:, part], (old[:, part], old[:, squares]), step, corrections, into)
+                point = point - step * self.weight_decay * _with_zeros_in(point, self._biases, part.start)
+            into = new_x[:, part], new[:, part], new[:, square_columns]
+            _adam(self, point, g[:, part], (old[:, part], old[:, square_columns]), step, corrections, into)
         return new_x, new_moments
 
     def _orthogonal_momentum(
@@ -350,27 +376,33 @@ class Muon(_Rule):
         return direction
 
     def _adamw_parts(self, x: torch.Tensor) -> list[tuple[slice, slice]]:
-        """Split the columns outside of matrices into small parts, each with the columns of its mean squares.
+        """Split the parameters outside of matrices into small chunks. Return two ranges of columns for each chunk.
 
-        In the moments, the mean squares follow the `dim` mean gradients.
+        The first selects the chunk in x, and its mean gradients in the moments. The second selects its mean squares in
+        the moments. These lie one after the other from column `dim` on, without gaps for the matrices.
         """
         dim = x.shape[1]
         squares_start = dim
         pairs = []
-        for other in self._others(dim):
-            for part in parts(x[:, other]):
-                columns = slice(other.start + part.start, other.start + part.stop)
-                squares = slice(squares_start + part.start, squares_start + part.stop)
+        for gap in self._others(dim):
+            for chunk in parts(x[:, gap]):  # its columns count from the start of this gap between matrices
+                columns = slice(gap.start + chunk.start, gap.start + chunk.stop)
+                squares = slice(squares_start + chunk.start, squares_start + chunk.stop)
                 pairs.append((columns, squares))
-            squares_start += other.stop - other.start
+            squares_start += gap.stop - gap.start
         return pairs
 
-    def _moments_of(self, begin: int, end: int, dim: int) -> list[slice]:
-        # A matrix has one moment. All other tensors have a second one, which is stored behind the first moments.
-        if any(start == begin for start, _, _ in self._matrices):
-            return [slice(begin, end)]
-        shift = dim - sum(rows * columns for start, rows, columns in self._matrices if start < begin)
-        return [slice(begin, end), slice(begin + shift, end + shift)]
+    def _moment_columns(self, begin: int, end: int, dim: int) -> list[slice]:
+        """Return the columns of the moments that belong to the tensor in the columns `begin:end` of x."""
+        mean_gradients = slice(begin, end)
+        is_matrix = any(start == begin for start, _rows, _columns in self._matrices)
+        if is_matrix:
+            return [mean_gradients]
+
+        # Other tensors also have mean squares. These follow the `dim` mean gradients, without gaps for the matrices.
+        size_of_earlier_matrices = sum(rows * columns for start, rows, columns in self._matrices if start < begin)
+        shift = dim - size_of_earlier_matrices
+        return [mean_gradients, slice(begin + shift, end + shift)]
 
     def _others(self, dim: int) -> list[slice]:
         """Return the parts of x that belong to no matrix."""
@@ -383,8 +415,8 @@ class Muon(_Rule):
         return [gap for gap in gaps if gap.start < gap.stop]
 
 
-def _rows_for(x: torch.Tensor, other: torch.Tensor, reuse: bool) -> torch.Tensor:
-    """Return memory for the rows that are computed from x and `other`, which is x itself with `reuse`."""
+def _output_for(x: torch.Tensor, other: torch.Tensor, reuse: bool) -> torch.Tensor:
+    """Return the tensor to write a result to: x with `reuse`, or else a new one that fits both x and `other`."""
     if reuse:
         return x
     shape = torch.broadcast_shapes(x.shape, other.shape)
@@ -424,7 +456,7 @@ def _orthogonal(u: torch.Tensor) -> torch.Tensor:
     return wide if u.shape[0] <= u.shape[1] else wide.T
 
 
-def _without(x: torch.Tensor, places: Places, first: int) -> torch.Tensor:
+def _with_zeros_in(x: torch.Tensor, places: Places, first: int) -> torch.Tensor:
     """Return the columns x of a model with zeros in the ranges `places`.
 
     x starts at column `first` of the model. The ranges `(begin, end)` refer to the whole model.
@@ -462,15 +494,18 @@ AnyOptimiser = TypeVar("AnyOptimiser", bound=SGD | Adam | Muon)
 
 
 def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
-    """Return the optimiser with the positions of the tensors that it treats differently in the models of a problem.
+    """Return a copy of the optimiser that knows where the special tensors of the problem's model are.
+
+    These are tensors that may get no gradient, the matrices that Muon trains, and biases that do not decay.
 
     Raises:
-        InputError: the problem has no such tensors.
+        InputError: the model has no matrices for Muon, or no biases for `decay_biases: false`.
     """
     fields: dict[str, Any] = {}
     if problem.skipped_tensors:
         fields["_skipped"] = problem.skipped_tensors
     if isinstance(optimiser, Adam) and problem.skips_vary:
+        # Some tensors get a gradient only in some steps, so each parameter needs its own bias corrections.
         fields["_counts"] = True
     if isinstance(optimiser, Muon):
         fields["_matrices"] = _hidden_matrices(problem)

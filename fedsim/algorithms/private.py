@@ -47,7 +47,10 @@ class PrivateAlgorithm(SyncAlgorithm):
         """Return the kinds of releases and the number of releases of each kind (call it on a resolved instance)."""
 
     def resolve(self, setting: Setting) -> Any:
-        """Store whether all nodes start from the same point. Raise an error for settings that cannot be private.
+        """Raise an error for settings that cannot be private. Store in `_common` whether all nodes have one start.
+
+        `self.unit` is what the algorithm protects: single records, or whole users. `privacy.unit` is what the scenario
+        asks for.
 
         Raises:
             InputError: a clipping radius is missing, `privacy.unit` does not fit the algorithm, or the problem has no
@@ -57,11 +60,11 @@ class PrivateAlgorithm(SyncAlgorithm):
             setting.require(f"algorithm {self.called}", "records")
         if setting.privacy is not None:
             refuse_contradictions(setting.privacy, setting.n)
-            self._check_protects(setting.privacy.unit)
+            self._check_protects_requested_unit(setting.privacy.unit)
             self._check_radii_are_set()
         return self.derived(_common=setting.common_start)
 
-    def _check_protects(self, unit: str) -> None:
+    def _check_protects_requested_unit(self, unit: str) -> None:
         """Raise an error if the scenario asks to protect another unit than this algorithm does."""
         if unit != self.unit:
             raise InputError(
@@ -118,7 +121,12 @@ class PrivateAlgorithm(SyncAlgorithm):
 
 
 def _noise_constants(privacy: Privacy, plan: tuple[Planned, ...]) -> list[Constant]:
-    """Return the noise multiplier of each kind of release and, if the scenario sets these, the epsilon they spend."""
+    """Return the noise multiplier z of each kind of release, for `check` to print.
+
+    If the scenario sets epsilon, the multipliers are calibrated to it. If it sets the multipliers instead, the result
+    ends with the epsilon that they spend. Each description continues the printed name and value, as in "epsilon 2, that
+    these spend at delta = 1e-05".
+    """
     noise_multipliers = multipliers(privacy, plan)
     counts = {kind.name: kind.count for kind in plan}
     if privacy.epsilon is None:

@@ -167,18 +167,24 @@ class DPSRM(PrivateAlgorithm):
         return MomentumState(x, x, torch.zeros_like(x))
 
     async def round(self, s: MomentumState, k: int, f: Oracle, rng: Draws) -> MomentumState:
-        """Correct the estimate, then take one step along it."""
+        """Correct the gradient estimate v, then take one step along it plus the gradient of the l2 penalty.
+
+        `Spend` books the privacy cost of the round, the charge, before any record is used. `radius` returns a clipping
+        radius, times a distance if one is given, or infinity if the option is not set.
+        """
         charge = Charge("gradient", rate=self.batch_rate)
-        a = 1.0 if k == 0 else self.momentum
+        a = 1.0 if k == 0 else self.momentum  # the weight of the new gradient in the estimate
         await Spend(k, (charge,))
-        weights = await Subsample(k, charge)
+        record_weights = await Subsample(k, charge)
         per_layer = self.clipping == "per_layer"
         # The release is `a gradient + (1 - a) difference`. `max_norm` bounds one record's part of it.
         max_norm = a * radius(self.clip_grad)
-        g = a * f.clipped(s.x, Clip(radius(self.clip_grad), per_layer), weights=weights)
+        g = a * f.clipped(s.x, Clip(radius(self.clip_grad), per_layer), weights=record_weights)
         if a < 1:
-            c2 = radius(self.clip_diff, float(torch.linalg.vector_norm(s.x - s.x_before)))
-            max_norm += (1 - a) * c2
-            g = g + (1 - a) * f.clipped(s.x, Clip(c2, per_layer), before=s.x_before, weights=weights)
+            difference_radius = radius(self.clip_diff, float(torch.linalg.vector_norm(s.x - s.x_before)))
+            max_norm += (1 - a) * difference_radius
+            g = g + (1 - a) * f.clipped(
+                s.x, Clip(difference_radius, per_layer), before=s.x_before, weights=record_weights
+            )
         v = (1 - a) * s.v + await Release(k, g, charge, max_norm)
         return MomentumState(s.x - self.eta * (v + f.regular_gradient(s.x)), s.x, v)

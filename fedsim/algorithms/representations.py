@@ -189,7 +189,11 @@ class FedProto(OnFeatures):
     _linear: str = field(default="", init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Raise an error if the nearest prototype has no linear head to compute it."""
+        """With `predict: nearest`, store the name of the linear layer that will compute the nearest prototype.
+
+        Raises:
+            InputError: `_linear_layer` finds no trained linear layer with a bias.
+        """
         resolved = super().resolve(setting)
         if self.predict == "nearest":
             return resolved.derived(_linear=_linear_layer(setting.problem, str(resolved.head)))
@@ -241,7 +245,11 @@ class FedProto(OnFeatures):
         return (sums / sums[..., -1:].clamp(min=1),)
 
     async def exchange(self, s: PrototypeState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
-        """Return the sum of the messages. An attack forges features, but not which classes a client has."""
+        """Return the sum of the messages as the only part of a tuple, and no changed fields of the state.
+
+        A message is `[rows, classes, features + 1]`: the mean features of each class, followed by 1 if the client has
+        that class. An attack forges the features, but not this last number.
+        """
         (means,) = message
         if self._attacked:
             means = await self._with_forged_features(means, s)
@@ -267,7 +275,12 @@ class FedProto(OnFeatures):
         return {"prototypes": to if s.prototypes is None else to.where(to[..., -1:] > 0, s.prototypes)}
 
     def local_model(self, s: PrototypeState, f: Oracle) -> torch.Tensor:
-        """Return the clients' models. `-mean((z - c)^2)` is linear in z, apart from a term that all classes share."""
+        """Return the clients' models. With `predict: nearest`, their head is replaced to pick the nearest prototype.
+
+        The score of features z for a prototype c is `-mean((z - c)^2)`. Apart from a term that all classes share, it is
+        linear in z: `2 mean(c z) - mean(c^2)`. The last column of a prototype says whether any client has sent it. A
+        class without one gets the huge distance `FAR`.
+        """
         if self.predict == "head" or s.prototypes is None:
             return s.own
         x = s.own.clone()

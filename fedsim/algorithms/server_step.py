@@ -47,7 +47,7 @@ class Adaptive:
         return torch.stack([torch.zeros_like(x), torch.full_like(x, self.tau**2)], dim=1)
 
     def __call__(self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: int) -> tuple[torch.Tensor, Moments]:
-        """Return the server's next point `[1, dim]` and the new moments, for `g = -D`."""
+        """Return the server's next point `[1, dim]` and the new moments. g is x minus the mean of the clients."""
         assert moments is not None
         # The moments are `[1, 2, dim]`: first m, then v.
         v = moments[:, 1]
@@ -57,7 +57,7 @@ class Adaptive:
             v = v + square
         elif self.kind == "adam":
             v = self.beta2 * v + (1.0 - self.beta2) * square
-        else:
+        else:  # yogi
             v = v - (1.0 - self.beta2) * square * torch.sign(v - square)
         return x - self.step * m / (v.sqrt() + self.tau), torch.stack([m, v], dim=1)
 

@@ -80,10 +80,14 @@ class AllReduceSGD(Aggregating):
         return self.optimiser.constants()
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ModelState:
-        """Start all nodes at the mean of their starting points."""
+        """Start all nodes at the mean of their starting points.
+
+        Under attack, nodes with a common start (`_common`) keep it, because Byzantine nodes cannot forge a start that
+        all know. The mean is exchanged in every case, so that the costs are the same.
+        """
         mean = await Mean(x0)
-        # Byzantine nodes cannot forge a start that all nodes know.
-        x = (x0 if self._attacked and self._common else mean).expand_as(x0).clone()
+        ignores_mean = self._attacked and self._common
+        x = (x0 if ignores_mean else mean).expand_as(x0).clone()
         return ModelState(x, self.optimiser.start(x))
 
     async def round(self, s: ModelState, k: int, f: Oracle, rng: Draws) -> ModelState:
@@ -119,7 +123,11 @@ class AllReduceSGD(Aggregating):
     def _common_step(
         self, s: ModelState, mean_gradient: torch.Tensor, k: int
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Return the models and moments of all nodes after the optimiser's step along the mean gradient."""
+        """Return the models and moments of all nodes after the optimiser's step along the mean gradient.
+
+        The mean usually has one row, and all nodes take the same step. Personal (local) layers are not averaged. With
+        them, the mean has a row for each node, and the nodes' steps differ in these layers.
+        """
         has_local_layers = len(mean_gradient) > 1
         if has_local_layers:
             return self.optimiser(s.x, mean_gradient, s.moments, k, self.eta)
@@ -135,7 +143,11 @@ class AllReduceSGD(Aggregating):
         return x.expand_as(s.x).clone(), moments
 
     async def _mean_change(self, v: torch.Tensor, s: ModelState, f: Oracle) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Return the aggregated changes, and the same as a robust rule remembers it."""
+        """Return the aggregate of the changes v, and the new value of the state's field `change`.
+
+        A robust rule reads that field in the next round. It is the aggregate without personal layers, or None if there
+        is no such rule.
+        """
         last = v.new_zeros(1, f.dim) if s.change is None else s.change
         mean = await self.mean(v, f, last)
         remembered = self.remembered((mean,), f) if self.aggregates_robustly else None
@@ -189,16 +201,19 @@ class DecentralizedSGD(WithUpdateRule):
         return HalfState(x0, x0, self.optimiser.start(x0))
 
     async def round(self, s: HalfState, k: int, f: Oracle, rng: Draws) -> HalfState:
-        """Run one round: one gradient, one mixing."""
+        """Run one round: one gradient, one mixing. `half` is the model after the gradient step and the prox."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
-        last_pass = f.take_pass()  # a network's pass may itself change the model
+        # While it computes a gradient, a neural network may change its parameters, and leave tensors without one
+        # (`missing`). `take_pass` returns these side effects.
+        last_pass = f.take_pass()
         x = last_pass.applied(s.x)
         if self.order == "mix_first":
             x = await Mix(x)
         x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last_pass.missing)
         del g  # before the mixing needs memory
         half = f.prox(x, self.eta)
-        if type(self).round is DecentralizedSGD.round:
+        is_round_overridden = type(self).round is not DecentralizedSGD.round
+        if not is_round_overridden:
             # Large models need this memory for the mixing. A custom subclass may still read the old state.
             del s.x, s.half, x
         x = await Mix(half) if self.order == "step_first" else half
@@ -265,11 +280,12 @@ class Deepstorm(SyncAlgorithm):
         return step_constants(self.eta, setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> DeepstormState:
-        """Average the first minibatch gradients, and mix them."""
+        """Start each node's gradient estimate d at a mean over some minibatches, and its tracker y at the mix of d."""
+        n_batches = self.first
         d = torch.zeros_like(x0)
-        for _ in range(self.first):
-            d = d + clipped(f.gradient(x0, self.batch, rng), self.clip) / self.first
-        return DeepstormState(x0, await Mix(d), d)
+        for _ in range(n_batches):
+            d = d + clipped(f.gradient(x0, self.batch, rng), self.clip) / n_batches
+        return DeepstormState(x=x0, y=await Mix(d), d=d)
 
     async def round(self, s: DeepstormState, k: int, f: Oracle, rng: Draws) -> DeepstormState:
         """Run one round: two gradients on one batch, two mixings."""

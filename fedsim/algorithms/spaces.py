@@ -39,7 +39,11 @@ ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
 
 
 def _further_keys(s: Scales) -> dict[str, Space]:
-    """Return the keys of fedsim's methods apart from the step size, and step sizes that do not begin at 1/L."""
+    """Return the options that a search tunes for each built-in method, apart from step sizes that start at 1/L.
+
+    A list has the choices of an option, such as the paper's variants 2 and 1. `Around(start, low, high)` is a number
+    that the search scales from `start`. It has the value `neutral` while the step size is searched.
+    """
     one = Around(1.0)
     share = Around(0.5, high=1.0)
     momentum = Around(0.0, high=0.99, momentum=True)
@@ -51,8 +55,8 @@ def _further_keys(s: Scales) -> dict[str, Space]:
     smoothness = Around(s.L, low=min(s.mu, s.L))
     distance = Around(0.01)
     # Adam moves every coordinate by about its step size, whatever the scale of the problem.
-    on_values = {"optimiser.step": Around(0.01)}
-    differences = {"clip_grad": one, "clip_diff": Around(s.L)}
+    of_zeroth_order_methods = {"optimiser.step": Around(0.01)}
+    clipping_radii = {"clip_grad": one, "clip_diff": Around(s.L)}
     return {
         "exact_diffusion": {"lazy": [True, False]},
         "nids": {"lazy": [True, False]},
@@ -104,14 +108,14 @@ def _further_keys(s: Scales) -> dict[str, Space]:
         "ifca": {"clusters": Around(2, 1, 16)},
         "fedasync": {"mixing": share, "staleness": Around(0.5)},
         "fedbuff": {"server_step": one, "buffer": Around(4, 1), "staleness": Around(0.5)},
-        "dp_srm": differences | {"momentum": Around(0.1, high=1.0)},
-        "diff2_gd": differences,
-        "diff2_bvr_l_sgd": differences | {"clip_local": Around(s.L)},
+        "dp_srm": clipping_radii | {"momentum": Around(0.1, high=1.0)},
+        "diff2_gd": clipping_radii,
+        "diff2_bvr_l_sgd": clipping_radii | {"clip_local": Around(s.L)},
         "dp_fedavg": {"clip_model": one, "server_eta": one},
-        "fzoos": on_values,
-        "fedzo": on_values,
-        "fedprox_zo": on_values | {"gamma": proximal},
-        "scaffold_zo": on_values | {"option": [2, 1]},
+        "fzoos": of_zeroth_order_methods,
+        "fedzo": of_zeroth_order_methods,
+        "fedprox_zo": of_zeroth_order_methods | {"gamma": proximal},
+        "scaffold_zo": of_zeroth_order_methods | {"option": [2, 1]},
         "decomfl": {"mu": distance},
         "zo_rank_sgd": {"eta": Around(0.1), "mu": distance, "m": [10], "k": [5]},
         "cbo": {"sigma": Around(2.0), "alpha": Around(30.0), "dt": Around(0.1, high=1.0)},
@@ -119,10 +123,13 @@ def _further_keys(s: Scales) -> dict[str, Space]:
 
 
 def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
-    """Return the search space of a method.
+    """Return the search space of a method: the options to tune, each with its values.
 
-    A custom class has the space that it declares. Otherwise, it has its step sizes, the keys of the method of fedsim
-    from which it is derived, and its real numbers without a default.
+    A class can declare it in `search_space`. Otherwise, the space has:
+
+    - all step sizes, which start at 1/L;
+    - the options that `_further_keys` lists for this built-in method, or for the one that the class inherits from;
+    - all other real numbers that have no default.
 
     Args:
         cls: the class of the method.
@@ -140,7 +147,8 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
     space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in further_keys}
     space.update(further_keys)
     for key in _required_real_keys(cls):
-        # Without a known step size, the first number starts where a step size would.
+        # If the space is still empty, no step size was found, and this first number is taken for one.
+        # Nothing is known about the other numbers, so they start at 0.5.
         space.setdefault(key, Around(0.5) if space else usual_step)
     return space
 
@@ -172,7 +180,15 @@ def _checked(cls: type, space: Any) -> Space:
 
 
 def step_key(cls: type) -> str | None:
-    """Return the dotted key of a method's step size, for which `lr` stands, or None if it has none."""
+    """Return the dotted key of a method's main step size, or None. Users can abbreviate this key as `lr`.
+
+    It is the first of these that exists:
+
+    - a field that is itself called `lr`;
+    - the entry in `PLAIN_STEPS` for the built-in method that the class is or inherits from;
+    - the first field of the type `StepSize`;
+    - the step of the optimiser.
+    """
     if "lr" in keys_of(cls):
         return "lr"
     if _own_kind(cls) in PLAIN_STEPS:

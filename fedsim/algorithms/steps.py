@@ -21,7 +21,10 @@ def clipped(g: torch.Tensor, limit: float | None) -> torch.Tensor:
 
 
 def quality_constants(quality: Quality, of: str = "") -> tuple[Constant, ...]:
-    """Return the guaranteed constants of a compressor with their meaning. `of` names the compressed variable."""
+    """Return the guaranteed constants of a compressor with their meaning.
+
+    `of` is appended to their names, with its own leading space: " of x" gives "delta of x".
+    """
     constants = []
     if quality.delta is not None:
         constants.append(Constant(f"delta{of}", quality.delta, "E ||v - Q(v)||^2 <= (1 - delta) ||v||^2"))

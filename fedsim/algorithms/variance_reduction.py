@@ -135,15 +135,18 @@ class SVRG(_Estimator):
     def __call__(
         self, f: Oracle, x: torch.Tensor, memory: Memory, k: int, batch: Sampling | None, rng: Draws
     ) -> tuple[torch.Tensor, Memory]:
-        """Compute two gradients on the same records, and at some nodes also the gradient of all records."""
+        """Return the estimate `grad_j(x) - grad_j(t) + grad f(t)` and the new memory, with the reference point t.
+
+        j is a minibatch. Some random nodes make x their new reference point, and compute its gradient on all records.
+        """
         assert memory is not None
         minibatch = f.sample(batch or ONE, rng)
         reference_point, reference_gradient = memory.unbind(dim=1)
         v = f.gradient(x, minibatch) - f.gradient(reference_point.contiguous(), minibatch) + reference_gradient
-        renews = rng.shared(f"snapshot {k}").random(f.n) < self.probability
-        new_memory = torch.stack([x, f.gradient(x, None, rng, renews)], dim=1)
-        row_renews = torch.from_numpy(renews[f.nodes]).to(x.device)
-        return v, torch.where(row_renews[:, None, None], new_memory, memory)
+        renews_by_node = rng.shared(f"snapshot {k}").random(f.n) < self.probability
+        new_memory = torch.stack([x, f.gradient(x, batch=None, rng=rng, rows=renews_by_node)], dim=1)
+        renews_by_row = torch.from_numpy(renews_by_node[f.nodes]).to(x.device)
+        return v, torch.where(renews_by_row[:, None, None], new_memory, memory)
 
 
 @dataclass(frozen=True)
@@ -160,8 +163,12 @@ class SARAH(_Estimator):
     period: Count = 10
 
     def resolve(self, setting: Setting, batch: Sampling | None) -> Self:
-        """Reject single records with batch norm. The run would only find this in its second round."""
-        if batch is None and self.period > 1 and not setting.problem.trains_on_one:
+        """Raise an error if SARAH would sample single records for a model with batch norm, which needs several.
+
+        The run would only find this in its second round, since the first one uses all records.
+        """
+        samples_single_records = batch is None and self.period > 1  # with period 1, every round uses all records
+        if samples_single_records and not setting.problem.trains_on_one:
             raise InputError(
                 "algorithm.estimator: without a batch, sarah samples single records, on which batch norm cannot train."
                 " Set algorithm.batch, or use group or layer norm"

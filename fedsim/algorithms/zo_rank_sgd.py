@@ -78,7 +78,11 @@ class ZORankSGD(SyncAlgorithm):
         return State(x0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        """Rank m points around the model, in the directions xi `[rows, m, dim]`, and step towards the better ones."""
+        """Rank m points `x + mu xi` in random directions xi `[rows, m, dim]`, and step towards the better ones.
+
+        Only the order of the `self.k` best points is known; that option is unrelated to the round k. `f.inside`
+        projects the new model onto the problem's box.
+        """
         rows, dim = s.x.shape
         xi = rng.normal("directions", self.m * dim).view(rows, self.m, -1).to(s.x)
         ranks = f.rank(s.x[:, None] + self.mu * xi, best=self.k, batch=f.sample(self.batch, rng))

@@ -69,13 +69,14 @@ class Dynamics:
     def _expected_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shape that each array of coefficients must have, by its name."""
         k = self.k
-        # With a schedule, the gradient jump and the gradient map have a leading axis for the gradients of a node.
+        # If the step size changes during a run, there is one gradient jump and map for a node's first gradient,
+        # one for its second, and so on. They are stacked along a leading axis.
         schedule_axis = np.shape(self.gradient_jump)[:-1]
         vector_names = ("point", "residual", "message", "gossip_jump", "output", "edge_jump")
         shapes = {
             "flow": (k, k),
             **dict.fromkeys(vector_names, (k,)),
-            "start": (k, 3),
+            "start": (k, 3),  # the coefficients of x0, its gradient and the mean gradient
             "gradient_jump": (*schedule_axis, k),
             "gradient_map": (*schedule_axis, k, k),
         }

@@ -96,6 +96,11 @@ class ModuleRecords:
         dtype: torch.dtype = torch.float64,
         together: bool = True,
     ) -> None:
+        """Prepare the gradients of `loss(x, one record, its label)`.
+
+        `records(node, record numbers)` returns features and labels. `sizes` has the number of parameters of each layer.
+        With `together`, `vmap` computes all records of a chunk at once, and otherwise a loop does.
+        """
         self._records = records
         self._sizes = sizes
         record_gradient = grad(loss)

@@ -24,10 +24,16 @@ def function_at(signature: Any) -> Any:
 
     @intrinsic
     def convert(_context: Any, _address: Any = None) -> Any:
+        """Return the signature and the code generator of the conversion, as numba expects from an intrinsic.
+
+        numba passes its typing context and the type of the address here. The address itself is `args[0]` below.
+        """
+
         def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
             # Numba represents a function as a struct, whose first member is its address.
             pointer = builder.inttoptr(args[0], context.get_value_type(types.voidptr))
-            return builder.insert_value(ir.Constant(context.get_value_type(function_type), None), pointer, 0)
+            empty_struct = ir.Constant(context.get_value_type(function_type), None)
+            return builder.insert_value(empty_struct, pointer, 0)
 
         return function_type(types.int64), code
 

@@ -68,16 +68,20 @@ def parts(rows: torch.Tensor) -> Iterator[slice]:
 
 
 def joined(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return the rows of all blocks, `[rows, ...]`. This is a view if they are already next to each other in memory."""
+    """Return the rows of all blocks, `[rows, ...]`. This is a view if they are already next to each other in memory.
+
+    A row stride of 0 marks one stored row that stands for all nodes (`alike`). The result never has this mark.
+    """
     first = blocks[0]
     if len(blocks) == 1 and first.is_contiguous() and not alike(first):
         return first
     if not _are_adjacent(blocks):
         return torch.cat(list(blocks))
-    # The stride of the rows is set anew: a single row can have stride 0, which `alike` takes for equal nodes.
+    # The row stride is set anew, because that of a first block with a single row can be 0.
     n_rows = sum(map(len, blocks))
     row_shape = first.shape[1:]
-    return first.as_strided((n_rows, *row_shape), (row_shape.numel(), *first.stride()[1:]))
+    strides = (row_shape.numel(), *first.stride()[1:])
+    return first.as_strided((n_rows, *row_shape), strides)
 
 
 def _are_adjacent(blocks: Sequence[torch.Tensor]) -> bool:

@@ -34,9 +34,12 @@ class Schedule(ABC):
     warm_up: NonNegativeFloat = 0.0
 
     def value(self, k: int, rounds: int) -> float:
-        """Return the step size of round `k` in a run of `rounds` rounds. Later rounds keep the last value."""
+        """Return the step size of round `k` in a run of `rounds` rounds. Later rounds keep the last value.
+
+        `warm_up` is a number of rounds or a share of the run. `first` is the step size at the end of the warm-up.
+        """
         k = max(0, min(k, rounds - 1))
-        warm_up_rounds = math.ceil(_round(self.warm_up, rounds))
+        warm_up_rounds = math.ceil(_as_round_number(self.warm_up, rounds))
         if k < warm_up_rounds:
             return self.first * (k + 1) / warm_up_rounds
         return self._after(k, warm_up_rounds, rounds)
@@ -102,7 +105,7 @@ class Step(Schedule):
     factor: Positive = 0.1
 
     def _after(self, k: int, begin: int, end: int) -> float:
-        return self.first * self.factor ** sum(k >= _round(place, end) for place in self.at)
+        return self.first * self.factor ** sum(k >= _as_round_number(place, end) for place in self.at)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,7 +136,7 @@ class Listed:
         return self.values[min(k, len(self.values) - 1)]
 
 
-def _round(place: float, rounds: int) -> float:
+def _as_round_number(place: float, rounds: int) -> float:
     """Return the round for a number of rounds, or for a share of the run."""
     # Without rounding, 0.07 * 100 would be above 7.
     return round(place * rounds, 7) if place < 1 else place
@@ -186,14 +189,20 @@ def _in_round(part: Any, changing: dict[str, Callable[[int], Any]], k: int) -> A
 
 
 def largest(part: Any, rounds: int) -> dict[str, Any]:
-    """Return the largest value of each scheduled field of a component, by name."""
-    values = {}
-    for name in by_round(part, rounds):
-        value = getattr(part, name)
-        if isinstance(value, Listed):
-            values[name] = max(value.values)
-        elif isinstance(value, Schedule):  # after the warm-up, schedules are monotone
-            values[name] = max(value.first, value.value(rounds - 1, rounds))
+    """Return the largest value of each scheduled field of a component, by name.
+
+    A field may be a component with schedules itself, such as an optimiser. It gives a copy with its largest values.
+    """
+    maxima = {}
+    scheduled_names = by_round(part, rounds).keys()
+    for name in scheduled_names:
+        content = getattr(part, name)
+        if isinstance(content, Listed):
+            maxima[name] = max(content.values)
+        elif isinstance(content, Schedule):
+            # A schedule rises to `first` in the warm-up, and is monotone afterwards.
+            last_step_size = content.value(rounds - 1, rounds)
+            maxima[name] = max(content.first, last_step_size)
         else:
-            values[name] = replace(value, **largest(value, rounds))
-    return values
+            maxima[name] = replace(content, **largest(content, rounds))
+    return maxima

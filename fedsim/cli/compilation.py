@@ -31,6 +31,11 @@ def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
         told = False
 
         def on_start(self, event: Any) -> None:
+            """Note that numba starts to compile a function. Tell the user once, after `PATIENCE` seconds in all.
+
+            `depth` counts nested compilations. The outermost one started at `began`, and the finished ones took `spent`
+            seconds.
+            """
             now = time.perf_counter()
             if not self.depth:
                 self.began = now

@@ -45,7 +45,12 @@ TRAITS = """To choose a method for a network without a server:
 
 
 def names_of() -> dict[str, dict[str, str]]:
-    """Return the kinds of every section with one line about each. They come from the schema file, without imports."""
+    """Return `{section: {kind: one line about it}}` for all sections. It is read from the schema, without imports.
+
+    Most sections have one entry for each kind, either among the schema's properties or among its definitions
+    (`registry.MODULES` and `model`). The kinds of a section in `PLAIN` share one class, so the schema only lists their
+    names. The line "..." stands for the topologies that are not listed.
+    """
     schema = json.loads(SCHEMA.read_text(encoding="utf-8"))
     sections = schema["properties"]
     definitions = schema["$defs"]

@@ -76,27 +76,30 @@ def certify(
     from fedsim.certify.scenarios import Numbers, cases
     from fedsim.certify.tuning import tuned
 
-    key = tune or ("eta" if plot else "")
-    questions = cases(what, Numbers(L, mu, sigma, eigenvalues, composite), changing, short, key)
-    for case in questions:
-        best = tuned(case, tune)[0] if tune else case
-        answer = fedsim.certify.answer.certify(best)
-        place = out or Path("worst.yaml")
-        if len(questions) != 1:
-            place = place.with_stem(f"{place.stem}-{answer.case.name}")
-        file = write(answer, place if out else _unused_file(place))
+    varied_key = tune or ("eta" if plot else "")  # the parameter that is tuned or plotted, if any
+    all_cases = cases(what, Numbers(L, mu, sigma, eigenvalues, composite), changing, short, varied_key)
+    for case in all_cases:
+        tuned_case = case
+        if tune:
+            tuned_case, _speed = tuned(case, tune)
+        answer = fedsim.certify.answer.certify(tuned_case)
+        wanted_file = out or Path("worst.yaml")
+        if len(all_cases) != 1:
+            wanted_file = wanted_file.with_stem(f"{wanted_file.stem}-{answer.case.name}")
+        # This writes the worst instance that was found. Only a file that `--out` names may be overwritten.
+        file = write(answer, wanted_file if out else _unused_file(wanted_file))
         if as_json:
             print(to_json(answer.as_dict(file)))
             continue
-        if len(questions) > 1:
+        if len(all_cases) > 1:
             print(answer.case.name)
         print(answer.text(file))
         if tune:
-            print(f"Best {tune}: {best.value(tune):.3g}")
+            print(f"Best {tune}: {tuned_case.value(tune):.3g}")
     if plot:
         from fedsim.certify.pictures import draw
 
-        for file in draw(questions, key, plot):
+        for file in draw(all_cases, varied_key, plot):
             print(f"figure   {file}")
 
 
@@ -204,7 +207,11 @@ def _draw_best_rates(table: RatesTable, out: Path) -> list[Path]:
 
 
 def _print_rates(table: RatesTable) -> None:
-    """Print the table of the schemes of rates, its summary and its notes."""
+    """Print a line about the graph and the constraint set, a row for each way to choose rates, and the conclusion.
+
+    "saved" is the share of the cost that these rates save compared with uniform ones. "gap" says how far they can be
+    from the optimum at most, if this is known.
+    """
     from rich import box
     from rich.console import Console
     from rich.table import Table
@@ -212,16 +219,16 @@ def _print_rates(table: RatesTable) -> None:
     from fedsim.topology.rates.table import percent
 
     facts = table.as_dict()
-    shown = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), show_edge=False)
+    rich_table = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), show_edge=False)
     for column in ("rates", *table.columns, "saved", "gap"):
-        shown.add_column(column, justify="left" if column == "rates" else "right")
+        rich_table.add_column(column, justify="left" if column == "rates" else "right")
     for name, row in facts["schemes"].items():
         gap = "" if row["gap"] is None else f"{row['gap']:.1e}"
         numbers = (f"{row[column]:.6g}" for column in table.columns)
-        shown.add_row(name, *numbers, percent(table.saved("uniform", name)), gap)
+        rich_table.add_row(name, *numbers, percent(table.saved("uniform", name)), gap)
     print(f"{facts['topology']}: {table.topology.summary}; set {facts['set']}\n")
     # For files, rich assumes 80 columns and cuts lines.
-    Console(width=None if sys.stdout.isatty() else 100).print(shown)
+    Console(width=None if sys.stdout.isatty() else 100).print(rich_table)
     print(f"\n{table.summary()}")
     for note in table.notes():
         print(f"note: {note}")

@@ -13,20 +13,25 @@ from fedsim.results.folder import RUN, continuation, to_json
 
 @contextmanager
 def summarised(as_json: bool) -> Iterator[None]:
-    """With `--json`, also print the JSON object of a run that failed or was interrupted. It contains the status.
+    """Handle an error or an interruption of the run inside this context, and raise it again.
 
-    An interruption is raised again as an error that contains the folder. typer would only return an exit code.
+    With `--json`, the JSON summary of the run is printed first, with its status. In a job, only rank 0 prints
+    (`leads`). An interruption becomes an error that contains the folder, because typer would only return an exit code.
     """
     from fedsim.results.result import STUDY, load
+
+    def has_results(folder: Path) -> bool:
+        return any((folder / name).exists() for name in (RUN, STUDY))
 
     try:
         yield
     except BaseException as error:
         folder = folder_of(error)
-        if as_json and folder is not None and not isinstance(error, InputError) and leads():
+        is_input_error = isinstance(error, InputError)
+        if as_json and folder is not None and not is_input_error and leads():
             with suppress(InputError):  # The run ended before it wrote any results.
                 print(to_json(load(folder).summary()))
-        if isinstance(error, KeyboardInterrupt) and folder and any((folder / name).exists() for name in (RUN, STUDY)):
+        if isinstance(error, KeyboardInterrupt) and folder and has_results(folder):
             interrupted = RunError("interrupted")
             interrupted.folder = folder  # type: ignore[attr-defined]
             raise interrupted from error

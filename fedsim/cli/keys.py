@@ -126,7 +126,10 @@ def _values_of_generic(origin: Any, arguments: tuple[Any, ...]) -> str:
 
 
 def _members(type_: Any) -> list[Any]:
-    """Return the members of a union, which may contain other unions, or an empty list for other types."""
+    """Return the members of a union apart from None, or an empty list for other types.
+
+    Nested unions are flattened. An alias from a `type` statement is replaced by its definition, `__value__`.
+    """
     type_ = getattr(type_, "__value__", type_)
     if get_origin(type_) is Annotated:
         inner = get_args(type_)[0]
@@ -169,16 +172,20 @@ def _name(type_: Any) -> str:
 
 
 def _bounds(marks: list[Any]) -> list[str]:
-    """Return the bounds of a number, such as `>= 1, < 10`, as a list with at most one text."""
-    limits = []
+    """Return the bounds of a number, such as `>= 1, < 10`, as a list with at most one text.
+
+    `marks` are the extras of an `Annotated` type: constraints, or pydantic fields that contain some. Bounds from
+    `LARGEST_BOUND` upwards only prevent overflows, and are left out.
+    """
+    constraints = []
     for mark in marks:
-        limits += mark.metadata if isinstance(mark, FieldInfo) else [mark]
-    bounds = []
+        constraints += mark.metadata if isinstance(mark, FieldInfo) else [mark]
+    texts = []
     for name, sign in BOUNDS.items():
-        for limit in limits:
-            if hasattr(limit, name) and getattr(limit, name) < LARGEST_BOUND:
-                bounds.append(f"{sign} {getattr(limit, name):g}")
-    return [", ".join(bounds)] if bounds else []
+        for constraint in constraints:
+            if hasattr(constraint, name) and getattr(constraint, name) < LARGEST_BOUND:
+                texts.append(f"{sign} {getattr(constraint, name):g}")
+    return [", ".join(texts)] if texts else []
 
 
 def default_of(f: Field[Any]) -> str:

@@ -64,7 +64,11 @@ INTERRUPTED = 130  # what typer turns Ctrl-C into
 
 
 def main() -> None:
-    """Run the command line. The exit code is 0 on success, 2 for an error in the input, and 1 for a failed run."""
+    """Run the command line. The exit code is 0 on success, 2 for an error in the input, and 1 for a failed run.
+
+    In a job of several processes, `leave_job(None)` ends together with the others, and `leave_job(error)` can end them
+    all at once. Only rank 0 prints known errors (`leads`). `left_behind` names the folder of the results.
+    """
     from fedsim.errors import FedsimError, Stopped, printable
     from fedsim.system.wrapping import wrapped
 
@@ -76,6 +80,7 @@ def main() -> None:
         leave_job(None)
         sys.exit(code if isinstance(code, int) else 0)  # The exit code of `typer.Exit`.
     except (FedsimError, Stopped) as error:
+        # `Stopped` means that all processes have stopped after a checkpoint, so they can leave together.
         leave_job(None if isinstance(error, Stopped) else error)
         if leads():
             message = printable(f"fedsim: {error}{left_behind(error)}")
@@ -88,6 +93,7 @@ def main() -> None:
     except Exception as error:
         _exit_if_explainable(error)
         leave_job(error)
+        # The user sees the traceback of an unexpected error, but without the frames of typer.
         raise error.with_traceback(_after_typer(error.__traceback__)) from error.__cause__
 
 

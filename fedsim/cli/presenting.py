@@ -110,8 +110,17 @@ def plot(
     if certified:
         for run in [run for result in results for run in result.runs]:
             _add_certified_slope(run)
-    options: Any = {"metric": metric, "against": against, "out": out, "theory": theory, "width": width}
-    for file in fedsim.results.plots.plot(results, **options, panels=panels, ylim=ylim or None, notes=notes):
+    options: Any = {
+        "metric": metric,
+        "against": against,
+        "out": out,
+        "theory": theory,
+        "width": width,
+        "panels": panels,
+        "ylim": ylim or None,  # either end may be left out: "1e-12," only sets the lower limit
+        "notes": notes,
+    }
+    for file in fedsim.results.plots.plot(results, **options):
         print(file)
 
 

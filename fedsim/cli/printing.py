@@ -164,7 +164,12 @@ def _print_cells(result: Any) -> None:
 
 
 def _choice_line(choice: dict[str, Any], metric: str) -> str:
-    """Return a line with the selected cell of a variant, its value, and the limits of this selection."""
+    """Return a line with the cell (the point of the grid) that was selected for a variant, its value, and caveats.
+
+    In `choice`, "judged" names the quantity that decided, if that is not `metric`. "tuned" is only present if the step
+    size was reduced after the search. "edges" lists the keys whose value is at an end of the grid, and `UNSETTLED` if
+    the search had not settled.
+    """
     from fedsim.scenario.grid import UNSETTLED, written
 
     cell = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())

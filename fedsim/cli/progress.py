@@ -68,9 +68,16 @@ class _RunDisplay:
 
 @contextmanager
 def cells_shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
-    """Yield a callback that shows the runs of a sweep and its best cells. Without a terminal, it prints lines."""
+    """Yield a callback that shows the runs of a sweep, and its best points of the grid (cells).
+
+    Without a terminal, it prints lines.
+
+    Args:
+        wanted: whether to show the progress. Otherwise, None is yielded.
+        silent: whether to hide the message that numerical code is being compiled, too.
+    """
     if not (wanted and sys.stderr.isatty()):
-        with shown(False, silent):
+        with shown(wanted=False, silent=silent):  # no bar, only the message about compilation
             yield _cell_lines() if wanted else None
         return
     display = _SweepDisplay()
@@ -99,16 +106,21 @@ class _SweepDisplay:
         self(name, 0, sweep["runs"], {"failed": 0})
 
     def __call__(self, name: str, now: float, total: float, row: dict[str, Any]) -> None:
+        """Show that `now` of `total` runs have ended, and the best cell of some variants.
+
+        `row["best"]` maps each variant to its best point of the grid and the value of `row["metric"]` there.
+        """
         from rich.console import Group
         from rich.text import Text
 
         from fedsim.cli.terminal import cell_text, table
 
         self._bar.update(self._task, completed=now, total=total, description=_cells(now, total, row))
-        best = [*row.get("best", {}).items()][:12]
-        rows = [[variant, cell_text(cell), f"{value:.3g}"] for variant, (cell, value) in best]
-        if rows:
-            tables = [Text(), table(["variant", "best so far", row["metric"]], rows, texts=2)]
+        most_variants = 12  # to fit on the screen
+        best = [*row.get("best", {}).items()][:most_variants]
+        lines = [[variant, cell_text(cell), f"{value:.3g}"] for variant, (cell, value) in best]
+        if lines:
+            tables = [Text(), table(["variant", "best so far", row["metric"]], lines, texts=2)]  # two columns of text
         else:
             tables = []
         self.live.update(Group(self._bar, *tables, Text(self._hint)))
@@ -117,18 +129,20 @@ class _SweepDisplay:
 def _cell_lines(pause: float = 30.0) -> Progress:
     """Return a callback for logs of batch jobs. It prints progress and remaining time every `pause` seconds."""
     start_time = last_printed = time.perf_counter()
-    ended_at_start: float | None = None
+    n_ended_before: float | None = None  # the runs that had already ended at the first call
 
-    def draw(name: str, now: float, total: float, row: dict[str, Any]) -> None:
-        nonlocal last_printed, ended_at_start
-        ended_at_start = now if ended_at_start is None else ended_at_start
+    def draw(_name: str, n_ended: float, n_runs: float, row: dict[str, Any]) -> None:
+        """Print a line if the pause is over. `row["best"]` maps each variant to its best cell and its value."""
+        nonlocal last_printed, n_ended_before
+        n_ended_before = n_ended if n_ended_before is None else n_ended_before
         clock = time.perf_counter()
         if clock - last_printed >= pause:
             # Runs that had ended before the first call say nothing about the speed.
-            seconds_left = (clock - start_time) * (total - now) / max(now - ended_at_start, 1)
-            values = ", ".join(f"{value:.3g} ({variant})" for variant, (_, value) in row.get("best", {}).items())
+            seconds_left = (clock - start_time) * (n_runs - n_ended) / max(n_ended - n_ended_before, 1)
+            values = ", ".join(f"{value:.3g} ({variant})" for variant, (_cell, value) in row.get("best", {}).items())
             best = f"; best {row['metric']}: {values}" if values else ""
-            print(f"{_cells(now, total, row)}; about {seconds_left:.0f} s left{best}", file=sys.stderr, flush=True)
+            line = f"{_cells(n_ended, n_runs, row)}; about {seconds_left:.0f} s left{best}"
+            print(line, file=sys.stderr, flush=True)
             last_printed = clock
 
     return draw

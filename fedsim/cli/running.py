@@ -139,8 +139,10 @@ def sweep(
 
     _check_executor_options(on, slurm, jobs)
     # The progress appears before the imports, which take seconds.
-    shown = cells_shown(not (no_progress or as_json or cells), silent=as_json)
-    with summarised(as_json and cell is None), shown as progress:
+    only_lists_cells = cells
+    progress_display = cells_shown(wanted=not (no_progress or as_json or only_lists_cells), silent=as_json)
+    # If the sweep fails, `summarised` still prints its JSON summary. That is not wanted for a single cell.
+    with summarised(as_json and cell is None), progress_display as progress:
         from fedsim.runtime.user_hooks import hooks
         from fedsim.scenario.grid import from_command_line
         from fedsim.scenario.load import load_study
@@ -150,7 +152,7 @@ def sweep(
 
         texts, axes = from_command_line(values or ())
         overrides = parsed(texts) | {f"sweep.{key}": axis for key, axis in axes.items()}
-        if cells:
+        if only_lists_cells:
             numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
             print(to_json(numbered) if as_json else _cell_ranges(numbered))
             return
@@ -171,7 +173,7 @@ def sweep(
             )
     if cell is None:
         print_result(result, as_json, pictures=not no_plot)
-    elif leads():
+    elif leads():  # In a job of several processes, only rank 0 prints.
         print(to_json(sweeping.cell_facts(result, cell)) if as_json else sweeping.cell_line(result, cell))
 
 
@@ -188,10 +190,14 @@ def _cell_ranges(numbered: Mapping[str, Sequence[int]]) -> str:
     return "\n".join(f"{stage} {first}-{last}" for stage, (first, last) in numbered.items())
 
 
-def _user_agrees_to_trust(folder: Path) -> bool:
-    """Ask for consent if a folder is not safe to resume. Return False without asking if it is safe."""
+def _user_accepts_danger(folder: Path) -> bool:
+    """Return whether the folder is unsafe to resume, and the user agrees to do so nevertheless.
+
+    A safe folder needs no trust, so the result is False without a question.
+    """
     from fedsim.results.ownership import traps
 
+    # This is a text about foreign links or code, or empty. `plays` says that the folder's code would be run.
     danger = traps(folder, plays=True)
     if not danger:
         return False
@@ -217,7 +223,7 @@ def resume(
     from fedsim.runtime.user_hooks import hooks
 
     if not trust and sys.stdin.isatty():
-        trust = _user_agrees_to_trust(folder)
+        trust = _user_accepts_danger(folder)
     with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
         result = fedsim.study.run.resume(folder, progress=progress, trust=trust, overrides=horizon or ())
     print_result(result, as_json, pictures=not no_plot)

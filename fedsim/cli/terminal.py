@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     Rows = Sequence[tuple[str, Sequence[Spread]]]
 
 GAP = 3  # characters between two columns
-NAME = 24  # width to which the first column is wrapped if a table is too wide
+NAME_WIDTH = 24  # width to which the first column is wrapped if a table is too wide
 ABOVE = 6  # lines of the screen for the number of runs and the files, and for the next prompt
 FEWEST = 3  # variants that the end of a study shows on any screen
 
@@ -57,7 +57,10 @@ def _say(console: Console, lines: Iterable[str], style: str = "") -> None:
 
 
 def cell_text(cell: Mapping[str, Any]) -> str:
-    """Return the values of a cell with the shortest ends of their keys that tell them apart."""
+    """Return a cell, which is a point of a sweep's grid, as `name=value, ...`.
+
+    The name is the last part of the dotted key. If several keys share that, it is the key without its first part.
+    """
     from fedsim.scenario.grid import written
 
     last_parts = [key.rpartition(".")[2] for key in cell]
@@ -82,26 +85,29 @@ def print_answer(result: Result | StudyResult) -> None:
             return
 
 
-def _ending(said: Answer, count: int, width: int) -> Group:
-    """Return the end of a study with the `count` best variants."""
+def _ending(study_answer: Answer, count: int, width: int) -> Group:
+    """Return the end of a study: a table of the `count` best variants, notes, and the sentences of the conclusion.
+
+    The answer has one view for each value of the reported axis. The `lines` of a view are its variants.
+    """
     parts: list[Text | Table] = [Text()]
-    sentences = said.sentences
+    sentences = study_answer.sentences
     n_shown = 0
-    if len(said.views) > 1:
-        # The question is the title of the table.
+    if len(study_answer.views) > 1:
+        # The question is the title of the table, so the sentences need not begin with it.
         sentences = [sentence.replace(f"{said.question}: ", "", 1) for sentence in sentences]
-        heads, rows = said.overview(count)
-        parts += [Text(str(said.question)), *_side_by_side(heads, rows, width)]
+        heads, rows = study_answer.overview(count)
+        parts += [Text(str(study_answer.question)), *_side_by_side(heads, rows, width)]
         n_shown = len(rows)
-    elif said.views:
-        heads, rows = said.table(said.views[0], count)
-        parts.append(_with_selection(said, heads, rows, width))
+    elif study_answer.views:
+        heads, rows = study_answer.table(study_answer.views[0], count)
+        parts.append(_with_selection(study_answer, heads, rows, width))
         n_shown = len(rows)
-    notes = [*said.notes[:1], *said.caveats]
-    n_variants = max((len(view.lines) for view in said.views), default=0)
+    note_on_seeds = study_answer.notes[:1]  # If there are variants, the first note counts their seeds.
+    n_variants = max((len(view.lines) for view in study_answer.views), default=0)
     if n_variants > n_shown:
-        # If there are variants, the first note counts their seeds.
-        notes[0] += f" {n_shown} of {n_variants} variants; `fedsim compare` shows all."
+        note_on_seeds = [f"{note_on_seeds[0]} {n_shown} of {n_variants} variants; `fedsim compare` shows all."]
+    notes = [*note_on_seeds, *study_answer.caveats]
     parts += [Text(printable(note), "dim") for note in notes]
     parts.append(Text())
     parts += [Text(printable(sentence), "bold") for sentence in sentences]
@@ -109,15 +115,21 @@ def _ending(said: Answer, count: int, width: int) -> Group:
 
 
 def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
-    """Return the medians of all panels, in several tables if they are wider than the terminal."""
+    """Return the medians of all panels, in several tables if they are wider than the terminal.
+
+    The first of the `heads` is above the variants' names, and each further one above the column of one panel.
+    """
     from fedsim.results.comparison.tables import texts
 
-    cells = [[name, *(texts(spread)[0] for spread in row)] for name, row in rows]
+    cells = []
+    for name, spreads in rows:
+        medians = [median for median, _quartiles in map(texts, spreads)]
+        cells.append([name, *medians])
     widths = []
     for k, head in enumerate(heads):
         words = head.split() + [row[k] for row in cells]
         widths.append(GAP + max(map(len, words)))
-    parts = split_columns([min(widths[0], NAME), *widths[1:]], width)
+    parts = split_columns([min(widths[0], NAME_WIDTH), *widths[1:]], width)
     return [_table_of_columns(heads, cells, columns) for columns in parts]
 
 
@@ -125,28 +137,40 @@ def _table_of_columns(heads: Sequence[str], rows: Sequence[Sequence[Cell]], colu
     return table([heads[k] for k in columns], [[row[k] for k in columns] for row in rows])
 
 
-def _with_selection(said: Answer, heads: list[str], rows: Rows, width: int) -> Table:
-    """Return the table of a single panel, with the selected cell of each variant if the study was tuned."""
-    cells = _fitting_cells(rows, room=width - NAME - 2 * GAP * len(heads))
-    choices = said.result.facts.get("select", {}).get("choices", ())
+def _with_selection(study_answer: Answer, heads: list[str], rows: Rows, width: int) -> Table:
+    """Return the table of a single panel. For a tuned study, a column shows each variant's selected parameters."""
+    padding = 2 * GAP * len(heads)
+    room_for_numbers = width - NAME_WIDTH - padding
+    table_rows = _fitting_cells(rows, room=room_for_numbers)
+    choices = study_answer.result.facts.get("select", {}).get("choices", ())
     if not choices:
-        return table(heads, cells)
-    selected = {choice["variant"]: cell_text(choice["cell"]) for choice in choices}
-    lines = said.views[0].lines
-    for row, (name, _) in zip(cells, rows, strict=True):
-        row.insert(1, selected[lines[name][0].variant])
-    return table([heads[0], "selected", *heads[1:]], cells, texts=2)
+        return table(heads, table_rows)
+    selected_by_variant = {choice["variant"]: cell_text(choice["cell"]) for choice in choices}
+    runs_by_name = study_answer.views[0].lines
+    for row, (name, _) in zip(table_rows, rows, strict=True):
+        row.insert(1, selected_by_variant[runs_by_name[name][0].variant])
+    return table([heads[0], "selected", *heads[1:]], table_rows, texts=2)  # the first two columns are text
 
 
 def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:
-    """Return the cells of the rows. Quartiles move below their median if the numbers need over `room` characters."""
-    from fedsim.results.comparison.tables import texts
+    """Return the cells of the rows. Quartiles move below their median if the numbers need over `room` characters.
 
-    one_line = [[" ".join(texts(spread)).strip() for spread in spreads] for _, spreads in rows]
-    needed_width = sum(max(map(len, column)) for column in zip(*one_line, strict=True))
+    A row has a name and spreads, each of which is a median with quartiles. `table` shows a pair of texts on two lines.
+    """
+    from fedsim.results.comparison.tables import texts as median_and_quartiles
+
+    on_two_lines: list[list[Cell]] = []
+    on_one_line: list[list[str]] = []
+    for name, spreads in rows:
+        pairs = [median_and_quartiles(spread) for spread in spreads]
+        on_two_lines.append([name, *pairs])
+        on_one_line.append([name, *(" ".join(pair).strip() for pair in pairs)])
+
+    number_columns = list(zip(*on_one_line, strict=True))[1:]
+    needed_width = sum(max(map(len, column)) for column in number_columns)
     if needed_width > room:
-        return [[name, *map(texts, spreads)] for name, spreads in rows]
-    return [[name, *numbers] for (name, _), numbers in zip(rows, one_line, strict=True)]
+        return on_two_lines
+    return [[*row] for row in on_one_line]
 
 
 def print_last(result: Result) -> None:
@@ -178,7 +202,7 @@ def print_comparison(frame: pd.DataFrame) -> None:
 def _column_widths(section: Section) -> list[int]:
     """Return the characters that each column needs, if values take two lines and long names are wrapped."""
     names, *value_columns = zip(section.heads, *section.rows, strict=True)
-    widths = [min(max(map(len, names)), NAME)]
+    widths = [min(max(map(len, names)), NAME_WIDTH)]
     for head, *values in value_columns:
         lines = [line for value in values for line in _on_two_lines(value)]
         widths.append(GAP + max(map(len, [head, *lines])))
