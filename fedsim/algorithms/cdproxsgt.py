@@ -48,7 +48,7 @@ class Compressed(WithUpdateRule):
     clip: Positive | None = None
     compress: Compression = TOP
     _sizes: tuple[int, ...] = field(default=(), init=False, repr=False)
-    _scaling_notes: tuple[str, ...] = field(default=(), init=False, repr=False)
+    _scaled: tuple[str, ...] = field(default=(), init=False, repr=False)
 
     gammas: ClassVar[Mapping[str, str]] = {"gamma": "compress"}  # the compressor that limits each gossip step size
 
@@ -81,7 +81,7 @@ class Compressed(WithUpdateRule):
             # If the gamma of such a message is a number, the unscaled compressor becomes its own option.
             new_options = self._compressors_with_set_gamma() | new_options
         notes = dict.fromkeys(self._scaling_note(message.compressor, sizes) for message in too_coarse)
-        return resolved.derived(**new_options, _sizes=sizes, _scaling_notes=tuple(notes))
+        return resolved.derived(**new_options, _sizes=sizes, _scaled=tuple(notes))  # `notes` shows these texts
 
     def _compressors_with_set_gamma(self) -> dict[str, Compressor]:
         """Return the compressors of the messages whose gamma is a number, by their keys in the scenario."""
@@ -99,7 +99,8 @@ class Compressed(WithUpdateRule):
 
         The safe gamma is a cautious estimate, so only a gamma of more than twice that value gets a note.
         """
-        notes = [*super().notes(setting), *self._scaling_notes]
+        scaling_notes = self._scaled  # `resolve` has written these texts
+        notes = [*super().notes(setting), *scaling_notes]
         for message in self._messages():
             safe_gamma = allowed_gamma(message.compressor, self._sizes)
             if message.gamma > 2 * safe_gamma:

@@ -236,8 +236,9 @@ class HeteroFL(WithEta):
             # `own` removes the clients' weights in the objective.
             g = active.own(active.gradient(factor * x, self.batch, rng, **self._loss))
             # The l2 penalty applies to x, and not to the scaled `factor * x`, so its gradient is replaced.
-            without_penalty = factor * (g - active.regular_gradient(factor * x))
-            return self.limited(without_penalty + active.regular_gradient(x), active)
+            g = factor * (g - active.regular_gradient(factor * x))
+            g = g + active.regular_gradient(x)
+            return self.limited(g, active)
 
         start = self.submodels(s.x, f.nodes).dense  # the server's model, with 0 outside each submodel
         return Update(self.train(start, k, f, rng, direction=direction).x)

@@ -81,8 +81,8 @@ class HierarchicalFedAvg(WithEta):
 
     group: Count
     every: Count = 2
-    _node_weights: Any = field(default=None, init=False, repr=False)
-    _group_weights: Any = field(default=None, init=False, repr=False)
+    _scales: Any = field(default=None, init=False, repr=False)
+    _masses: Any = field(default=None, init=False, repr=False)
     _takes_part: ClassVar[NDArray[np.bool_] | None] = None  # of all nodes in the current round; None: all take part
 
     # The engine runs all nodes, which send along the edges of the graph.
@@ -91,10 +91,13 @@ class HierarchicalFedAvg(WithEta):
     constants = SyncAlgorithm.constants
 
     def resolve(self, setting: Setting) -> Self:
-        """Store the weights of the nodes and groups. Raise an error for missing edges, and for too small groups.
+        """Store the weights of the nodes in the objective as `_scales`, and their sum in each group as `_masses`.
 
-        `group` is the size of a group. A robust rule needs more nodes the larger its option `bad` is, which is the
-        number of Byzantine clients that it tolerates.
+        `group` is the size of a group.
+
+        Raises:
+            InputError: an edge to a server is missing, or a group is too small for the robust rule. The rule's option
+                `bad` is the number of Byzantine clients that it tolerates.
         """
         self._check_edges_to_servers(setting)
         group_starts = np.arange(0, setting.n, self.group)
@@ -102,11 +105,7 @@ class HierarchicalFedAvg(WithEta):
         if min(last_group_size, self.group) < self.min_clients:
             raise InputError(f"algorithm.robust: the rule needs {self.min_clients} nodes in every group. Reduce bad")
         group_weights = np.add.reduceat(setting.problem.scale, group_starts)
-        return (
-            super()
-            .resolve(setting)
-            .derived(_node_weights=setting.problem.scale, _group_weights=torch.from_numpy(group_weights))
-        )
+        return super().resolve(setting).derived(_scales=setting.problem.scale, _masses=torch.from_numpy(group_weights))
 
     def _check_edges_to_servers(self, setting: Setting) -> None:
         """Raise an error unless each node has an edge to its edge server, and each edge server one to node 0."""
@@ -177,13 +176,16 @@ class HierarchicalFedAvg(WithEta):
         return (sums, weights), {}
 
     def _weights_of_senders(self, received: Routed, s: State, f: Oracle) -> torch.Tensor:
-        """Return the total weight of the participants of each group, in the row of its edge server, `[rows, 1]`."""
+        """Return the total weight of the participants of each group, in the row of its edge server, `[rows, 1]`.
+
+        `_scales` has the weight of each node, and `_masses` that of each whole group.
+        """
         all_take_part = self._takes_part is None
         if all_take_part:
             group_numbers = f.nodes // self.group  # `group` is the size of a group
-            return self._group_weights[group_numbers, None].to(s.x)
+            return self._masses[group_numbers, None].to(s.x)
         senders_by_row = np.split(received.source, received.offsets[1:-1])
-        return s.x.new_tensor([[self._node_weights[senders].sum()] for senders in senders_by_row])
+        return s.x.new_tensor([[self._scales[senders].sum()] for senders in senders_by_row])
 
     def _robust_changes(self, received: Routed, s: State, f: Oracle) -> tuple[torch.Tensor, torch.Tensor]:
         """Apply the robust rule at each edge server to the changes that it has received. Return two tensors of rows.
@@ -214,7 +216,8 @@ class HierarchicalFedAvg(WithEta):
             cloud_terms = sums
         else:
             # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
-            cloud_terms = self._group_weights[f.nodes // self.group, None].to(s.x) * means
+            group_weights = self._masses[f.nodes // self.group, None].to(s.x)
+            cloud_terms = group_weights * means
         return torch.stack([means, cloud_terms], dim=1), {}
 
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
@@ -241,7 +244,7 @@ class HierarchicalFedAvg(WithEta):
         """Send the edge servers' weighted models to the cloud, and return the mean that each of them gets back."""
         cloud_node = np.zeros_like(server_rows)
         at_cloud = await Route(weighted_models[server_rows], cloud_node, server_rows)
-        mean = totals(at_cloud) / float(self._group_weights.sum())
+        mean = totals(at_cloud) / float(self._masses.sum())
         return await answered(at_cloud, mean)
 
     async def _sent_to_groups(self, models: torch.Tensor, server_rows: NDArray[np.int64], f: Oracle) -> torch.Tensor:

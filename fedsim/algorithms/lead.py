@@ -108,7 +108,7 @@ class LEAD(GradientMethod):
         resolved = super().scheduled(rounds, setting)
         if self.gamma != "auto" or "eta" not in resolved.varying:
             return resolved
-        smallest_step = min(resolved.in_round(k).eta for k in range(rounds))
+        smallest_step = min(resolved.in_round(k).step for k in range(rounds))  # `step` is eta in that round
         omega = self.compress.usual_omega(resolved._sizes)
         if omega is None:
             return resolved

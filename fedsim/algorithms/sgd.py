@@ -83,7 +83,7 @@ class AllReduceSGD(Aggregating):
         """Start all nodes at the mean of their starting points.
 
         Under attack, nodes with a common start (`_common`) keep it, because Byzantine nodes cannot forge a start that
-        all know. The mean is exchanged in every case, so that the costs are the same.
+        all know. The mean is still exchanged then, and counts as cost.
         """
         mean = await Mean(x0)
         ignores_mean = self._attacked and self._common

@@ -95,7 +95,7 @@ def _ending(study_answer: Answer, count: int, width: int) -> Group:
     n_shown = 0
     if len(study_answer.views) > 1:
         # The question is the title of the table, so the sentences need not begin with it.
-        sentences = [sentence.replace(f"{said.question}: ", "", 1) for sentence in sentences]
+        sentences = [sentence.replace(f"{study_answer.question}: ", "", 1) for sentence in sentences]
         heads, rows = study_answer.overview(count)
         parts += [Text(str(study_answer.question)), *_side_by_side(heads, rows, width)]
         n_shown = len(rows)
