@@ -73,35 +73,41 @@ class Guard(Feature):
         self.budget = budget
         self._layout = layout
         self._shares = problem.shares
-        self._records = problem.records
-        self._longest = int(problem.records.max())
+        self._records = problem.records  # the number of records of each worker
+        self._most_records = int(problem.records.max())
         secure = privacy is not None and privacy.secure_noise
         self.noise = Noise(layout, None if secure else seed)
-        self._key = "system" if secure else f"{seed:016x}"
-        self.refusal: str | None = None
-        self.taps: list[Tap] = []
+        self._noise_key = "system" if secure else f"{seed:016x}"
+        self.refusal: str | None = None  # describes the release that would have exceeded the budget
+        self.taps: list[Tap] = []  # callbacks of audits, which see every release
         self.ledger: Ledger | None = None
-        self.seconds = 0.0
+        self.seconds = 0.0  # time spent on accounting
+        # The horizon of the run, if a fast upper bound of epsilon is enough for the metrics.
         self.rough_until: float | None = None
-        # The last round in which noise was added to rows, and the requests that have sent data without any noise.
-        self._last_perturbed_round = -1
+        self._last_perturbed_round = -1  # the last round in which workers added noise to their own rows
         self._is_releasing = False
-        self._unprotected = set[str]()
+        self._unprotected = set[str]()  # the kinds of requests that have sent data without any noise
         self._reserved_charges: set[tuple[int, Charge]] = set()
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
-        # The samples of the latest round, in their order, and the releases that had a rate but no sample.
-        self._samples: list[Subsample] = []
+        # The latest round's requests for samples, in order, and the releases that had a rate but no sample.
+        self._sample_requests: list[Subsample] = []
         self._unsampled = set[str]()
         if privacy is not None:
             self.ledger = self._new_ledger(privacy)
 
     def _new_ledger(self, privacy: Privacy) -> Ledger:
-        """Return an empty ledger. Unless trust is local, a sum exposes each worker by the weight of its unit."""
+        """Return an empty ledger, which knows how strongly each worker's data affects a release.
+
+        A unit is what privacy protects: a record or a whole worker. A worker's exposure is the weight of one of its
+        units in a sum, relative to the largest such weight. With local trust, each message is seen alone, so every
+        exposure is 1.
+        """
         if privacy.trust == "local":
             exposure = np.ones(self._layout.n)
         else:
             exposure = self._unit_weights / self._unit_weights.max()
+        # Secure noise is fresh in every attempt, so a release that a resumed run repeats counts again.
         return Ledger(privacy.delta, privacy.relation, exposure.tolist(), fresh=privacy.secure_noise)
 
     @property
@@ -132,10 +138,10 @@ class Guard(Feature):
         return self._release(first, requests)
 
     def _note_if_unprotected(self, request: Any) -> None:
-        """Remember the kind of an ordinary request if it may send data without any noise."""
-        only_marks_values = isinstance(request, Attacked)
-        follows_perturbation = self._run.round <= self._last_perturbed_round
-        if not (self._is_releasing or only_marks_values or follows_perturbation):
+        """Remember the type of a non-private request, such as `Mix`, if it may send data without any noise."""
+        sends_nothing = isinstance(request, Attacked)
+        rows_got_noise_this_round = self._last_perturbed_round >= self._run.round
+        if not (self._is_releasing or sends_nothing or rows_got_noise_this_round):
             self._unprotected.add(type(request).__name__)
 
     def _reserve_budget(self, request: Spend) -> None:
@@ -156,7 +162,7 @@ class Guard(Feature):
         if charge.name not in self.multipliers:
             raise RunError(f"Spend: the release {charge.name!r} is not planned. Add a Planned of this name to plan()")
         z = self.multipliers[charge.name]
-        return Entry(number, charge.name, charge.step, z, charge.rate, charge.worker, self._key)
+        return Entry(number, charge.name, charge.step, z, charge.rate, charge.worker, self._noise_key)
 
     def _use_reserved_charge(self, request: Release | Perturb) -> None:
         """Reject a release without reserved budget. Each charge allows one release: two would reveal the noise."""
@@ -170,22 +176,31 @@ class Guard(Feature):
         if self.privacy is not None and not self.privacy.secure_noise:
             self._refuse_repetition(request.round, request.charge)
 
-    def _refuse_repetition(self, number: int, charge: Charge) -> None:
-        """Reject a release at the place of an earlier one. It would get the same noise, and not be counted."""
-        place = number, charge.name, charge.step, charge.worker
-        if place in self._released:
+    def _refuse_repetition(self, round_number: int, charge: Charge) -> None:
+        """Raise RunError if an earlier release had the same round, name, step and worker.
+
+        `charge` describes the release. A repeated release would get the same noise, and would not be counted.
+        """
+        release_id = round_number, charge.name, charge.step, charge.worker
+        if release_id in self._released:
             raise RunError(
-                f"release {charge.name!r} with round {number} and step {charge.step} is repeated, so it would get the"
-                " same noise. Pass the current round, and number its releases, as in Charge(name, step=t)"
+                f"release {charge.name!r} with round {round_number} and step {charge.step} is repeated, so it would get"
+                " the same noise. Pass the current round, and number its releases, as in Charge(name, step=t)"
             )
-        self._released.add(place)
+        self._released.add(release_id)
 
     def _check_sampling(self, request: Release | Perturb) -> None:
-        """Check that a release has the secret sample on which the accounting of its rate relies."""
+        """Note a release whose random sample is missing, and reject one whose sample the server can see.
+
+        The charge is the declared privacy cost of the release. A rate below 1 lowers this cost, but only with a secret
+        sample. A missing sample raises no error: `notes` warns of it later.
+        """
         charge = request.charge
         if self.privacy is None or charge.rate == 1:
             return
-        samples = [sample for sample in self._samples if (sample.round, sample.charge) == (request.round, charge)]
+        samples = [
+            sample for sample in self._sample_requests if (sample.round, sample.charge) == (request.round, charge)
+        ]
         if not samples:
             self._unsampled.add(charge.name)
         has_sampled_workers = any(sample.of == "workers" for sample in samples)
@@ -208,21 +223,30 @@ class Guard(Feature):
         return self.multipliers[charge.name] * sensitivity
 
     def message_deviations(self, charge: Charge, radius: float) -> NDArray[np.float64]:
-        """Return the standard deviation of the noise that each of this rank's messages gets, `[rows]`."""
+        """Return the standard deviation of the noise that each worker of this rank adds to its message, `[rows]`.
+
+        The deviation is the multiplier of the release `charge`, times the sensitivity. One protected unit (a record or
+        a worker) changes a message by at most `privacy.factor` clipping radii, times its weight in the message, divided
+        by the sampling rate. `shares` are the weights of the messages in their sum.
+        """
         assert self.privacy is not None
-        # In a round of some clients, these are not the nodes of the layout.
         privacy = self.privacy
+        # In a round of some clients, the network has other nodes than the layout.
         nodes = self._network.nodes
         shares = self._shares[nodes]
         if privacy.trust == "local":
-            sensitivity = self._unit_weights[nodes] / shares
-            return self.multipliers[charge.name] * privacy.factor * radius * sensitivity / charge.rate
+            weight_in_message = self._unit_weights[nodes] / shares
+            return self.multipliers[charge.name] * privacy.factor * radius * weight_in_message / charge.rate
         # With a secure sum, the noise of the honest workers adds up to that of a central release.
-        honest = self._layout.n if privacy.honest is None else privacy.honest
-        return self.deviation(charge, radius) / (shares * math.sqrt(honest))
+        n_honest = self._layout.n if privacy.honest is None else privacy.honest
+        return self.deviation(charge, radius) / (shares * math.sqrt(n_honest))
 
     def deviations(self, request: Release | Perturb) -> NDArray[np.float64]:
-        """Return the standard deviation of the noise in each row that an observer sees of a release."""
+        """Return the standard deviations of the noise that an observer of a release sees.
+
+        For `Perturb`, the observer sees each worker's noisy row. For a sum with local trust, the observer sees each
+        worker's noisy message. Otherwise only the sum is visible, so there is a single deviation.
+        """
         if isinstance(request, Perturb):
             return self.row_deviations(request.charge, request.radius)
         if self.privacy is not None and self.privacy.trust == "local":
@@ -230,7 +254,11 @@ class Guard(Feature):
         return np.array([self.deviation(request.charge, request.radius)])
 
     def _release(self, first: Release, requests: list[Any]) -> list[torch.Tensor]:
-        """Return the noisy weighted sum for each block. The workers or the server add the noise, as `trust` says."""
+        """Return the noisy weighted sum for each block. The workers or the server add the noise, as `trust` says.
+
+        `requests` has one `Release` for each block of rows. They differ only in their values, so `first` stands for
+        all. The release uses up privacy budget that an earlier `Spend` has reserved.
+        """
         self._use_reserved_charge(first)
         self._check_sampling(first)
         values = [request.v for request in requests]
@@ -241,6 +269,7 @@ class Guard(Feature):
         total = self._weighted_sum(values, first.rows)
         if trust == "central":
             total = self._with_server_noise(first, total)
+        # Audits listen through `taps`, and get what an observer would see.
         for tap in self.taps:
             observed = torch.cat(values) if trust == "local" else total
             tap(first, observed.double().numpy())
@@ -287,18 +316,24 @@ class Guard(Feature):
             )
 
     def _perturb(self, first: Perturb, requests: list[Any]) -> list[torch.Tensor]:
-        """Return each block's rows with noise that every worker adds to its own."""
+        """Return each block's rows with noise that every worker adds to its own.
+
+        `requests` has one `Perturb` for each block of rows. They differ only in values and radii, so `first` stands for
+        all.
+        """
         self._use_reserved_charge(first)
         self._check_sampling(first)
         values = [request.v for request in requests]
         if self.privacy is None:
             return values
-        if first.charge.worker is None and self.privacy.trust != "local":
+        all_workers_release = first.charge.worker is None
+        if all_workers_release and self.privacy.trust != "local":
             raise RunError("privacy.trust: every worker adds noise to its own row in this method. Set trust: local")
         self._last_perturbed_round = self._run.round
         radii = torch.cat([request.radius for request in requests])
         of_all_blocks = Perturb(first.round, torch.cat(values), first.charge, radii)
         noisy = self._noisy_rows(of_all_blocks)
+        # Audits listen through `taps`, and get what an observer would see.
         for tap in self.taps:
             tap(of_all_blocks, noisy.double().numpy())
         return list(noisy.split([len(v) for v in values]))
@@ -312,38 +347,46 @@ class Guard(Feature):
         return request.v + torch.from_numpy(noise).to(request.v.dtype)
 
     def row_deviations(self, charge: Charge, radius: torch.Tensor) -> NDArray[np.float64]:
-        """Return the standard deviation of the noise in each row of a `Perturb`, `[rows]`; 0 for other workers."""
+        """Return the standard deviation of the noise in each row of a `Perturb`, `[rows]`.
+
+        If the charge names one worker, the other rows get 0. Privacy protects one unit: a user, or one of its records.
+        A unit changes a row by at most `privacy.factor` (1 or 2) clipping radii, times its weight in the row.
+        """
         assert self.privacy is not None
         nodes = self._network.nodes
         if charge.worker is None:
             adds_noise = np.full(len(nodes), True)
         else:
             adds_noise = nodes == charge.worker
-        # This is the weight of one unit of privacy in a row: a user, or one of its records.
-        unit = adds_noise / (charge.rate * (1 if self.privacy.unit == "user" else self._records[nodes]))
+        units_per_row = 1 if self.privacy.unit == "user" else self._records[nodes]
+        weight = adds_noise / (charge.rate * units_per_row)
         with np.errstate(invalid="ignore"):  # The radius of a run that diverges may be infinite.
-            return self.multipliers[charge.name] * self.privacy.factor * unit * radius[:, 0].double().numpy()
+            return self.multipliers[charge.name] * self.privacy.factor * weight * radius[:, 0].double().numpy()
 
-    def _subsample(self, first: Subsample) -> list[Any]:
-        """Return a Poisson sample for each block: a mask of workers `[n]`, or weights of records `[rows, longest]`."""
-        charge = first.charge
+    def _subsample(self, request: Subsample) -> list[Any]:
+        """Return a Poisson sample for each block: a mask of workers `[n]`, or weights `[rows, most records]`."""
+        charge = request.charge
         blocks = self._network.blocks
-        # The samples of earlier rounds are no longer needed.
-        self._samples = [sample for sample in self._samples if sample.round == first.round]
-        self._samples.append(first)
-        if first.of == "workers":
-            return [self._draws_of_workers(first) < charge.rate] * len(blocks)
-        records = self._records[self._network.nodes][:, None]
+        # The requests of earlier rounds are no longer needed.
+        self._sample_requests = [earlier for earlier in self._sample_requests if earlier.round == request.round]
+        self._sample_requests.append(request)
+        if request.of == "workers":
+            return [self._draws_of_workers(request) < charge.rate] * len(blocks)
+        n_records = self._records[self._network.nodes][:, None]
         drawn = self.noise.uniform(
-            f"batch {charge.name}", self._noise_counter(first), self._longest, self._network.nodes
+            f"batch {charge.name}", self._noise_counter(request), self._most_records, self._network.nodes
         )
-        is_sampled = (drawn < charge.rate) & (np.arange(self._longest) < records)
-        weights = is_sampled / (charge.rate * records)
+        is_sampled = (drawn < charge.rate) & (np.arange(self._most_records) < n_records)
+        weights = is_sampled / (charge.rate * n_records)
         return [weights[rows] for rows in blocks]
 
     def _draws_of_workers(self, request: Subsample) -> NDArray[np.float64]:
-        """Return a uniform number for each worker. The accounting needs independent ones for each release."""
-        first_of_round = next(sample for sample in self._samples if sample.of == "workers")
+        """Return a uniform number for each worker, which decides whether the worker is sampled.
+
+        The accounting needs independent numbers for each release, which `request.charge` identifies. The first release
+        of a round that samples workers uses the plain stream "workers". Further ones get streams of their own.
+        """
+        first_of_round = next(sample for sample in self._sample_requests if sample.of == "workers")
         if request.charge == first_of_round.charge:
             return self.noise.common_uniform("workers", request.round, self._layout.n)
         return self.noise.common_uniform(f"workers {request.charge.name}", self._noise_counter(request), self._layout.n)
@@ -377,7 +420,10 @@ class Guard(Feature):
         if self.rough_until is None:
             spent = self.ledger.epsilon_so_far()
         else:
-            spent = self.ledger.rough_epsilon(max(1.0, self.rough_until / self._rounds))
+            # A fast upper bound is enough. It rounds the numbers of releases up, but not beyond those that the run
+            # will have at its horizon, the round `rough_until`.
+            growth_until_horizon = max(1.0, self.rough_until / self._rounds)
+            spent = self.ledger.rough_epsilon(growth_until_horizon)
         self.seconds += time.perf_counter() - started
         return {"epsilon": spent, "epsilon_server": math.inf if self.privacy.trust == "central" else spent}
 
@@ -401,6 +447,12 @@ class Guard(Feature):
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
         """Store the ledger in the run's folder. A resumed run continues the existing ledger.
 
+        Args:
+            folder: the run's folder.
+            again: whether the run is resumed. Otherwise, an existing ledger is cleared.
+            saved: the arrays of the checkpoint.
+            observed: returns the value that the metrics have already recorded in a column.
+
         Raises:
             RunError: the ledger belongs to another run, has another privacy guarantee, or lacks releases of the
                 checkpoint or of the recorded epsilon.
@@ -408,13 +460,16 @@ class Guard(Feature):
         if self.ledger is None or self.privacy is None:
             return
         guarantee = {name: field_values(self.privacy)[name] for name in ("unit", "relation", "trust", "delta")}
+        # The exposure says how strongly each worker's data affects a release.
         header = {**guarantee, "exposure": self.ledger.exposure.tolist()}
         is_writer = self._layout.rank == 0
-        existing_text = self._layout.transport.broadcast_object(self.ledger.open(folder, again) if is_writer else "")
+        text_in_file = self.ledger.open(folder, again) if is_writer else ""
+        existing_text = self._layout.transport.broadcast_object(text_in_file)
         try:
             if existing_text:
-                self._refuse_other_ledger(read(existing_text)[0], header, folder / FILE)
-            self.ledger.merge(existing_text, **_counted(saved))
+                stored_header, _ = read(existing_text)
+                self._refuse_other_ledger(stored_header, header, folder / FILE)
+            self.ledger.merge(existing_text, **_ledger_at_checkpoint(saved))
         except RunError:
             # A rejected ledger must not stay open.
             self.close()
@@ -426,8 +481,11 @@ class Guard(Feature):
     def _refuse_missing_releases(self, recorded_epsilon: float, file: Path) -> None:
         """Raise RunError unless the ledger explains at least the epsilon that the metrics already show."""
         assert self.ledger is not None
-        of_ledger = self.ledger.epsilon() if self.rough_until is None else self.ledger.rough_epsilon(so_far=False)
-        if of_ledger < recorded_epsilon * (1 - 1e-9):
+        # If the metrics show a rough upper bound of epsilon, compare them with the same bound for the whole ledger.
+        # The message names the ledger's exact epsilon in both cases.
+        metrics_are_exact = self.rough_until is None
+        comparable_epsilon = self.ledger.epsilon() if metrics_are_exact else self.ledger.rough_epsilon(so_far=False)
+        if comparable_epsilon < recorded_epsilon * (1 - 1e-9):
             raise RunError(
                 f"{file}: the ledger contains epsilon = {self.ledger.epsilon():.6g}, but the run had used"
                 f" {recorded_epsilon:.6g}, so some releases are missing. Restore the ledger, or start a new run and"
@@ -448,7 +506,11 @@ class Guard(Feature):
             raise RunError(f"{file}: numbers or weights of records have changed since the start. Start a new run")
 
     def save(self) -> dict[str, NDArray]:
-        """Return the number of releases in the ledger and their hash, for a checkpoint."""
+        """Return the ledger's state for a checkpoint: its number of releases, their hash (`seal`), and `reached`.
+
+        `reached` is the number of releases that the run has arrived at. It is smaller than the number of entries while
+        a resumed run repeats rounds that are already in the ledger.
+        """
         if self.ledger is None:
             return {}
         seal = np.frombuffer(self.ledger.seal, np.uint8)
@@ -493,8 +555,12 @@ class Guard(Feature):
         }
 
 
-def _counted(saved: Mapping[str, NDArray]) -> dict[str, Any]:
-    """Return the counts in a checkpoint in the form that `Ledger.merge` needs."""
+def _ledger_at_checkpoint(saved: Mapping[str, NDArray]) -> dict[str, Any]:
+    """Return what a checkpoint knows about the ledger, as keyword arguments of `Ledger.merge`.
+
+    `least` is the number of releases at the checkpoint, so the ledger must have at least as many. `seal` is their hash.
+    `reached` says how many of them the run had arrived at: fewer, if it was repeating rounds after an interruption.
+    """
     if "ledger.seal" in saved:
         seal = saved["ledger.seal"].tobytes()
     else:

@@ -49,10 +49,15 @@ class _Concatenations(TorchFunctionMode):
         self.widths = WeakTensorKeyDictionary()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run a torch function. If it joins tensors side by side, remember their widths under the result.
+
+        When the result is sent as a message, the widths show which of its columns are models.
+        """
         result = func(*args, **(kwargs or {}))
         if func in (torch.cat, torch.concat, torch.hstack) and args and result.dim() == 2:
             widths = [part.shape[-1] for part in args[0]]
-            if sum(widths) == result.shape[1]:
+            is_joined_side_by_side = sum(widths) == result.shape[1]
+            if is_joined_side_by_side:
                 self.widths[result] = widths
         return result
 
@@ -70,13 +75,20 @@ class _ServerWithoutLayers:
     def __init__(self, request: Any, pieces: Sequence[Pieces]) -> None:
         self._request = request
         self._upload_shapes = [dense(part).shape[1:] for part in _parts(request.v)]
+        # For each uploaded tensor (part), its ranges of columns (pieces), which say how many columns are sent.
         self.pieces = pieces
+        # For each part of the server's result, the index of an uploaded part of the same shape; None if there is none.
         self.matching_uploads: list[int | None] = []
 
     def compute(self, uploads: Any, *nodes: Any) -> Any:
-        """Call the algorithm's server function on uploads padded with zeros, and shorten its result again."""
+        """Call the algorithm's server function on whole models, and cut the local layers from its result.
+
+        The uploads lack the columns of the local layers, so zeros fill these. `self.pieces` says where they belong in
+        each tensor (part) of the message. `Collect` returns single vectors, and `Serve` returns rows for the clients.
+        """
+        server_function = self._request.of
         padded = [_filled(part, pieces, own=None) for part, pieces in zip(_parts(uploads), self.pieces, strict=True)]
-        result = self._request.of(_packed_like(uploads, padded), *nodes)
+        result = server_function(_packed_like(uploads, padded), *nodes)
         if isinstance(self._request, Collect):
             return self._shortened_vectors(result)
         replies, memory = result
@@ -91,15 +103,19 @@ class _ServerWithoutLayers:
     def _shortened_rows(self, result: Any) -> Any:
         return _packed_like(result, [self._shortened_part(part, place) for place, part in enumerate(_parts(result))])
 
-    def _shortened_part(self, part: Any, place: int) -> Any:
-        """Cut a part of the result like the uploaded part that matches it, and record which one this is."""
-        candidates = [upload for upload, shape in enumerate(self._upload_shapes) if shape == dense(part).shape[1:]]
-        if not candidates:
+    def _shortened_part(self, part: Any, index: int) -> Any:
+        """Cut the local layers from `part`, the tensor at `index` in the server's result.
+
+        The part is assumed to have the columns of an uploaded tensor of the same shape: the one at the same index if
+        possible, or else the first. `matching_uploads` records the choice. A part without a match stays whole.
+        """
+        same_shape_indices = [i for i, shape in enumerate(self._upload_shapes) if shape == dense(part).shape[1:]]
+        if not same_shape_indices:
             self.matching_uploads.append(None)
             return part
-        upload = place if place in candidates else candidates[0]
-        self.matching_uploads.append(upload)
-        return _without_local_numbers(part, self.pieces[upload])
+        upload_index = index if index in same_shape_indices else same_shape_indices[0]
+        self.matching_uploads.append(upload_index)
+        return _without_local_numbers(part, self.pieces[upload_index])
 
 
 class LocalLayers(Feature):
@@ -108,17 +124,20 @@ class LocalLayers(Feature):
     name: ClassVar[str] = "local_layers"
 
     def join(self, run: Run) -> None:
+        """Attach this feature to a run."""
         self._run = run
-        self._model_piece = _Piece(run.problem.dim, run.problem.dim - run.problem.local_dim)
-        self._concatenations = _Concatenations()
-        self._has_guessed = False
+        self._model_piece = _Piece(width=run.problem.dim, sent=run.problem.dim - run.problem.local_dim)
+        self._concatenations = _Concatenations()  # records which tensors a custom algorithm passes to `torch.cat`
+        self._has_guessed_parts = False  # whether a long message was assumed to consist of whole models
+        # The network must not concatenate the tensors of a message, because the local layers are cut from each first.
         run.network.joins_parts = False
 
     def playing(self, step: int) -> AbstractContextManager[Any]:
         return nullcontext() if comes_with_fedsim(self._run.algorithm) else self._concatenations
 
     def notes(self) -> Sequence[str]:
-        if not self._has_guessed:
+        """Return a warning if fedsim had to guess that a long message consists of several whole models."""
+        if not self._has_guessed_parts:
             return ()
         return (
             "problem.local: a message is as long as several models, and fedsim has taken it for these. To declare its"
@@ -126,7 +145,10 @@ class LocalLayers(Feature):
         )
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        """Return the answers for the numbers that are sent, completed by the local ones.
+        """Cut the local layers from the requests, pass the rest on, and put the layers back into the answers.
+
+        Local layers are the last numbers of a model, which a node never sends. For each tensor of the message, `pieces`
+        lists its ranges of columns. The list is empty if the tensor contains no model.
 
         Raises:
             Unsupported: the request does not support local layers.
@@ -146,9 +168,10 @@ class LocalLayers(Feature):
         return [self._with_local_numbers(answer, request, pieces) for answer, request in pairs]
 
     def _with_local_numbers(self, answer: Any, request: Any, pieces: Sequence[Pieces]) -> Any:
-        """Put the local numbers that were cut from a block's request back into its answer."""
+        """Put the local layers, which were cut from a block's request before sending, back into its answer."""
         if isinstance(request, Attacked):
-            # Subclasses complete averages differently, but a forged message is no average.
+            # `Attacked` returns the nodes' own messages, perhaps forged, and these keep their local layers. So bypass
+            # the override in `ServerLayers`, which fills in zeros, as is right for a server's average.
             return LocalLayers._completed(self, answer, pieces, _rows_with_local_numbers(request))
         if isinstance(request, Gather | Route):
             return self._received(answer, request, pieces)
@@ -167,29 +190,36 @@ class LocalLayers(Feature):
             )
 
     def _pieces(self, request: Any) -> list[Pieces]:
-        """Return the pieces of each part of a request: one for a model, and none for a part without local numbers."""
+        """Find the models in each tensor (part) of a request's message, and return a list of pieces for each part.
+
+        A piece is a range of columns, of which only the first are sent. A model is one piece, and a part without a
+        model has none. A single tensor that is longer than a model is divided into several pieces.
+        """
         parts = _parts(request.v)
         dim = self._model_piece.width
         # Declared models come first. Otherwise, a part counts as a model if it has the length of one.
-        has_its_shape = [dense(part).shape[1:] == (dim,) for part in parts]
+        has_model_shape = [dense(part).shape[1:] == (dim,) for part in parts]
         if request.models is not None:
-            if any(declared and not fits for declared, fits in zip(request.models, has_its_shape, strict=True)):
+            if any(declared and not fits for declared, fits in zip(request.models, has_model_shape, strict=True)):
                 raise RunError(f"{type(request).__name__}: models names a part that does not have {dim} columns")
             return self._one_piece_where(request.models)
         if isinstance(request.v, tuple) or dense(request.v).shape[1:].numel() <= dim:
-            return self._one_piece_where(has_its_shape)
-        return [self._joined_pieces(request)]
+            return self._one_piece_where(has_model_shape)
+        return [self._pieces_of_long_tensor(request)]
 
     def _one_piece_where(self, are_models: Sequence[bool]) -> list[Pieces]:
         return [[self._model_piece] if is_model else [] for is_model in are_models]
 
-    def _joined_pieces(self, request: Any) -> Pieces:
-        """Return the pieces of a single tensor that is longer than a model."""
+    def _pieces_of_long_tensor(self, request: Any) -> Pieces:
+        """Divide a message that is longer than a model into ranges of columns (pieces).
+
+        A range that is a model is sent without its local layers. Any other range is sent completely.
+        """
         dim = self._model_piece.width
         # If the tensor is a result of `torch.cat`, the recorded widths of its parts show which of them are models.
         widths = self._concatenations.widths.get(dense(request.v)) or []
         if dim in widths:
-            return [self._model_piece if width == dim else _Piece(width, width) for width in widths]
+            return [self._model_piece if width == dim else _Piece(width=width, sent=width) for width in widths]
         # Otherwise, fedsim guesses that the tensor consists of whole models.
         n_models, leftover = divmod(dense(request.v).shape[1], dim)
         if leftover or not n_models:
@@ -198,7 +228,7 @@ class LocalLayers(Feature):
                 f"problem.local: {what} got {dense(request.v).shape[1]} numbers for each node, and it is not known"
                 f" which of them are models of {dim} parameters. Send a tuple of parts, as in `await {what}((x, u))`"
             )
-        self._has_guessed = True
+        self._has_guessed_parts = True
         return [self._model_piece] * n_models
 
     def _shortened(self, request: Any, pieces: Sequence[Pieces]) -> Any:
@@ -212,19 +242,29 @@ class LocalLayers(Feature):
         return _packed_like(answer, [_filled(*part) for part in zip(_parts(answer), pieces, own, strict=True)])
 
     def _received(self, answer: Any, request: Any, pieces: Sequence[Pieces]) -> Any:
-        """Return the answer to `Gather` or `Route`. Every item gets the local numbers of the node that receives it."""
+        """Return the answer to `Gather` or `Route`, with the receiver's own local layers added to each received model.
+
+        For each tensor (part) of the message, `pieces` says which columns were sent.
+        """
         completed = []
         offsets = _parts(answer)[0].offsets
-        receivers = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
-        of_receivers = _own_of_receivers(request, receivers)
-        for received, of_part, rows in zip(_parts(answer), pieces, of_receivers, strict=True):
-            completed.append(replace(received, values=_filled(received.values, of_part, rows)))
+        receiver_of_item = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
+        own_rows_by_part = _rows_of_receivers(request, receiver_of_item)
+        for part, part_pieces, own_rows in zip(_parts(answer), pieces, own_rows_by_part, strict=True):
+            completed.append(replace(part, values=_filled(part.values, part_pieces, own_rows)))
         return _packed_like(answer, completed)
 
     def _through_server(
         self, requests: list[Any], shortened: list[Any], pieces: Sequence[Pieces], pass_on: PassOn
     ) -> list[Any]:
-        """Answer `Serve` or `Collect`. The server sees zeros for the local numbers, and does not send these."""
+        """Answer `Serve` or `Collect`. The server sees zeros in place of the local layers, and does not send them.
+
+        Args:
+            requests: the original request of each block.
+            shortened: the same requests without the local layers, which nodes never send.
+            pieces: for each tensor of the message, which of its columns are sent.
+            pass_on: answers requests, once the tensors of each message are joined into one.
+        """
         server = _ServerWithoutLayers(requests[0], pieces)
         answers = _pass_on_joined([replace(request, of=server.compute) for request in shortened], pass_on)
         pairs = zip(answers, requests, strict=True)
@@ -233,7 +273,11 @@ class LocalLayers(Feature):
         return [(self._completed_reply(reply, request, server), memory) for (reply, memory), request in pairs]
 
     def _completed_reply(self, reply: Any, request: Any, server: _ServerWithoutLayers) -> Any:
-        """Return the server's shortened reply, if any, with the local numbers of the block that made the request."""
+        """Put a block's own local layers into the server's reply, which lacks them. A missing reply stays None.
+
+        For each tensor of the reply, `server.matching_uploads` has the index of the uploaded tensor of the same shape.
+        That upload provides the local layers and their columns (`pieces`). With the index None, nothing was cut.
+        """
         if reply is None:
             return None
         local_rows = [
@@ -276,8 +320,12 @@ def _rows_with_local_numbers(request: Any) -> list[torch.Tensor]:
     return [dense(part) for part in _parts(request.v)] if request.copies is None else [request.copies]
 
 
-def _own_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
-    """Return, for each part and received item, the receiver's own row, which has its local numbers."""
+def _rows_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
+    """Return the receivers' own models, whose local layers complete the models that they receive.
+
+    `receivers` has the receiving row of each received item. The result has one tensor `[items, width]` for each tensor
+    of the message. A `Route` may name the nodes' own models in `request.own`.
+    """
     if isinstance(request, Gather):
         return [rows[receivers] for rows in _rows_with_local_numbers(request)]
     if request.own is not None:
@@ -289,14 +337,18 @@ def _own_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]
             "problem.local: a node receives a model by Route and sends none, so its own personal layers are not known."
             " Pass the rows that have them, as in Route(v, to, source, own=x)"
         )
-    return [items[first_items[senders.searchsorted(receivers)]] for items in _rows_with_local_numbers(request)]
+    first_item_of_receiver = first_items[senders.searchsorted(receivers)]
+    return [items[first_item_of_receiver] for items in _rows_with_local_numbers(request)]
 
 
 def _without_local_numbers(part: Any, pieces: Pieces) -> Any:
-    """Return a part without its local numbers.
+    """Return a tensor or packet of a message without the columns of the local layers, which are never sent.
+
+    `pieces` are consecutive ranges of `width` columns, of which the first `sent` are kept. Without pieces, nothing is
+    cut.
 
     Raises:
-        Unsupported: it is a packet that contains them.
+        Unsupported: the part is a packet that encodes the local layers.
     """
     if not pieces:
         return part
@@ -308,13 +360,18 @@ def _without_local_numbers(part: Any, pieces: Pieces) -> Any:
             "problem.local: this algorithm encodes whole models, which would send the local layers. Remove them, or"
             " pass setting.tensor_sizes to `compressed` in a custom method"
         )
+    # `part.dense` holds one whole model per row, and `part.packet` encodes only the columns that are sent. The packet
+    # is on the CPU, so rows on another device still need a wrapper.
     if part.dense.is_cpu:
         return part.packet
     return WrappedPacket(part.dense[:, : pieces[0].sent], part.packet)
 
 
 def _filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> torch.Tensor:
-    """Return a part of an answer with the local numbers of the rows `own` in their places, or with zeros."""
+    """Widen an answer by the columns that were not sent. These are copied from `own`, or are zeros if it is None.
+
+    `pieces` are consecutive ranges of `width` columns in `own`. The answer has only the first `sent` columns of each.
+    """
     if not pieces:
         return answer
     widths = [piece.width for piece in pieces]
@@ -322,6 +379,6 @@ def _filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> t
         own = answer.new_zeros(len(answer), sum(widths))
     received = answer.expand(len(own), -1).split([piece.sent for piece in pieces], dim=1)
     columns = []
-    for sent, whole in zip(received, own.split(widths, dim=1), strict=True):
-        columns += [sent, whole[:, sent.shape[1] :]]
+    for received_columns, own_columns in zip(received, own.split(widths, dim=1), strict=True):
+        columns += [received_columns, own_columns[:, received_columns.shape[1] :]]
     return torch.cat(columns, dim=1)

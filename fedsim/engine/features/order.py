@@ -170,12 +170,16 @@ class Features:
         return self._active.keys()
 
     def _connect(self) -> None:
-        """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods."""
+        """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods.
+
+        The `answer` methods form a chain, in which each feature passes requests on to the next, and the last to the
+        network.
+        """
         self._active = {entry.name: self._active[entry.name] for entry in FEATURES if entry.name in self._active}
         if self._active:
             for hook in HOOKS:
                 setattr(self.hooks, hook, self._implementations(hook))
-        # The hook that a feature waits for gets a substitute, which makes the feature join at the first call.
+        # A waiting feature is only created when a certain hook is first called. Until then, that hook is `_join_late`.
         for entry in self._waiting.values():
             assert entry.waits_for is not None
             setattr(self.hooks, entry.waits_for, (partial(self._join_late, entry),))
@@ -217,10 +221,15 @@ class Features:
         return {**{name: np.array(0) for name in ALWAYS_SAVED}, **self.merged("save")}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
-        """Continue from a checkpoint. Features join now if the checkpoint contains data for them."""
+        """Restore all features from a checkpoint.
+
+        Waiting features, which a run only creates at their first use, are created now if the checkpoint has their data.
+        """
         for entry in list(self._waiting.values()):
-            prefix = load(entry).saved_as
-            if any(name.startswith(prefix) and value.any() for name, value in saved.items()):
+            feature_class = load(entry)
+            # Zeros do not count, because every checkpoint has them for some unused features.
+            has_data = any(name.startswith(feature_class.saved_as) and value.any() for name, value in saved.items())
+            if has_data:
                 self._wake(entry)
         for restore in self.hooks.load:
             restore(saved)

@@ -25,11 +25,15 @@ class Pace(Feature):
 
     @contextmanager
     def computing(self, count: int) -> Iterator[None]:
-        """Wait after the computation of `count` gradients until they have taken long enough."""
+        """Slow down the computation of `count` gradients by sleeping after it.
+
+        Each gradient takes at least `self.seconds`. The resulting time is then stretched by the factor `slowness`.
+        """
         start = time.perf_counter()
         yield
-        seconds = time.perf_counter() - start
-        time.sleep(max(seconds, count * self.seconds) * self.slowness - seconds)
+        elapsed = time.perf_counter() - start
+        wanted_duration = max(elapsed, count * self.seconds) * self.slowness
+        time.sleep(wanted_duration - elapsed)
 
 
 def of(engine: dict[str, Any], rank: int) -> Pace | None:

@@ -61,7 +61,11 @@ class PacketStatistics(Feature):
         self.stats = self._accepted
 
     def columns(self) -> Mapping[str, float]:
-        """Record nothing, but warn once as soon as the messages of a request were longer than dense ones."""
+        """Add up the bytes of all ranks for `facts`, and warn once if compression has made messages longer.
+
+        The engine calls this hook whenever it records metrics, but the feature adds no column. `excess` counts the
+        bytes by which compressed messages were longer than uncompressed ones.
+        """
         total = self._total()
         self._recorded = total
         if total.excess and not self._has_warned and self._layout.rank == 0:
@@ -71,15 +75,17 @@ class PacketStatistics(Feature):
                 f" {ratio:.3g} times the uncompressed length). Keep fewer values, or send them in a shorter type",
                 stacklevel=2,
             )
-        # `excess` only grows, so every later record finds that the warning has been given.
+        # `excess` only grows, so the flag stays set.
         self._has_warned = total.excess > 0
         return {}
 
     def facts(self) -> Mapping[str, Any]:
-        stats = self._recorded
-        if not stats.dense:
+        """Return the compressed bytes divided by the uncompressed bytes, or nothing if no packet was sent."""
+        compressed_bytes = self._recorded.packed
+        uncompressed_bytes = self._recorded.dense
+        if not uncompressed_bytes:
             return {}
-        return {"compression_ratio": stats.packed / stats.dense}
+        return {"compression_ratio": compressed_bytes / uncompressed_bytes}
 
     def _total(self) -> CompressionStats:
         """Return the statistics of all ranks, which all call this."""

@@ -63,7 +63,11 @@ class Queries:
         return wanted if wanted.sum() <= remaining else _dealt_out(remaining, takes_part)
 
     def forget(self, counts: Ints, nodes: Ints) -> None:
-        """Remove the last `counts [n]` values of every node from the count, and those of `nodes` from the log."""
+        """Take back the last `counts[node]` queries of every node.
+
+        `asked` counts the queries of all n nodes. The log only has the values of this rank's nodes, so `nodes` says
+        whose logs to shorten.
+        """
         if counts.any():
             self.asked -= counts
         for node in nodes[counts[nodes] > 0].tolist():
@@ -110,63 +114,74 @@ class FunctionValues(Feature):
             oracle.memory[self.name] = Queries(oracle.n, self._limit)
 
     def of(self, oracle: BlockOracle) -> Queries:
-        """Return the queries of a block. Blocks of clients copy the count of all nodes when their round begins."""
+        """Return the counts and the log of queries that belong to an oracle, and create them if it has none."""
         queries = oracle.memory.get(self.name)
         if queries is None:
-            # The first value of the run is asked for in a round of clients, which had nothing to copy.
             if self._run is None:
                 queries = Queries(oracle.n, self._limit)
             else:
-                queries = self.of(self._run.oracles[0]).copy()
+                # An oracle for a round of some clients normally gets a copy of the run's counts when the round begins.
+                # If the first query of the run occurs in that round, there was nothing to copy yet.
+                queries_of_run = self.of(self._run.oracles[0])
+                queries = queries_of_run.copy()
             oracle.memory[self.name] = queries
         return queries
 
     def query(
         self, oracle: BlockOracle, points: torch.Tensor, rows: NDArray[np.bool_] | None, batch: Minibatch | None
     ) -> torch.Tensor:
-        """Return the values that the budget allows.
+        """Evaluate `points [block rows, count, dim]` as far as the budget allows. Return `[block rows, count]` values.
+
+        `rows` is a mask `[n]` of the nodes that ask, among all nodes of the run (None: all). Other nodes get zeros.
 
         Raises:
             Spent: the budget ended within this call. The values that it allowed are counted and logged.
         """
-        queries = self.of(oracle)
-        # Values and their log are on the CPU.
+        queries = self.of(oracle)  # the counts and the log of earlier queries
         count = points.shape[1]
         device = points.device
-        points = points.cpu()
+        points = points.cpu()  # Values and their log are on the CPU.
         if oracle.cohort is not None:
             is_member = np.isin(np.arange(oracle.n), oracle.cohort)
             rows = is_member if rows is None else rows & is_member
-        allowed = queries.allowed(rows, count)
+        allowed_by_node = queries.allowed(rows, count)
         values = torch.zeros(points.shape[:2], dtype=torch.float64)
         # At the end of the budget, some nodes get fewer values. Those with equal numbers are evaluated together.
-        for n_allowed in np.unique(allowed[oracle.nodes]):
-            chosen = np.flatnonzero(allowed[oracle.nodes] == n_allowed)
-            if n_allowed and len(chosen):
-                values[chosen, :n_allowed] = self._values(oracle, queries, points[chosen, :n_allowed], chosen, batch)
-        queries.asked += allowed
+        for n_allowed in np.unique(allowed_by_node[oracle.nodes]):
+            block_rows = np.flatnonzero(allowed_by_node[oracle.nodes] == n_allowed)
+            if n_allowed and len(block_rows):
+                values[block_rows, :n_allowed] = self._values(
+                    oracle, queries, points[block_rows, :n_allowed], block_rows, batch
+                )
+        queries.asked += allowed_by_node
         wanted = count * (oracle.n if rows is None else int(np.count_nonzero(rows)))
-        if int(allowed.sum()) < wanted:
+        if int(allowed_by_node.sum()) < wanted:
             raise Spent("queries", str(self._limit))
         return values.to(device)
 
     def _values(
-        self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, chosen: Ints, batch: Minibatch | None
+        self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, block_rows: Ints, batch: Minibatch | None
     ) -> torch.Tensor:
-        """Evaluate `points [chosen, count, dim]` for some rows of the block, add noise, and log the values."""
-        nodes = oracle.nodes[chosen]
+        """Evaluate `points [len(block_rows), count, dim]` for some rows of the block, add noise, and log the values.
+
+        A node's random draws depend on its number of earlier queries, which is `queries.asked[node]`.
+        """
+        nodes = oracle.nodes[block_rows]
         count = points.shape[1]
         if batch is None:
             _seed_user_functions(oracle, nodes, queries.asked[nodes], count)
-            values, failures = oracle.problem.answers(points, nodes)
+            values, n_failures = oracle.problem.answers(points, nodes)
         else:
-            values, failures = oracle.problem.sampled_values(points, nodes, batch.of(chosen)), 0
+            values = oracle.problem.sampled_values(points, nodes, batch.of(block_rows))
+            n_failures = 0
         values = values.double()
         if oracle.problem.noise:
             _add_query_noise(values, oracle, nodes, queries.asked[nodes])
         self._log_values(queries, nodes, points, values)
-        oracle.spend(chosen, count, count * oracle.records_in(batch)[chosen], queries=count)
-        oracle.counts.charge(failures=failures)
+        # Each row is charged `count` evaluations, and the records that these have read.
+        records_read = count * oracle.records_in(batch)[block_rows]
+        oracle.spend(block_rows, count, records_read, queries=count)
+        oracle.counts.charge(failures=n_failures)
         return values
 
     def _log_values(self, queries: Queries, nodes: Ints, points: torch.Tensor, values: torch.Tensor) -> None:
@@ -190,19 +205,20 @@ class FunctionValues(Feature):
         return _stacked_tables([self.of(oracle).columns(oracle.nodes, dim) for oracle in self._run.oracles])
 
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, NDArray]]:
-        """Return the log even of a run that failed, since its values may have been expensive.
+        """Return the table of all queries under the name "queries", or nothing if there were none.
 
-        Points are in the user's units, and not in those of the unit cube that algorithms use.
+        `finished` is ignored: a run that failed gets the table too, since its values may have been expensive. The
+        points `x` are in the user's units, and not in those of the unit cube that algorithms use.
         """
         if not self.asked.any():
             return {}
         assert self._run is not None
-        log = self.log()
-        if "x" in log:
-            points = self._run.problem.in_user_units(torch.from_numpy(log["x"]))
+        table = self.log()
+        if "x" in table:
+            points = self._run.problem.in_user_units(torch.from_numpy(table["x"]))
             if points is not None:
-                log["x"] = points.numpy()
-        return {"queries": log}
+                table["x"] = points.numpy()
+        return {"queries": table}
 
     def facts(self) -> Mapping[str, Any]:
         if not self.asked.any():
@@ -210,7 +226,11 @@ class FunctionValues(Feature):
         return {"queries_per_client": self.asked.tolist()}
 
     def save(self) -> Mapping[str, NDArray]:
-        """Return the log with one row per node, padded to the largest number of queries."""
+        """Return each node's number of queries (`asked`) and the log, for a checkpoint.
+
+        The log has one row per node, padded to the largest number of queries. The counts are the same on all ranks, and
+        are saved as a single row `[1, n]`.
+        """
         if not self.asked.any():
             return {}
         assert self._run is not None
@@ -224,17 +244,22 @@ class FunctionValues(Feature):
         return saved
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
+        """Restore the counts and the log of queries in every oracle from a checkpoint, if it has any.
+
+        The counts are saved as a single row `[1, n]`, by node number. The saved log has one row for each node of this
+        rank, in the order of the oracles.
+        """
         if "query.asked" not in saved:
             return
         assert self._run is not None
-        counts = saved["query.asked"][0]
-        row = 0
+        count_by_node = saved["query.asked"][0]
+        saved_row = 0
         for oracle in self._run.oracles:
             queries = self.of(oracle)
-            queries.asked = counts.copy()
+            queries.asked = count_by_node.copy()
             for node in oracle.nodes.tolist():
-                queries.log[node] = _restored(saved, row, int(counts[node]))
-                row += 1
+                queries.log[node] = _restored(saved, saved_row, int(count_by_node[node]))
+                saved_row += 1
 
 
 def _dealt_out(n_points: int, takes_part: NDArray[np.bool_]) -> Ints:
@@ -283,14 +308,16 @@ def _padded_by_node(column: NDArray, node_of_entry: Ints, nodes: Ints, length: i
 
 
 def _restored(saved: Mapping[str, NDArray], row: int, count: int) -> list[Logged]:
-    """Return the log of one node, whose first `count` entries in a row of the saved arrays are its own."""
+    """Rebuild one node's log from a checkpoint, as a tuple (round, values, points or None) for each round.
+
+    The node's `count` queries are at the start of its `row` in the saved arrays. The rest of the row is padding.
+    """
     rounds = saved["query.round"][row, :count]
     values = saved["query.value"][row, :count]
-    # The entries of one round become one entry of the log.
-    cuts = np.flatnonzero(np.diff(rounds)) + 1
+    round_starts = np.flatnonzero(np.diff(rounds)) + 1
     if "query.x" in saved:
-        points = np.split(saved["query.x"][row, :count], cuts)
+        points_by_round = np.split(saved["query.x"][row, :count], round_starts)
     else:
-        points = [None] * (len(cuts) + 1)
-    by_round = zip(np.split(rounds, cuts), np.split(values, cuts), points, strict=True)
-    return [(int(k[0]), its_values, its_points) for k, its_values, its_points in by_round if len(k)]
+        points_by_round = [None] * (len(round_starts) + 1)
+    groups = zip(np.split(rounds, round_starts), np.split(values, round_starts), points_by_round, strict=True)
+    return [(int(same_rounds[0]), its_values, points) for same_rounds, its_values, points in groups if len(same_rounds)]

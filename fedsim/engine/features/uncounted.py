@@ -39,7 +39,11 @@ class UncountedWork(Feature):
 
     @contextmanager
     def advancing(self) -> Iterator[None]:
-        # A problem with a composite term passes all calls on to its smooth part.
+        """While the algorithm runs, watch for direct calls of the problem's costly methods, which no oracle counts.
+
+        If the problem has a mapping of further functions, those that are problems themselves are watched too.
+        """
+        # A problem with a composite term stores its smooth part in the attribute `smooth`, and passes all calls on.
         problem = vars(self._run.problem).get("smooth", self._run.problem)
         functions = problem.functions.values() if isinstance(problem.functions, Mapping) else ()
         others = [function for function in functions if isinstance(function, Problem)]
@@ -50,10 +54,15 @@ class UncountedWork(Feature):
 
     @contextmanager
     def _watching(self, problem: Problem) -> Iterator[None]:
-        """Hide the methods of the class behind attributes of the object, unless it has such attributes itself."""
+        """Temporarily wrap the problem's costly methods, so that direct calls by the algorithm are noted.
+
+        The wrappers are set as attributes of the object, and are deleted afterwards. A method that the object already
+        overrides by an attribute is left alone.
+        """
         attributes = vars(problem)
         watched = [name for name in COSTLY if name not in attributes]
-        attributes |= {name: self._watcher(COSTLY.index(name), getattr(problem, name)) for name in watched}
+        wrappers = {name: self._watcher(COSTLY.index(name), getattr(problem, name)) for name in watched}
+        attributes.update(wrappers)
         try:
             yield
         finally:
@@ -76,11 +85,12 @@ class UncountedWork(Feature):
         return {}
 
     def notes(self) -> Sequence[str]:
+        """Return a warning if the algorithm has called the problem directly, instead of the oracle that counts work."""
         # There is one count for each costly method, and a last one for `f.charge`.
-        *calls, charges = self._seen_by_all
-        names = [f"problem.{name}" for name, count in zip(COSTLY, calls, strict=True) if count]
+        *direct_calls_by_method, has_charged = self._seen_by_all
+        names = [f"problem.{name}" for name, count in zip(COSTLY, direct_calls_by_method, strict=True) if count]
         # An algorithm that calls `f.charge` counts this work itself.
-        if charges or not names:
+        if has_charged or not names:
             return []
         text = f"the algorithm calls {', '.join(names)} past the oracle, so this work is neither counted nor timed"
         return [f"{text}. {ADVICE}"]
