@@ -127,9 +127,14 @@ class DeviceNetwork(LocalNetwork):
         return rows_at(underway.addresses, on_cpu[0]).to(self._device)
 
     def _start_device_exchange(self, local: torch.Tensor, plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
-        """Start to send rows between devices. Return `local` with room for the ghosts, and a function that waits."""
+        """Start to send rows between devices. Return `local` with room for the ghosts, and a function that waits.
+
+        Ghosts are the rows of other ranks that this rank needs. `ghosts.came` has the range of them that each peer
+        sends.
+        """
         ghosts = plan.ghosts
-        ghosts.compare(local[:1].nbytes)
+        row_bytes = local[:1].nbytes
+        ghosts.compare(row_bytes)  # raises RunError if a peer makes another request
         all_rows = local.new_empty(len(local) + len(ghosts.positions), local.shape[1])
         all_rows[: len(local)] = local
         ghost_rows = all_rows[len(local) :]
@@ -144,7 +149,12 @@ class DeviceNetwork(LocalNetwork):
         return self._total_of_all_nodes(terms)
 
     def _total_of_cohort(self, terms: torch.Tensor, cohort: Cohort) -> torch.Tensor:
-        """Return the sum of the rows of all participating clients. The terms are overwritten."""
+        """Return the sum of the rows of all participating clients. The terms are overwritten.
+
+        Rows are added in pairs, level by level, along a fixed binary tree. Each rank sums the subtrees (tiles) that it
+        holds, and these sums end up in the rows `roots`. An all-reduce then adds the sums of all ranks. If none is
+        available, the ranks gather the sums, and `cohort.whole` adds them.
+        """
         levels, roots = cohort.additions
         for into, other in levels:
             terms[into] += terms[other]
@@ -157,16 +167,22 @@ class DeviceNetwork(LocalNetwork):
         return cohort.whole(tile_sums)
 
     def _total_of_all_nodes(self, terms: torch.Tensor) -> torch.Tensor:
-        """Return the sum of the rows of all nodes: by an all-reduce if there is one, or else from all ranks' tiles."""
+        """Return the sum of the rows of all nodes, which are added in pairs along a fixed binary tree.
+
+        Each rank sums the subtrees (tiles) that cover its rows. An all-reduce then adds the sums of all ranks. If none
+        is available, the ranks gather the sums, and `finish` adds them along the rest of the tree.
+        """
         layout = self._layout
         tiles_by_rank = [intervals(int(lo), int(hi), layout.n) for lo, hi in pairwise(layout.ranges)]
-        tile_sums = torch.stack([_tree_sum(terms[_rows_of_tile(tile, layout)]) for tile in tiles_by_rank[layout.rank]])
+        own_tile_rows = [_rows_of_tile(tile, layout) for tile in tiles_by_rank[layout.rank]]
+        tile_sums = torch.stack([_tree_sum(terms[rows]) for rows in own_tile_rows])
         reduced = self._all_reduced(tile_sums)
         if reduced is not None:
             return reduced
         if layout.size > 1:
             tile_sums = torch.cat(self._links.all_gather(tile_sums, [len(tiles) for tiles in tiles_by_rank]))
         all_tiles = [tile for tiles in tiles_by_rank for tile in tiles]
+        # The sum may be a view of `tile_sums`. The copy has its own memory.
         return finish(all_tiles, tile_sums, layout.n).clone()
 
     def _all_reduced(self, sums: torch.Tensor) -> torch.Tensor | None:
@@ -182,7 +198,7 @@ def _rows_of_tile(tile: tuple[int, int], layout: Layout) -> slice:
 
 
 def _tree_sum(values: torch.Tensor) -> torch.Tensor:
-    """Return the sum of the rows of one interval, added along its tree."""
+    """Return the sum of the rows, by adding neighbouring pairs until one row is left. The CPU uses the same order."""
     while len(values) > 1:
         n_paired = len(values) // 2 * 2
         values = torch.cat([values[0:n_paired:2] + values[1:n_paired:2], values[n_paired:]])
@@ -200,14 +216,25 @@ class DeviceRoutes(Routes):
         return values[torch.from_numpy(order).to(values.device)]
 
     def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
-        """Return the items of this rank's nodes, ordered, with their counts `[rows, n]` and all node numbers."""
-        layout = self._layout
-        nodes = np.concatenate(self._sources)
-        tables = self._tables(table, values.new_empty(1, *values.shape[1:]).nbytes)
-        item_order, counts = merged(tables, np.argsort(nodes))
-        n_sent = [int(table[a:b].sum()) for a, b in pairwise(layout.ranges)]
-        packed = values if order is None else self._taken(values, order)
-        arrived = self._links.all_to_all(packed, n_sent, [int(t.sum()) for t in tables])
-        if item_order is not None:
-            arrived = self._taken(arrived, item_order)
-        return arrived, counts, np.sort(nodes)
+        """Send items to the devices of their destinations, and receive the items for this rank's nodes.
+
+        Args:
+            values: the items to send, one in each row.
+            order: the indices that sort the items by destination and source; None if they are sorted.
+            table: the number of items to send, `[destinations, own sources]`.
+
+        Returns:
+            The received items, sorted by destination and source; their counts `[own rows, sources]`; and the node
+            numbers of the sources, which are all n nodes.
+        """
+        sources = np.concatenate(self._sources)
+        bytes_per_item = values.shape[1:].numel() * values.element_size()
+        incoming_counts_by_rank = self._tables(table, bytes_per_item)
+        arrival_order, counts = merged(incoming_counts_by_rank, np.argsort(sources))
+        n_sent = [int(table[lo:hi].sum()) for lo, hi in pairwise(self._layout.ranges)]
+        n_received = [int(incoming.sum()) for incoming in incoming_counts_by_rank]
+        outgoing = values if order is None else self._taken(values, order)
+        arrived = self._links.all_to_all(outgoing, n_sent, n_received)
+        if arrival_order is not None:
+            arrived = self._taken(arrived, arrival_order)
+        return arrived, counts, np.sort(sources)

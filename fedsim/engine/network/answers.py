@@ -69,6 +69,13 @@ def _senders(weight: torch.Tensor | None, mask: NDArray[np.bool_] | None) -> NDA
     return has_weight if mask is None else mask & has_weight
 
 
+def _messages_and_bytes(sizes: NDArray | None) -> tuple[int, int]:
+    """Return the number of messages that are not empty, and their total size. None stands for no messages."""
+    if sizes is None:
+        return 0, 0
+    return int(np.count_nonzero(sizes)), int(sizes.sum())
+
+
 def _only_among(present: NDArray[np.bool_], requests: list[Any]) -> list[Any]:
     """Return the requests with the absent nodes removed from their mask of participating rows."""
     mask = requests[0].rows
@@ -111,15 +118,15 @@ class LocalNetwork:
         self._plans = Plans(layout, matrices)
         self._row_numbers = np.arange(layout.rows, dtype=np.int64)
         # Bytes from the first row to every row, for the row length of the last request: most requests repeat it.
-        self._steps: dict[int, NDArray[np.int64]] = {}
+        self._row_offsets_by_stride: dict[int, NDArray[np.int64]] = {}
         self._cohort: Cohort | None = None
         self.nodes = layout.nodes
-        self.here: NDArray[np.bool_] | None = None
+        self.here: NDArray[np.bool_] | None = None  # mask of the nodes that take part in this round; None: all
         self.hooks: FeatureCalls = NO_HOOKS
-        self.routes_anywhere = True
-        self.joins_parts = True
+        self.routes_anywhere = True  # whether `Route` may connect nodes that have no edge
+        self.joins_parts = True  # whether a tuple of tensors becomes one message before the features see it
         self.dtype = torch.float64
-        # Ranks compare the numbers of their requests, which start from 1 in every run.
+        # Ranks compare the number and the description of their current request. The first of every run has number 1.
         layout.transport.request = 0, ""
 
     @cached_property
@@ -145,7 +152,10 @@ class LocalNetwork:
         return self._blocks
 
     def answer(self, requests: list[Any]) -> list[Any]:
-        """Return each block's answer to its request. Features see the requests first.
+        """Return each block's answer to its request. The features see the requests first, and then `respond`.
+
+        A message may be a tuple of tensors (parts), and so may the result of a server's function in `Serve` or
+        `Collect`. `answered_together` joins such parts into one message, and splits the answer again.
 
         Raises:
             RunError: blocks make different requests, or a request does not fit its block.
@@ -154,14 +164,16 @@ class LocalNetwork:
         is_download = isinstance(first, Serve) and first.v is None
         if is_download:  # Features act on the messages of nodes, and a download has none.
             return answered_together(requests, self.respond)
-        answer = self.hooks.answer or self.respond
+
+        through_features = self.hooks.answer or self.respond
         if not isinstance(first, WithValues):
-            return answer(requests)
+            return through_features(requests)
+
         self._check_requests(requests)
         may_have_parts = isinstance(first.v, tuple) or isinstance(first, Serve | Collect)
         if self.joins_parts and may_have_parts:
-            return answered_together(requests, answer)
-        return answer(requests)
+            return answered_together(requests, through_features)
+        return through_features(requests)
 
     def _check_requests(self, requests: list[Any]) -> None:
         """Raise RunError unless each request fits its block, all have one type, and all or none of them have parts."""
@@ -173,7 +185,11 @@ class LocalNetwork:
                 refuse_disagreement(requests)
 
     def respond(self, requests: list[Any]) -> list[Any]:
-        """Return the network's own answers, after all features have seen the requests."""
+        """Return the network's own answers, after all features have seen the requests.
+
+        `Attacked` sends nothing: it only lets an adversary change the values, so they are returned as they arrive.
+        `self.here` masks the nodes that take part in this round, if some are absent.
+        """
         if isinstance(requests[0], Attacked):
             return [request.v for request in requests]
         if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
@@ -221,6 +237,11 @@ class LocalNetwork:
         return self._plans.of(request.matrix, request.rows)
 
     def _mix(self, requests: list[Any], plan: Plan) -> list[torch.Tensor]:
+        """Return each block's weighted sums over its nodes' neighbours, and count the messages.
+
+        The kernel reads row i at the memory address `base + addresses[i]`. Ghosts are the rows that arrive from other
+        ranks, so a single process has none. `plan.inner` is a range of rows that need no ghost.
+        """
         offsets, columns, weights = plan.csr
         values = [visible(r).contiguous() for r in requests]
         self._charge_edges(requests, values, plan)
@@ -245,16 +266,22 @@ class LocalNetwork:
     def _send(
         self, requests: list[Any], values: list[torch.Tensor], base: int, addresses: NDArray[np.int64], plan: Plan
     ) -> Underway | None:
-        """Send the rows that other ranks need. The values are stored at `base + addresses`."""
+        """Start to exchange rows with other ranks. Return the expected rows (ghosts), or None for a single process.
+
+        A message is a plain tensor, a compressed packet, or a packet that updates the receivers' copies of the
+        senders' models. The values are stored at `base + addresses`. The first row shows their shape and type.
+        """
         if self._layout.size == 1:
             return None
-        if isinstance(requests[0].v, torch.Tensor):
-            return plan.ghosts.send(base + addresses, values[0][0].detach().numpy())
-        packets = [r.v for r in requests]
-        if requests[0].copies is None:
+        is_compressed = not isinstance(requests[0].v, torch.Tensor)
+        if not is_compressed:
+            return plan.ghosts.send(base + addresses, like=values[0][0].detach().numpy())
+        packets = [request.v for request in requests]
+        updates_copies = requests[0].copies is not None
+        if not updates_copies:
             return plan.ghosts.send_packed(packets, self._blocks)
-        like = values[0][0].detach().numpy()
-        return plan.ghosts.send_copies(requests[0].name, base + addresses, like, packets, self._blocks)
+        first_row = values[0][0].detach().numpy()
+        return plan.ghosts.send_copies(requests[0].name, base + addresses, first_row, packets, self._blocks)
 
     def forget(self) -> None:
         """Remove the copies of other ranks' rows after the state was replaced. The next exchange sends new ones."""
@@ -263,14 +290,21 @@ class LocalNetwork:
     def _addresses(self, values: list[torch.Tensor]) -> tuple[int, NDArray[np.int64]]:
         """Return the address of every row, as a base and offsets. `values` are contiguous and stay in memory."""
         stride = values[0].stride(0) * values[0].element_size()
-        if stride not in self._steps:
-            self._steps = {stride: self._row_numbers * stride}
-        steps = self._steps[stride]
+        # Only the offsets of the latest row length are cached, because most requests repeat it.
+        if stride not in self._row_offsets_by_stride:
+            self._row_offsets_by_stride = {stride: self._row_numbers * stride}
+        row_offsets = self._row_offsets_by_stride[stride]
         if len(values) == 1:
-            return values[0].data_ptr(), steps
-        return 0, np.concatenate([v.data_ptr() + steps[: len(v)] for v in values])
+            return values[0].data_ptr(), row_offsets
+        # Separate blocks have no common base, so their offsets are absolute addresses.
+        return 0, np.concatenate([v.data_ptr() + row_offsets[: len(v)] for v in values])
 
     def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
+        """Return the rows of each node's neighbours, by block, and count the messages.
+
+        Row i is at the memory address `base + addresses[i]`. The rows that arrive from other ranks (ghosts) follow this
+        rank's own in that table. `rows_at` copies the chosen rows from their addresses into one tensor.
+        """
         values = [dense(r.v).detach().contiguous() for r in requests]
         self._charge_edges(requests, values, plan)
         base, addresses = self._addresses(values)
@@ -306,14 +340,18 @@ class LocalNetwork:
         first = requests[0]
         values = [_summable(dense(request.v)) for request in requests]
         weight = None if first.weight is None else _summable(torch.cat([request.weight for request in requests]))
-        mask = None if first.rows is None else first.rows[self.nodes]
-        result = self._weighted_total(values, weight, mask)
+        # The request marks the participants among all nodes. The rows of this rank need their part of this mask.
+        mask_of_all_nodes = first.rows
+        mask_of_own_rows = None if mask_of_all_nodes is None else mask_of_all_nodes[self.nodes]
+        result = self._weighted_total(values, weight, mask_of_own_rows)
         if isinstance(first, Mean):
-            result = _divided(result, self._mass(weight, mask, first.rows), first)
+            total_weight = self._total_weight(weight, mask_of_own_rows, mask_of_all_nodes)
+            result = _divided(result, total_weight, request=first)
         # The answer is counted in the type of the messages, even if the sum was computed in another one.
-        element_bytes = dense(requests[0].v).element_size()
-        result_bytes = result.numel() * element_bytes if first.length is None else first.length(result)
-        self._charge_sum(requests, weight, mask, result_bytes)
+        element_bytes = dense(first.v).element_size()
+        count_bytes = first.length  # a function, if the algorithm compresses the result
+        result_bytes = result.numel() * element_bytes if count_bytes is None else count_bytes(result)
+        self._charge_sum(requests, weight, mask_of_own_rows, result_bytes)
         return [result] * len(requests)
 
     def _weighted_total(
@@ -321,35 +359,46 @@ class LocalNetwork:
     ) -> torch.Tensor:
         """Return the sum `[1, dim]` over all ranks of the blocks' rows that are in the mask, times their weights."""
         is_plain_sum = weight is None and mask is None
-        has_one_node_per_rank = 1 < self._layout.size == self._layout.n
-        if is_plain_sum and has_one_node_per_rank and self._sums_in_place(values):
+        has_one_node_per_rank = self._layout.size > 1 and self._layout.size == self._layout.n
+        if is_plain_sum and has_one_node_per_rank and self._can_sum_without_copy(values):
             # A rank's only row needs no weighted copy.
             return self.total(values[0])[None]
+        # To save memory, long rows are weighted and summed a few columns at a time. All ranks must cut them at the same
+        # columns, so the cuts depend on the average number of rows per rank, which every rank knows.
         n_nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
         rows_per_rank = max(1, n_nodes // self._layout.size)
         senders = _senders(weight, mask)
         return sum_columns(values, lambda columns: self.total(weighted(columns, weight, senders)), rows_per_rank)
 
-    def _sums_in_place(self, values: list[torch.Tensor]) -> bool:
+    def _can_sum_without_copy(self, values: list[torch.Tensor]) -> bool:
         """Return whether `total` can read the only row of each rank without a copy. A cohort would overwrite it."""
         return self._cohort is None and values[0].is_cpu and values[0].ndim == 2
 
-    def _collect(self, requests: list[Any], of: Callable[[torch.Tensor], Any]) -> list[torch.Tensor]:
+    def _collect(self, requests: list[Any], server_function: Callable[[torch.Tensor], Any]) -> list[torch.Tensor]:
         """Return the server's function of all uploaded rows for each block. It costs as much as a sum."""
         values = torch.cat([dense(r.v) for r in requests])
-        uploads, _ = self.everyone(values)
-        answer = of(uploads)[None].to(values.device)
-        mask = None if self.here is None else self.here[self.nodes]
-        self._charge_sum(requests, None, mask, answer.nbytes)
+        uploads_of_all_ranks, _ = self.everyone(values)
+        answer = server_function(uploads_of_all_ranks)[None].to(values.device)
+        is_present = None if self.here is None else self.here[self.nodes]
+        self._charge_sum(requests, weight=None, mask=is_present, result_bytes=answer.nbytes)
         return [answer] * len(requests)
 
     def _serve(self, requests: list[Any], first: Serve) -> list[tuple[torch.Tensor | None, Any]]:
-        """Return the replies to each block with the memory of the server, and count every message."""
+        """Run the server's function on the uploads of all ranks. Return each block's replies and the server's memory.
+
+        Every message is counted, except those of the node `first.at`, which hosts the server.
+        """
         has_uploads = first.v is not None
+        # Without uploads, placeholder rows are gathered, because the server still needs to know who takes part.
         sent = torch.cat([dense(r.v) for r in requests]) if has_uploads else torch.zeros(len(self.nodes), 1)
-        uploads, clients = self.everyone(sent)
-        replies, memory = served(first, uploads.to(sent.device) if has_uploads else None, clients)
-        bytes_up = lengths(requests) if has_uploads else None
+        rows_of_all_ranks, clients = self.everyone(sent)
+        if has_uploads:
+            replies, memory = served(first, uploads=rows_of_all_ranks.to(sent.device), clients=clients)
+            bytes_up = lengths(requests)
+        else:
+            replies, memory = served(first, uploads=None, clients=clients)
+            bytes_up = None
+
         if replies is None:
             answers, bytes_down = [None] * len(requests), None
         else:
@@ -372,22 +421,24 @@ class LocalNetwork:
             host: the node that hosts the server, if any. It sends and receives nothing.
         """
         is_client = np.isin(self.nodes, clients)
-        is_remote = self.nodes != host
-        up, down = (None if sizes is None else (sizes * is_remote)[is_client] for sizes in (up, down))
-        bytes_up, bytes_down = (np.zeros(0, np.int64) if sizes is None else sizes for sizes in (up, down))
-        n_up, n_down = int(np.count_nonzero(bytes_up)), int(np.count_nonzero(bytes_down))
-        self._counts.charge_sum(n_up, n_down, int(bytes_up.sum()), int(bytes_down.sum()))
-        for note in self.hooks.served:
-            note(up, down, self.nodes[is_client])
+        is_host = self.nodes == host
+        client_bytes_up = None if up is None else np.where(is_host, 0, up)[is_client]
+        client_bytes_down = None if down is None else np.where(is_host, 0, down)[is_client]
+        n_up, total_up = _messages_and_bytes(client_bytes_up)
+        n_down, total_down = _messages_and_bytes(client_bytes_down)
+        self._counts.charge_sum(n_up, n_down, total_up, total_down)
+        for listener in self.hooks.served:
+            listener(client_bytes_up, client_bytes_down, self.nodes[is_client])
         if self._layout.rank == 0:
             self._counts.charge(exchanges=sum(sizes is not None for sizes in (up, down)))
 
     def everyone(
         self, values: torch.Tensor, nodes: NDArray[np.int64] | None = None
     ) -> tuple[torch.Tensor, NDArray[np.int64]]:
-        """Return the rows of the participating nodes of all ranks on the CPU, and their ascending numbers, for free.
+        """Gather the rows of all ranks on the CPU, sorted by node. Return them with their node numbers.
 
-        `nodes` has the node of each row of `values`. By default, there is one row for each node.
+        No cost is counted. Nodes that are absent in this round are left out. `nodes` has the node of each row of
+        `values`. By default, there is one row for each node.
         """
         rows = values.detach().cpu()
         nodes = self.nodes if nodes is None else nodes
@@ -395,7 +446,8 @@ class LocalNetwork:
             rows, nodes = self._of_all_ranks(rows, nodes)
         order = np.argsort(nodes, kind="stable")
         if self.here is not None:
-            order = order[self.here[nodes[order]]]
+            is_present = self.here[nodes]
+            order = order[is_present[order]]
         return rows[torch.from_numpy(order)], nodes[order]
 
     def _of_all_ranks(self, rows: torch.Tensor, nodes: NDArray[np.int64]) -> tuple[torch.Tensor, NDArray[np.int64]]:
@@ -407,8 +459,11 @@ class LocalNetwork:
         return torch.from_numpy(np.concatenate(rows_by_rank)), all_nodes
 
     def _route(self, requests: list[Any]) -> list[Any]:
+        """Deliver the items of `Route`. If they may only travel along edges, check first that these edges exist."""
         if not self.routes_anywhere:
-            if self._plans.change or self.here is not None:
+            has_changing_matrix = self._plans.change
+            may_have_absent_nodes = self.here is not None
+            if has_changing_matrix or may_have_absent_nodes:
                 raise Unsupported("Route needs a fixed graph. Remove failures and time-varying mixing, or use Gather")
             refuse_missing_edges(requests, self._blocks, self._layout)
         return self._routes.answer(requests, self.hooks.exchanged)
@@ -429,21 +484,32 @@ class LocalNetwork:
         members = self._cohort.members
         return len(members) if rows is None else int(np.count_nonzero(rows[members]))
 
-    def _mass(
-        self, weight: torch.Tensor | None, mask: NDArray[np.bool_] | None, rows: NDArray[np.bool_] | None
+    def _total_weight(
+        self,
+        weight: torch.Tensor | None,
+        mask_of_own_rows: NDArray[np.bool_] | None,
+        mask_of_all_nodes: NDArray[np.bool_] | None,
     ) -> float:
-        """Return the denominator of a mean. `rows` masks all nodes, and `mask` the rows of this rank."""
+        """Return the denominator of a mean. Both masks mark the participants (None: all).
+
+        Without weights, each rank counts the participants among all nodes. Otherwise, the ranks add up the weights of
+        their own rows.
+        """
         if weight is None:
-            return float(self.participants(rows))
+            return float(self.participants(mask_of_all_nodes))
         weight = weight.cpu()
-        if mask is None:
+        if mask_of_own_rows is None:
             present_weights = weight.clone()
         else:
-            present_weights = torch.where(torch.from_numpy(mask), weight, torch.zeros_like(weight))
+            present_weights = torch.where(torch.from_numpy(mask_of_own_rows), weight, torch.zeros_like(weight))
         return float(self._cpu_total(present_weights[:, None])[0])
 
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
-        """Count one message for every pair of neighbours and direction."""
+        """Count one message for every pair of neighbours and direction, and report the messages to the features.
+
+        `plan.receivers` is the number of receivers of each row. Listeners get the bytes of each message, or a single
+        number if all messages are equally long.
+        """
         row_bytes = values[0].nbytes // values[0].shape[0]
         if isinstance(requests[0].v, torch.Tensor):
             sizes = same_size(row_bytes)
@@ -451,10 +517,10 @@ class LocalNetwork:
         else:
             sizes = lengths(requests)
             sent_bytes = int((plan.receivers * sizes).sum())
-            for note in self.hooks.compressed:
-                note(sent_bytes, plan.messages * row_bytes)
-        for note in self.hooks.exchanged:
-            note(plan.told, sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers))
+            for listener in self.hooks.compressed:
+                listener(sent_bytes, plan.messages * row_bytes)
+        for listener in self.hooks.exchanged:
+            listener(plan.senders_and_receivers, sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers))
         self._counts.charge(messages=plan.messages, bytes=sent_bytes)
         # Counts are added up over ranks, so only one rank counts what all of them do together.
         if self._layout.rank == 0:
@@ -469,13 +535,17 @@ class LocalNetwork:
         sends = takes_part if weight is None else takes_part & (weight.cpu().numpy() != 0)
         sizes_up = sizes[sends]
         bytes_up = int(sizes_up.sum())
-        # Late clients receive the answer as well, before their next round.
+        # Sampled clients that have missed a deadline are not in the mask `self.here`. They receive the answer as well,
+        # before their next round.
         may_have_late_clients = self._cohort is not None and self.here is not None
         n_receivers = len(sizes) if may_have_late_clients else int(takes_part.sum())
+        # With `forward`, the server passes on the uploaded packets if they are together shorter than their sum.
         size_down = self._shorter_reply(bytes_up, result_bytes) if requests[0].forward else result_bytes
         self._counts.charge_sum(len(sizes_up), n_receivers, bytes_up, n_receivers * size_down)
-        for note in self.hooks.summed:
-            note(self.nodes[sends], sizes_up, self.nodes[takes_part], size_down, requests[0].behind)
+        for listener in self.hooks.summed:
+            senders, receivers = self.nodes[sends], self.nodes[takes_part]
+            gradients_while_waiting = requests[0].behind
+            listener(senders, sizes_up, receivers, size_down, gradients_while_waiting)
         if self._layout.rank == 0:
             self._counts.charge(exchanges=2)
 

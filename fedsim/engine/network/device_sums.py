@@ -26,19 +26,27 @@ class Passes:
 
     @staticmethod
     def of(csr: Csr, rows: Ints, device: torch.device) -> Passes:
-        """Return the passes of some rows of a CSR matrix."""
+        """Split some rows of a CSR matrix into passes: pass p has the p-th entry of every row that has one.
+
+        Each pass is a pair of column numbers and weights on the device, so one torch operation can add it for all rows.
+        """
         offsets, columns, weights = csr
-        rows = _most_first(offsets, rows)
+        rows = _sorted_by_falling_degree(offsets, rows)
         counts = offsets[rows + 1] - offsets[rows]
         passes = []
         for p in range(int(counts.max(initial=0))):
             # The rows are sorted by their number of neighbours, so those with more than p come first.
-            entries = offsets[rows[: np.count_nonzero(counts > p)]] + p
-            passes.append((_there(columns[entries], device), _there(weights[entries], device)))
-        return Passes(_there(rows, device), passes)
+            rows_in_pass = rows[: np.count_nonzero(counts > p)]
+            entries = offsets[rows_in_pass] + p
+            passes.append((_to_device(columns[entries], device), _to_device(weights[entries], device)))
+        return Passes(_to_device(rows, device), passes)
 
     def write(self, out: torch.Tensor, values: torch.Tensor) -> None:
-        """Write the rows' sums over `values [m, dim]` to `out [n, dim]`, left to right, in their type."""
+        """Write the rows `self.rows` of `matrix @ values` to `out`. Terms are added left to right, in their type.
+
+        `values` is `[m, dim]`, and `out` is `[n, dim]`. `self.each` lists the passes, and pass p has the p-th entry of
+        every row that has one. Rows with more entries come first, so a pass always covers the first rows of `total`.
+        """
         total = values.new_zeros(len(self.rows), values.shape[1])
         for columns, weights in self.each:
             total[: len(columns)] += weights.to(values.dtype)[:, None] * values[columns]
@@ -61,14 +69,17 @@ class Fused:
 
     @staticmethod
     def of(csr: Csr, rows: Ints, device: torch.device) -> Fused:
-        """Return some rows of a CSR matrix."""
+        """Copy some rows of a CSR matrix to the device, for a single kernel that computes all their weighted sums.
+
+        The rows are reordered, so that those with the most entries come first.
+        """
         offsets, columns, weights = csr
-        rows = _most_first(offsets, rows)
+        rows = _sorted_by_falling_degree(offsets, rows)
         counts = offsets[rows + 1] - offsets[rows]
         new_offsets = np.r_[0, np.cumsum(counts)]
         # These are the places of the chosen rows' entries in the whole matrix, one row after the other.
         entries = np.arange(new_offsets[-1]) + np.repeat(offsets[rows] - new_offsets[:-1], counts)
-        return Fused(*(_there(part, device) for part in (rows, new_offsets, columns[entries], weights[entries])))
+        return Fused(*(_to_device(part, device) for part in (rows, new_offsets, columns[entries], weights[entries])))
 
     def write(self, out: torch.Tensor, values: torch.Tensor) -> None:
         """Write the rows' sums over `values [m, dim]` to `out [n, dim]`, left to right; both contiguous."""
@@ -80,13 +91,18 @@ class Fused:
 
 @cache
 def can_fuse(device: torch.device) -> bool:
-    """Return whether Triton is installed and compiles for this device, for which it needs a C compiler."""
+    """Return whether rows can be mixed by a single Triton kernel on this device.
+
+    Triton must be installed, and needs a C compiler.
+    """
     if device.type != "cuda":
         return False
     one = torch.ones(1, 1, dtype=torch.float64, device=device)
     try:
         # A trial with the matrix [[1]] makes Triton compile.
-        Fused.of((np.arange(2), np.zeros(1, np.int64), np.ones(1)), np.zeros(1, np.int64), device).write(one, one)
+        offsets, columns, weights = np.arange(2), np.zeros(1, np.int64), np.ones(1)
+        trial = Fused.of(csr=(offsets, columns, weights), rows=np.zeros(1, np.int64), device=device)
+        trial.write(out=one, values=one)
     # The error may come from the C compiler or from Triton, or the device may be unknown.
     except Exception as error:
         warnings.warn(
@@ -96,9 +112,9 @@ def can_fuse(device: torch.device) -> bool:
     return True
 
 
-def _most_first(offsets: Ints, rows: Ints) -> Ints:
+def _sorted_by_falling_degree(offsets: Ints, rows: Ints) -> Ints:
     return rows[np.argsort(offsets[rows] - offsets[rows + 1], kind="stable")]
 
 
-def _there(part: np.ndarray, device: torch.device) -> torch.Tensor:
+def _to_device(part: np.ndarray, device: torch.device) -> torch.Tensor:
     return torch.from_numpy(part).to(device)

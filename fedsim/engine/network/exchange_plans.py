@@ -32,9 +32,9 @@ class Plan:
 
     def __init__(self, layout: Layout, whole: Csr) -> None:
         self._layout = layout
-        self._whole = whole
-        self.on_device: Any = None
-        # A single process holds all rows, so it needs none of other ranks.
+        self._whole = whole  # the matrix with the rows of all ranks
+        self.on_device: Any = None  # a copy of the plan, which a network on an accelerator stores here
+        # A single process holds the whole matrix. Otherwise, the lazy property `ghosts` cuts out this rank's rows.
         self.csr = whole if layout.size == 1 else self.ghosts.local(whole)
 
     @cached_property
@@ -72,8 +72,12 @@ class Plan:
         return int(self.receivers.sum())
 
     @cached_property
-    def told(self) -> tuple[Ints, Ints]:
-        """Node numbers of the senders and receivers of these messages, by position of the sender, then the receiver."""
+    def senders_and_receivers(self) -> tuple[Ints, Ints]:
+        """The node numbers of the sender and of the receiver of each message that this rank's nodes send.
+
+        The messages are sorted by the sender's position, and then by the receiver's. A position is a node's index in
+        the order in which nodes are stored, and `topology.order` converts it to the node number.
+        """
         receivers, senders = self._message_ends
         sent_here = np.flatnonzero((senders >= self._layout.lo) & (senders < self._layout.hi))
         sent_here = sent_here[np.argsort(senders[sent_here], kind="stable")]
@@ -115,17 +119,22 @@ class Plans:
         self._round = k
 
     def of(self, name: str, awake: NDArray[np.bool_] | None = None) -> Plan:
-        """Return the plan of a matrix in this round, among the nodes of a mask `[n]` (None: all).
+        """Return the cached plan of a matrix in this round: which rows this rank sends, receives and mixes.
+
+        `awake` is a mask `[n]` of the participating nodes (None: all).
 
         Raises:
             Unsupported: the scenario has no such matrix.
         """
         period = self._given["W"].period if self._is_mixing_matrix(name) else 1
-        # Matrices that return after a period keep their plans for the whole run, and all others for this round.
+        # The matrix repeats every `period` rounds: 1 means that it is fixed, and None that it has no period.
+        # Only the plans of repeating matrices among all nodes are kept beyond this round.
         if awake is None and period is not None:
-            cache, key = self._plans_of_run, (name, self._round % period)
+            cache = self._plans_of_run
+            key = (name, self._round % period)
         else:
-            cache, key = self._plans_of_round, (name, b"" if awake is None else awake.tobytes())
+            cache = self._plans_of_round
+            key = (name, b"" if awake is None else awake.tobytes())
         if key not in cache:
             cache[key] = Plan(self._layout, by_position(self._matrix(name, awake), self._layout.topology))
         return cache[key]
@@ -153,13 +162,18 @@ class Plans:
             raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {available})")
         if awake is None:
             return self._given[name]
-        return without(self._given[name], _between(awake), 0)
+        # The weight of each unused edge moves to the diagonal entry of its receiver, which is side 0.
+        return without(self._given[name], used=_both_ends_awake(awake), side=0)
 
     def _mixing_matrix(self, name: str, awake: NDArray[np.bool_] | None) -> Any:
-        """Return this round's weights among the nodes `awake`, whose rows, columns or both (`W`) must sum to 1."""
+        """Return this round's mixing matrix, without the edges of nodes outside the mask `awake`.
+
+        `name` says what must sum to 1: each row ("row"), each column ("column"), or both ("W"). All three variants come
+        from the sequence of weights in `_given["W"]`, which may lack some of them.
+        """
         weights = self._given["W"].at(self._round)
         if awake is not None:
-            weights = weights.only(_between(awake))
+            weights = weights.only(_both_ends_awake(awake))
         matrix = weights.named(name)
         if matrix is None:
             sums = "rows and columns" if name == "W" else f"{name}s"
@@ -171,6 +185,6 @@ class Plans:
         return matrix
 
 
-def _between(awake: NDArray[np.bool_]) -> Callable[[Ints, Ints], NDArray[np.bool_]]:
+def _both_ends_awake(awake: NDArray[np.bool_]) -> Callable[[Ints, Ints], NDArray[np.bool_]]:
     """Return a function that tests for edges whether both their ends participate."""
     return lambda receivers, senders: awake[receivers] & awake[senders]

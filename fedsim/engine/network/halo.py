@@ -41,6 +41,7 @@ Ints = NDArray[np.int64]
 Csr = tuple[Ints, Ints, NDArray[np.float64]]
 # int64 words at the start of every message: number of the request, hash of its kind, bytes of a row.
 HEADER = 3
+HEADER_BYTES = 8 * HEADER
 # Bytes of a row from which on a copy takes longer than a second message.
 LONG = 1 << 22
 
@@ -86,21 +87,26 @@ class Ghosts:
         self._layout = layout
         receivers, senders = _crossing_entries(csr, layout)
         is_received_here = (receivers >= layout.lo) & (receivers < layout.hi)
+        # Ghosts are the nodes of other ranks from which this rank receives. A position is a node's index in the stored
+        # order of all nodes, and a row is its index on its own rank.
         self.positions: Ints = np.unique(senders[is_received_here])
         self.nodes: Ints = layout.topology.order[self.positions]
         owners = layout.owner(self.positions)
-        # Places among the ghosts of those that each rank holds, and the own rows that each rank needs.
-        self._places_of_peer = {int(r): np.flatnonzero(owners == r) for r in np.unique(owners)}
+        # For each other rank, the indices of the ghosts that come from it.
+        self._ghosts_from_peer = {int(r): np.flatnonzero(owners == r) for r in np.unique(owners)}
         receiving_ranks = layout.owner(receivers[~is_received_here])
         sent_rows = senders[~is_received_here] - layout.lo
+        # For each other rank, the rows that this rank sends to it.
         self._rows_for_peer = {int(r): np.unique(sent_rows[receiving_ranks == r]) for r in np.unique(receiving_ranks)}
-        self.copies: dict[str, NDArray] = {}
+        self.copies: dict[str, NDArray] = {}  # copies of the ghosts' models, which compressed messages update
         self._messages: dict[int, Messages] = {}  # for the width of the last request
 
     def local(self, csr: Csr) -> Csr:
-        """Return this rank's rows of a matrix over positions. Columns are own rows, then ghosts.
+        """Cut this rank's rows out of the matrix of all nodes, and renumber the columns for this rank.
 
-        Entries keep their order, so that neighbours are added in ascending position on any number of ranks.
+        The given matrix is indexed by position, which is the stored order of the nodes. In the result, this rank's own
+        nodes are the first columns. The needed nodes of other ranks (ghosts) follow. Entries keep their order, so that
+        neighbours are added in ascending position on any number of ranks.
         """
         layout = self._layout
         if layout.size == 1:
@@ -108,11 +114,11 @@ class Ghosts:
         offsets, columns, weights = csr
         begin = offsets[layout.lo]
         end = offsets[layout.hi]
-        positions = columns[begin:end]
-        is_own = (positions >= layout.lo) & (positions < layout.hi)
-        local_columns = np.where(
-            is_own, positions - layout.lo, layout.rows + np.searchsorted(self.positions, positions)
-        )
+        global_columns = columns[begin:end]
+        is_own = (global_columns >= layout.lo) & (global_columns < layout.hi)
+        ghost_positions = self.positions
+        ghost_columns = layout.rows + np.searchsorted(ghost_positions, global_columns)
+        local_columns = np.where(is_own, global_columns - layout.lo, ghost_columns)
         return offsets[layout.lo : layout.hi + 1] - begin, local_columns, weights[begin:end]
 
     def inner(self, csr: Csr) -> slice:
@@ -134,30 +140,34 @@ class Ghosts:
     @property
     def came(self) -> dict[int, slice]:
         """Places of each peer's rows among the ghosts."""
-        return {peer: slice(int(place[0]), int(place[-1]) + 1) for peer, place in self._places_of_peer.items()}
+        return {peer: slice(int(place[0]), int(place[-1]) + 1) for peer, place in self._ghosts_from_peer.items()}
 
     def compare(self, width: int) -> None:
-        """Compare the requests of neighbouring ranks if the rows, of `width` bytes each, travel between devices.
+        """Exchange headers with the neighbouring ranks, to check that all make the same request.
+
+        Use this method when the rows, of `width` bytes each, travel without a header, as between devices.
 
         Raises:
-            RunError: as `Underway.finish`.
+            RunError: another rank makes a different request.
         """
         head = header(self._layout.transport, width)
-        theirs = {peer: np.empty(HEADER * 8, np.uint8) for peer in self._places_of_peer}
+        theirs = {peer: np.empty(HEADER_BYTES, np.uint8) for peer in self._ghosts_from_peer}
         self._layout.transport.exchange(dict.fromkeys(self._rows_for_peer, head), theirs)
         for peer, message in theirs.items():
-            refuse_another(self._layout.transport, peer, message, head)
+            refuse_other_request(self._layout.transport, peer, message, head)
 
     def send(self, places: Ints, like: NDArray) -> Underway | None:
-        """Send the rows that other ranks need. Return the expected ghosts, or None if there is only one rank.
+        """Start to exchange rows with other ranks. Return the expected rows (ghosts), or None for a single rank.
 
         Args:
-            places: `[rows]`, the address of each own row. Rows must not change until the ghosts have arrived.
-            like: the first row.
+            places: `[rows]`, the memory address of each own row. Rows must not change until the ghosts have arrived.
+            like: this rank's first row. It shows the size of all rows.
         """
         if self._layout.size == 1:
             return None
-        if like.nbytes >= LONG and self._layout.size == self._layout.n:
+        # With one node per rank, `like` is the only row. If it is long, a copy takes longer than a second message.
+        has_one_node_per_rank = self._layout.size == self._layout.n
+        if like.nbytes >= LONG and has_one_node_per_rank:
             return self._send_only_row(like)
         head = header(self._layout.transport, like.nbytes)
         messages = self._messages.get(like.nbytes)
@@ -166,36 +176,42 @@ class Ghosts:
             self._messages = {like.nbytes: messages}
         # A message is a header of int64, followed by the rows.
         for peer, message in messages.sends.items():
-            message[: HEADER * 8] = head
-            copy_rows(places[self._rows_for_peer[peer]], like.nbytes, message.ctypes.data + HEADER * 8)
+            message[:HEADER_BYTES] = head
+            address_after_header = message.ctypes.data + HEADER_BYTES
+            copy_rows(places[self._rows_for_peer[peer]], like.nbytes, address_after_header)
         wait = self._layout.transport.start(messages.sends, messages.receives)
 
         def finish() -> None:
             wait()
             for peer, message in messages.receives.items():
-                refuse_another(self._layout.transport, peer, message[: HEADER * 8], head)
+                refuse_other_request(self._layout.transport, peer, message[:HEADER_BYTES], head)
 
         return Underway(messages.addresses, finish)
 
     def _send_only_row(self, row: NDArray) -> Underway:
-        """Send the long row of a rank's only node from its own memory, after a separate header."""
+        """Start to send the long row of a rank's only node from its own memory, and to receive those of its peers."""
+        # The message has no room for a header, so headers are exchanged and checked first.
         self.compare(row.nbytes)
         messages = self._messages.get(row.nbytes)
         if messages is None:
-            receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._places_of_peer}
-            messages = Messages({}, receives, np.array([part.ctypes.data for part in receives.values()], np.int64))
+            receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._ghosts_from_peer}
+            buffer_addresses = np.array([buffer.ctypes.data for buffer in receives.values()], np.int64)
+            messages = Messages(sends={}, receives=receives, addresses=buffer_addresses)
             self._messages = {row.nbytes: messages}
-        wait = self._layout.transport.start(dict.fromkeys(self._rows_for_peer, as_bytes(row)), messages.receives)
+        sends = dict.fromkeys(self._rows_for_peer, as_bytes(row))
+        wait = self._layout.transport.start(sends, messages.receives)
         return Underway(messages.addresses, wait)
 
     def _buffers(self, width: int) -> Messages:
         """Return memory for messages with rows of `width` bytes, and the address at which each ghost will arrive."""
-        sends = {peer: np.empty(HEADER * 8 + len(rows) * width, np.uint8) for peer, rows in self._rows_for_peer.items()}
+        sends = {
+            peer: np.empty(HEADER_BYTES + len(rows) * width, np.uint8) for peer, rows in self._rows_for_peer.items()
+        }
         receives = {}
         addresses = np.empty(len(self.positions), np.int64)
-        for peer, place in self._places_of_peer.items():
-            message = receives[peer] = np.empty(HEADER * 8 + len(place) * width, np.uint8)
-            addresses[place] = message.ctypes.data + HEADER * 8 + np.arange(len(place)) * width
+        for peer, place in self._ghosts_from_peer.items():
+            message = receives[peer] = np.empty(HEADER_BYTES + len(place) * width, np.uint8)
+            addresses[place] = message.ctypes.data + HEADER_BYTES + np.arange(len(place)) * width
         return Messages(sends, receives, addresses)
 
     def send_packed(
@@ -223,9 +239,14 @@ class Ghosts:
         ghost_rows = torch.empty(len(self.positions), *dense.shape[1:], dtype=dense.dtype).numpy()
 
         def finish() -> None:
+            """Wait for the packets of other ranks, and decode them into `ghost_rows`.
+
+            All packets share one format, so the first local packet can decode any row. If `onto` has earlier copies of
+            these rows, the decoded values are changes. They are added, and the sums are stored as the new copies.
+            """
             wait()
             for peer, body in receives.items():
-                for place, encoded in zip(self._places_of_peer[peer], _split_bytes(body, lengths[peer]), strict=True):
+                for place, encoded in zip(self._ghosts_from_peer[peer], _split_bytes(body, lengths[peer]), strict=True):
                     ghost_rows[place] = packets[0].decode(encoded)
             if onto is not None:
                 np.add(onto, ghost_rows, out=ghost_rows)
@@ -237,32 +258,37 @@ class Ghosts:
         """Tell each peer the lengths of its packets, so that it can allocate memory. Return those that peers send."""
         transport = self._layout.transport
         # A message is the header, followed by the length of each packet, all as int64.
-        head = header(transport, width=-1)  # The rows have no common width.
-        sent = {peer: np.array([*head.view(np.int64), *map(len, parts)], np.int64) for peer, parts in bodies.items()}
+        header_bytes = header(transport, width=-1)  # The rows have no common width.
+        header_words = header_bytes.view(np.int64)
+        sent = {peer: np.array([*header_words, *map(len, parts)], np.int64) for peer, parts in bodies.items()}
+        # The transport fills buffers of bytes, 8 for each int64.
         received = {
-            peer: np.empty(8 * (HEADER + len(places)), np.uint8) for peer, places in self._places_of_peer.items()
+            peer: np.empty(8 * (HEADER + len(places)), np.uint8) for peer, places in self._ghosts_from_peer.items()
         }
         transport.exchange({peer: as_bytes(message) for peer, message in sent.items()}, received)
         for peer, message in received.items():
-            refuse_another(transport, peer, message[: HEADER * 8], head)
+            refuse_other_request(transport, peer, theirs=message[:HEADER_BYTES], mine=header_bytes)
         return {peer: message.view(np.int64)[HEADER:] for peer, message in received.items()}
 
     def send_copies(
         self, name: str, places: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
     ) -> Underway | None:
-        """Send packets, and update the ghosts' public copies. Return None if there is only one rank.
+        """Start to update this rank's copies of the models of other ranks' nodes. Return None for a single rank.
 
-        Copies that this rank does not have, at the start and after a checkpoint, are sent as a whole.
+        Compressed methods keep a copy of each neighbour's model, and normally send only packets that change it. At the
+        start and after a checkpoint, this rank has no copies yet, so whole rows are sent instead.
 
         Args:
-            places, like: of the own copies, as in `send`.
+            name: the algorithm's name for the copies.
+            places: the memory address of the current copy of each own node's model.
+            like: the first of these copies. It shows their shape and type.
 
         Raises:
             RunError: as `Underway.finish`.
         """
-        before = self.copies.get(name)
-        if before is not None:
-            return self.send_packed(packets, blocks, before, name)
+        old_copies = self.copies.get(name)
+        if old_copies is not None:
+            return self.send_packed(packets, blocks, old_copies, name)
         ghosts = self.send(places, like)
         if ghosts is None:
             return None
@@ -282,15 +308,19 @@ def header(transport: Transport, width: int) -> Bytes:
     return as_bytes(np.array([number, zlib.crc32(words.encode()), width], np.int64))
 
 
-def refuse_another(transport: Transport, peer: int, theirs: Bytes, mine: Bytes) -> None:
-    """Raise a `RunError` if a message belongs to another request. It names both ranks and this rank's request."""
+def refuse_other_request(transport: Transport, peer: int, theirs: Bytes, mine: Bytes) -> None:
+    """Raise RunError if the header of a peer's message differs from this rank's, and so belongs to another request.
+
+    A header has three int64: the number of the request, a hash of its description, and the bytes of a row.
+    """
     if theirs.tobytes() == mine.tobytes():
         return
-    number, _, width = mine.view(np.int64)
-    other, _, far_width = theirs.view(np.int64)
+    my_number, _my_hash, my_width = mine.view(np.int64)
+    their_number, _their_hash, their_width = theirs.view(np.int64)
+    _, my_description = transport.request
     raise RunError(
-        f"ranks disagree on the next request: rank {transport.rank} asks for {transport.request[1]} (request {number},"
-        f" {width} bytes a row), rank {peer} for something else (request {other}, {far_width} bytes a row)"
+        f"ranks disagree on the next request: rank {transport.rank} asks for {my_description} (request {my_number},"
+        f" {my_width} bytes a row), rank {peer} for something else (request {their_number}, {their_width} bytes a row)"
     )
 
 

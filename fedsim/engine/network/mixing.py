@@ -20,23 +20,25 @@ if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
 
 
-def _second_level_cache() -> int:
-    """Return the number of bytes of the second-level cache to use for rows. By default, it is three quarters of 1 MB.
+def _usable_cache_bytes() -> int:
+    """Return how many bytes of the CPU's second-level cache the mixing kernel may fill: three quarters of its size.
 
-    Caches below 1 MB are not used. They would only have space for few columns, and reading long pieces of rows is
-    faster.
+    If the size is unknown, 1 MB is assumed. For caches below 1 MB, the result is 0. They would only have space for few
+    columns, and reading long pieces of rows is faster.
     """
-    for place in Path("/sys/devices/system/cpu/cpu0/cache").glob("index*"):
+    megabyte = 1024 * 1024
+    for folder in Path("/sys/devices/system/cpu/cpu0/cache").glob("index*"):
         with suppress(OSError, ValueError):
-            if (place / "level").read_text(encoding="utf-8").strip() == "2":
-                size = int((place / "size").read_text(encoding="utf-8").strip().removesuffix("K")) << 10
-                return 3 * size // 4 if size >= 1 << 20 else 0
-    return 3 << 18
+            if (folder / "level").read_text(encoding="utf-8").strip() == "2":
+                kilobytes = int((folder / "size").read_text(encoding="utf-8").strip().removesuffix("K"))
+                size = kilobytes * 1024
+                return 3 * size // 4 if size >= megabyte else 0
+    return 3 * megabyte // 4
 
 
 # Columns of one pass. The sum of a row then stays in the first-level cache.
 TILE = 1024
-CACHE = _second_level_cache()
+CACHE = _usable_cache_bytes()
 # Columns of a pass whose sums are written directly to memory.
 STREAMED = 512
 # Bytes that exceed every cache.
@@ -59,19 +61,21 @@ def _pointer(_context: Any, _address: Any, like: Any = None) -> Any:
 
 
 def _prefetch(write: int) -> Any:
-    """Return an instruction that loads a cache line for reading or writing, without waiting for it."""
+    """Return a numba intrinsic that loads a cache line without waiting: for reading (`write` is 0) or writing (1)."""
 
     @intrinsic
     def fetch(_context: Any, _address: Any = None) -> Any:
+        """Return what numba needs of an intrinsic: its signature `void(address)`, and a function that emits it."""
         from llvmlite import ir
 
         def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
-            place = ir.IntType(8).as_pointer()
-            number = ir.IntType(32)
-            kind = ir.FunctionType(ir.VoidType(), [place, number, number, number])
-            prefetch = builder.module.declare_intrinsic("llvm.prefetch", [place], kind)
+            """Emit a call of `llvm.prefetch` for the address `args[0]`, for reading (`write` is 0) or writing (1)."""
+            byte_pointer = ir.IntType(8).as_pointer()
+            int32 = ir.IntType(32)
+            function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
+            prefetch = builder.module.declare_intrinsic("llvm.prefetch", [byte_pointer], function_type)
             # The last two arguments say: keep the line in all caches, and it holds data.
-            builder.call(prefetch, [builder.inttoptr(args[0], place), number(write), number(3), number(1)])
+            builder.call(prefetch, [builder.inttoptr(args[0], byte_pointer), int32(write), int32(3), int32(1)])
             return context.get_dummy_value()
 
         return types.void(types.int64), code
@@ -84,13 +88,19 @@ _fetch, _fetch_for_writing = _prefetch(0), _prefetch(1)
 
 @intrinsic
 def _stream(_context: Any, _to: Any, _source: Any = None) -> Any:
-    """Copy a cache line to another address without using the caches. The target must be a multiple of 64."""
+    """Define a numba intrinsic that copies 64 bytes from one address to another, bypassing the caches.
+
+    The target address must be a multiple of 64. numba calls this function at compile time with the types of the
+    arguments, which are not needed. It expects the signature, and a function that emits the instructions.
+    """
     from llvmlite import ir
 
     def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
-        line = ir.VectorType(ir.IntType(64), 8).as_pointer()
-        to, source = (builder.inttoptr(address, line) for address in args)
+        """Emit the LLVM instructions that copy one cache line, as 8 integers of 64 bits, directly to memory."""
+        line_pointer_type = ir.VectorType(ir.IntType(64), 8).as_pointer()
+        to, source = (builder.inttoptr(address, line_pointer_type) for address in args)
         stored = builder.store(builder.load(source, align=1), to, align=64)
+        # LLVM bypasses the caches for a store that is marked as "nontemporal" with the constant 1.
         stored.set_metadata("nontemporal", builder.module.add_metadata([ir.Constant(ir.IntType(32), 1)]))
         return context.get_dummy_value()
 
@@ -124,88 +134,114 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     in a torus or a 4-regular graph, then four, then one. Rows with three neighbours, as in a ring, need a single pass.
     """
     dim = out.shape[1]
-    size = out.itemsize
-    written = out.ctypes.data
-    # `tile` is the number of columns per pass: at first, the largest multiple of 32 for which all rows fit the cache.
-    tile = CACHE // (len(addresses) * size) // 32 * 32
-    # There are three modes. With `ahead`, the next columns are loaded while the current ones are summed. With
-    # `streams`, the sums bypass the caches. Otherwise, the passes have a fixed width.
-    ahead = tile >= NARROW and len(addresses) * dim * size > LARGE
-    streams = not ahead and dim >= STREAMED and out.shape[0] * dim * size > LARGE
-    if streams:
-        tile = STREAMED
-    elif not ahead:
-        tile = TILE
+    itemsize = out.itemsize
+    out_address = out.ctypes.data
+    # A pass covers some columns of all rows. Try the largest multiple of 32 columns for which all rows fit the cache.
+    pass_width = CACHE // (len(addresses) * itemsize) // 32 * 32
+    # There are three modes:
+    # - The input exceeds all caches (LARGE), and passes are wide enough (NARROW): prefetch the next pass's columns.
+    # - Otherwise, if the output exceeds all caches: sum STREAMED columns at a time, and write them directly to memory.
+    # - Otherwise: plain passes of TILE columns.
+    prefetches = pass_width >= NARROW and len(addresses) * dim * itemsize > LARGE
+    bypasses_caches = not prefetches and dim >= STREAMED and out.shape[0] * dim * itemsize > LARGE
+    if bypasses_caches:
+        pass_width = STREAMED
+    elif not prefetches:
+        pass_width = TILE
     # Part of a sum that is then written directly to memory.
-    piece = np.empty(STREAMED if streams else 1, out.dtype)
-    # For rows of a length within `CLAIMED`, the output two rows ahead is loaded into the cache for writing.
-    if CLAIMED[0] <= dim * size <= CLAIMED[1]:
-        claimed_bytes = dim * size
+    piece = np.empty(STREAMED if bypasses_caches else 1, out.dtype)
+    # For rows of a length within `CLAIMED`, the output row after the next is prefetched for writing.
+    if CLAIMED[0] <= dim * itemsize <= CLAIMED[1]:
+        output_prefetch_bytes = dim * itemsize
     else:
-        claimed_bytes = 0
-    for start in range(0, dim, tile):
-        n = min(tile, dim - start)
-        shift = start * size
-        begin = base + shift
-        prefetched_bytes = min(tile, dim - start - n) * size if ahead else 0
+        output_prefetch_bytes = 0
+    for start in range(0, dim, pass_width):
+        n_columns = min(pass_width, dim - start)
+        column_offset = start * itemsize
+        input_base = base + column_offset
+        input_prefetch_bytes = min(pass_width, dim - start - n_columns) * itemsize if prefetches else 0
         for row in range(out.shape[0]):
-            for line in range(0, prefetched_bytes, 64):
-                _fetch(begin + addresses[first + row] + n * size + line)
-            for line in range(0, claimed_bytes, 64):
-                _fetch_for_writing(written + (row + 2) * dim * size + line)
-            p = offsets[first + row]
+            for line in range(0, input_prefetch_bytes, 64):
+                _fetch(input_base + addresses[first + row] + n_columns * itemsize + line)
+            for line in range(0, output_prefetch_bytes, 64):
+                _fetch_for_writing(out_address + (row + 2) * dim * itemsize + line)
+            entry = offsets[first + row]
             end = offsets[first + row + 1]
-            target = written + row * dim * size + shift
-            total = _pointer(piece.ctypes.data if streams else target, out)
-            if p + 5 <= end:
-                a = _pointer(begin + addresses[columns[p]], out)
-                b = _pointer(begin + addresses[columns[p + 1]], out)
-                c = _pointer(begin + addresses[columns[p + 2]], out)
-                d = _pointer(begin + addresses[columns[p + 3]], out)
-                e = _pointer(begin + addresses[columns[p + 4]], out)
+            target = out_address + row * dim * itemsize + column_offset
+            total = _pointer(piece.ctypes.data if bypasses_caches else target, out)
+            if entry + 5 <= end:
+                a = _pointer(input_base + addresses[columns[entry]], out)
+                b = _pointer(input_base + addresses[columns[entry + 1]], out)
+                c = _pointer(input_base + addresses[columns[entry + 2]], out)
+                d = _pointer(input_base + addresses[columns[entry + 3]], out)
+                e = _pointer(input_base + addresses[columns[entry + 4]], out)
                 _write_five(
-                    n, total, a, b, c, d, e, weights[p], weights[p + 1], weights[p + 2], weights[p + 3], weights[p + 4]
+                    n_columns,
+                    total,
+                    a,
+                    b,
+                    c,
+                    d,
+                    e,
+                    weights[entry],
+                    weights[entry + 1],
+                    weights[entry + 2],
+                    weights[entry + 3],
+                    weights[entry + 4],
                 )
-                p += 5
-            elif p + 3 == end:
-                a = _pointer(begin + addresses[columns[p]], out)
-                b = _pointer(begin + addresses[columns[p + 1]], out)
-                c = _pointer(begin + addresses[columns[p + 2]], out)
-                _write_three(n, total, a, b, c, weights[p], weights[p + 1], weights[p + 2])
-                p += 3
+                entry += 5
+            elif entry + 3 == end:
+                a = _pointer(input_base + addresses[columns[entry]], out)
+                b = _pointer(input_base + addresses[columns[entry + 1]], out)
+                c = _pointer(input_base + addresses[columns[entry + 2]], out)
+                _write_three(n_columns, total, a, b, c, weights[entry], weights[entry + 1], weights[entry + 2])
+                entry += 3
             else:
-                _clear(n, total)
-            while p + 4 <= end:
-                a = _pointer(begin + addresses[columns[p]], out)
-                b = _pointer(begin + addresses[columns[p + 1]], out)
-                c = _pointer(begin + addresses[columns[p + 2]], out)
-                d = _pointer(begin + addresses[columns[p + 3]], out)
-                _add_four(n, total, a, b, c, d, weights[p], weights[p + 1], weights[p + 2], weights[p + 3])
-                p += 4
-            while p < end:
-                _add(n, total, _pointer(begin + addresses[columns[p]], out), weights[p])
-                p += 1
-            if streams:
-                _stream_to_memory(piece, n, target)
-    if streams:
+                _clear(n_columns, total)
+            while entry + 4 <= end:
+                a = _pointer(input_base + addresses[columns[entry]], out)
+                b = _pointer(input_base + addresses[columns[entry + 1]], out)
+                c = _pointer(input_base + addresses[columns[entry + 2]], out)
+                d = _pointer(input_base + addresses[columns[entry + 3]], out)
+                _add_four(
+                    n_columns,
+                    total,
+                    a,
+                    b,
+                    c,
+                    d,
+                    weights[entry],
+                    weights[entry + 1],
+                    weights[entry + 2],
+                    weights[entry + 3],
+                )
+                entry += 4
+            while entry < end:
+                _add(n_columns, total, _pointer(input_base + addresses[columns[entry]], out), weights[entry])
+                entry += 1
+            if bypasses_caches:
+                _stream_to_memory(piece, n_columns, target)
+    if bypasses_caches:
         _fence()
 
 
 @njit(error_model="numpy")
 def _stream_to_memory(piece, count, target):  # pragma: no cover - compiled
     """Copy `count` numbers to the target. Complete cache lines are written directly to memory."""
-    size = piece.itemsize
+    itemsize = piece.itemsize
     source = piece.ctypes.data
-    total = _pointer(target, piece)
-    # The numbers from `first` to `last` fill whole lines of 64 bytes. Those around them are copied singly.
-    first = min(count, -target % 64 // size)
-    last = first + (count - first) * size // 64 * 64 // size
-    for i in range(first):
-        total[i] = piece[i]
-    for line in range(first * size, last * size, 64):
+    destination = _pointer(target, piece)
+    # The numbers from `lines_begin` to `lines_end` fill whole lines of 64 bytes. Those around them are copied singly.
+    # `-target % 64` is the distance in bytes from the target to the next start of a line.
+    lines_begin = min(count, -target % 64 // itemsize)
+    # The remaining bytes are rounded down to whole lines, and converted back to a count of numbers.
+    lines_end = lines_begin + (count - lines_begin) * itemsize // 64 * 64 // itemsize
+    for i in range(lines_begin):
+        destination[i] = piece[i]
+    for line in range(lines_begin * itemsize, lines_end * itemsize, 64):
         _stream(target + line, source + line)
-    for i in range(last, count):
-        total[i] = piece[i]
+    for i in range(lines_end, count):
+        destination[i] = piece[i]
 
 
 @njit(error_model="numpy")

@@ -25,7 +25,10 @@ class _Form(NamedTuple):
 
 
 def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
-    """Return the answers to requests whose values, or whose server's results, may be tuples.
+    """Join the tensors (parts) of each tuple message into one, get the answers, and split these into parts again.
+
+    Call this function only for a tuple message, or for `Serve` or `Collect`, whose server may return a tuple. `forms`
+    has the shape and type of each part, or is None if the message is no tuple.
 
     Args:
         requests: the request of each block.
@@ -34,6 +37,7 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
     first = requests[0]
     forms = _forms(first.v)
     if forms is not None:
+        # `models` has one flag for each part, so it no longer applies to the joined message.
         requests = [replace(request, v=_joined(request.v, type(first).__name__), models=None) for request in requests]
     if isinstance(first, Serve):
         return _served(requests, forms, answer)
@@ -44,21 +48,25 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
 
 
 def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
-    """Answer requests with joined parts and without a server function. Split each answer into parts again."""
+    """Answer requests whose tensors (parts) were joined into one message, and split each answer into parts again.
+
+    `forms` has the shape and type of each part as it was sent. In the answer, integers become float64 if they are
+    averaged, and int64 if they are summed. `Attacked` only replaces values, so its types stay.
+    """
     first = requests[0]
     if first.copies is not None:
         raise RunError("Mix: got copies for a message with several parts. Use one request for each packet")
     if isinstance(first, Gather | Route):
         return [_split_received(received, forms) for received in answer(requests)]
+
     is_average = not isinstance(first, Sum | Attacked)
-    if is_average:
-        forms = _with_integers_as(torch.float64, forms)
+    counted_forms = _with_integers_as(torch.float64, forms) if is_average else forms
     if isinstance(first, Sum | Mean):
-        requests[0] = replace(first, length=_length(first.length, forms))
-    # Sums of integers need a wide type. This follows `_length`, so that the costs are not those of int64.
-    if isinstance(first, Sum):
-        forms = _with_integers_as(torch.int64, forms)
-    return [_split(joined, forms) for joined in answer(requests)]
+        # The network asks the first request for the bytes of the reply.
+        requests[0] = replace(first, length=_length(first.length, counted_forms))
+    # Sums of integers need a wide type, but their bytes are counted in the type that was sent.
+    answer_forms = _with_integers_as(torch.int64, forms) if isinstance(first, Sum) else counted_forms
+    return [_split(joined, answer_forms) for joined in answer(requests)]
 
 
 def _split_received(received: Any, forms: Sequence[_Form]) -> tuple[Any, ...]:
@@ -78,21 +86,30 @@ def _length(declared: Callable[[Any], int] | None, forms: Sequence[_Form]) -> Ca
 
 
 def _served(requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
-    """Return the answers to `Serve`, whose function gets the separate parts, and may reply with several."""
+    """Answer `Serve`, although its uploads and replies may be tuples of tensors (parts), and the network's are not.
+
+    `forms` has the shape and type of each uploaded part, or is None for a single tensor. The network only calls the
+    server function of the first request, so only that one is wrapped. The wrapper leaves the forms of its reply in
+    `reply_forms`. The server's `memory` passes through unchanged.
+    """
     function = requests[0].of
     reply_forms = None
 
     def server(uploads: Any, nodes: Any) -> Any:
+        """Split the uploads into their tensors, call the algorithm's server function, and join its replies.
+
+        The shapes and types of the replies are stored in `reply_forms`, so that the caller can split them again.
+        """
         nonlocal reply_forms
         result = function(_split(uploads, forms), nodes)
-        # The network explains results that are no pair.
+        # A result other than `(replies, memory)` is passed on, so that the network raises its error for it.
         is_pair = isinstance(result, tuple) and len(result) == 2
         if not is_pair or not isinstance(result[0], tuple):
             return result
         replies, memory = result
         reply_forms = _forms(replies)
         rows = max(len(dense(part)) for part in replies)
-        return _joined([_for_all(part, rows) for part in replies], "Serve"), memory
+        return _joined([_repeated_for_clients(part, rows) for part in replies], request_name="Serve"), memory
 
     answers = answer([replace(requests[0], of=server), *requests[1:]])
     return [(_split(reply, reply_forms), memory) for reply, memory in answers]
@@ -101,15 +118,25 @@ def _served(requests: list[Any], forms: Sequence[_Form] | None, answer: Callable
 def _collected(
     requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
 ) -> list[Any]:
-    """Return the answers to `Collect`, whose function gets the separate parts, and may return several vectors."""
+    """Answer `Collect`, although its uploads and result may be tuples of tensors (parts), and the network's are not.
+
+    `forms` has the shape and type of each uploaded part, or is None for a single tensor. The network only calls the
+    server function (`of`) of the first request, so only that one is wrapped. The wrapper leaves the forms of its result
+    in `result_forms`.
+    """
     function = requests[0].of
     result_forms = None
 
     def server(rows: torch.Tensor) -> torch.Tensor:
+        """Split the uploads into their tensors, call the algorithm's server function, and join its result.
+
+        The shapes and types of the result are stored in `result_forms`, so that the caller can split it again.
+        """
         nonlocal result_forms
         result = function(_split(rows, forms))
         if not isinstance(result, tuple):
             return result
+        # `_joined` works on rows, so each vector becomes a single row, and the joined row becomes a vector again.
         parts = tuple(part[None] for part in result)
         result_forms = _forms(parts)
         return dense(_joined(parts, "Collect"))[0]
@@ -118,8 +145,11 @@ def _collected(
     return [_split(one, result_forms) for one in answers]
 
 
-def _for_all(part: Part, rows: int) -> Part:
-    """Return a reply that may have one row for all clients with one row for each."""
+def _repeated_for_clients(part: Part, rows: int) -> Part:
+    """Repeat a reply of a single row `rows` times, once for each client. Other replies stay as they are.
+
+    A compressed reply becomes `Decoded`: plain values that are still counted with their compressed length.
+    """
     values = dense(part)
     if len(values) != 1:
         return part
@@ -133,19 +163,24 @@ def _forms(v: Any) -> list[_Form] | None:
     return [_Form(dense(part).shape[1:], dense(part).dtype) for part in v]
 
 
-def _joined(parts: Sequence[Part], what: str) -> Part:
-    """Return the parts next to each other, `[rows, length]`. Each one keeps its cost in bytes."""
-    values = [dense(part) for part in parts]
-    if any(not part.dim() or len(part) != len(values[0]) for part in values):
-        shapes = ", ".join(str(tuple(part.shape)) for part in values)
-        raise RunError(f"{what} got parts of the shapes {shapes}. Give them the same number of rows")
-    columns = [part.reshape(len(part), part.shape[1:].numel()) for part in values]
-    has_one_type = len({part.dtype for part in values}) == 1
+def _joined(parts: Sequence[Part], request_name: str) -> Part:
+    """Return tensors or packets next to each other, `[rows, length]`. Each one keeps its cost in bytes.
+
+    Plain tensors of one type give a plain tensor, whose size is that cost. Otherwise the size would be wrong, so the
+    result is `Decoded`: the values, together with the true bytes of each row.
+    """
+    tensors = [dense(part) for part in parts]
+    if any(not tensor.dim() or len(tensor) != len(tensors[0]) for tensor in tensors):
+        shapes = ", ".join(str(tuple(tensor.shape)) for tensor in tensors)
+        raise RunError(f"{request_name} got parts of the shapes {shapes}. Give them the same number of rows")
+    matrices = [tensor.reshape(len(tensor), tensor.shape[1:].numel()) for tensor in tensors]
+    has_one_type = len({tensor.dtype for tensor in tensors}) == 1
     # Double precision holds the numbers of the other types without loss.
-    joined = torch.cat(columns if has_one_type else [part.double() for part in columns], dim=1)
+    joined = torch.cat(matrices if has_one_type else [matrix.double() for matrix in matrices], dim=1)
     if has_one_type and all(isinstance(part, torch.Tensor) for part in parts):
         return joined
-    return Decoded(joined, np.sum([lengths_of(part) for part in parts], axis=0))
+    bytes_by_row = np.sum([lengths_of(part) for part in parts], axis=0)
+    return Decoded(joined, bytes_by_row)
 
 
 def _split(rows: Any, forms: Sequence[_Form] | None) -> Any:

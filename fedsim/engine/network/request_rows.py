@@ -22,9 +22,10 @@ def dense(v: torch.Tensor | Packet) -> torch.Tensor:
 
 
 def refuse_misfit(request: Any, rows: int, n: int) -> None:
-    """Check the shapes and types of a request.
+    """Check the shapes and types of a request from a block of `rows` nodes, in a run of `n` nodes.
 
     Compiled code does not check them. It would read beyond the end of an array, or compute something else silently.
+    `request.models` says for each tensor of the message whether it is a model.
 
     Raises:
         RunError: the request does not fit. The message contains the actual and the expected shape or type.
@@ -40,17 +41,23 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
         values = part if isinstance(part, torch.Tensor) else getattr(part, "dense", None)
         if values is None:
             raise RunError(f"{what} got {type(part).__name__}. Give it a torch tensor, a packet, or a tuple of them")
+        # `Route` sends any number of items, instead of one row for each node.
         if not isinstance(request, Route):
             _refuse_misfit_rows(request, values, is_tuple, rows, n)
 
 
-def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_part: bool, rows: int, n: int) -> None:
-    """Raise an error if the values, the weights or the mask of a request do not fit `rows` of n nodes."""
+def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_in_tuple: bool, n_block_rows: int, n: int) -> None:
+    """Raise RunError if a request does not fit a block of `n_block_rows` nodes, in a run of n nodes.
+
+    `values` must be a matrix, unless it is one of a tuple of tensors. The options are checked too: the weights, the
+    number of gradients to compute while waiting (`behind`), and the mask of participating nodes (`request.rows`).
+    """
     name = type(request).__name__
-    has_allowed_axes = is_part or values.ndim == 2
-    if values.shape[:1] != (rows,) or not has_allowed_axes:
+    has_allowed_axes = is_in_tuple or values.ndim == 2
+    if values.shape[:1] != (n_block_rows,) or not has_allowed_axes:
         raise RunError(
-            f"{name} got the shape {tuple(values.shape)}. Give it [rows, dim], with the {rows} rows of this block"
+            f"{name} got the shape {tuple(values.shape)}. Give it [rows, dim], with the {n_block_rows} rows of this"
+            " block"
         )
     if name == "Mix" and values.dtype not in NUMPY:
         raise RunError(f"Mix got {values.dtype}. Give it float64 or float32; Sum and Gather accept other types, too")
@@ -123,7 +130,11 @@ def lengths_of(v: torch.Tensor | Packet) -> NDArray[np.int64]:
 
 
 def describe(request: Request) -> str:
-    """Describe the kind of a request. All blocks and ranks must make the same kind of request at the same time."""
+    """Describe the kind of a request. All blocks and ranks must make the same kind of request at the same time.
+
+    `copies` are the neighbours' copies of a model, onto which a compressed message is added. `behind` is the number of
+    gradients that a node computes while its message is on the way.
+    """
     name = type(request).__name__
     words = [f"{name}[{request.matrix}]" if request.matrix else name]
     if isinstance(request, OfRows | Route) and request.v is not None:

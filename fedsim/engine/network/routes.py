@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.requests import Routed
 from fedsim.engine.feature_calls import Called
-from fedsim.engine.network.halo import HEADER, header, refuse_another
+from fedsim.engine.network.halo import HEADER, header, refuse_other_request
 from fedsim.engine.network.request_rows import dense, lengths_of
 from fedsim.engine.network.row_addresses import addresses_of, copy_rows
 from fedsim.errors import RunError
@@ -38,11 +38,13 @@ class Routes:
         self._blocks = blocks
         self._counts = counts
         # For each row, the index of its node among this rank's node numbers in ascending order.
-        self._rank_of_row = np.argsort(np.argsort(layout.nodes))
+        self._source_index_of_row = np.argsort(np.argsort(layout.nodes))
         self._sources = [np.sort(layout.topology.order[a:b]) for a, b in pairwise(layout.ranges)]
 
     def answer(self, requests: list[Any], listeners: Called = ()) -> list[Routed]:
-        """Return each block's items. `listeners` receive the size of every message between two nodes (`exchanged`).
+        """Deliver the items of all `Route` requests, and return those that each block receives.
+
+        `listeners` are callbacks of features. Each gets the senders and receivers of all messages, and their sizes.
 
         Raises:
             RunError: a destination or a source does not exist, or ranks make different requests.
@@ -62,15 +64,21 @@ class Routes:
             np.add.at(sizes, (to, source), np.concatenate([lengths_of(r.v) for r in requests]))
         self._charge(sizes, listeners)
         if self._layout.size > 1:
-            return self._blockwise(*self._across(values, order, table))
-        ordered = values if order is None else self._taken(values, order)
-        return self._blockwise(ordered, table, np.sort(self._layout.nodes))
+            received_items, received_counts, source_nodes = self._across(values, order, table)
+            return self._split_by_block(received_items, received_counts, source_nodes)
+        # In a single process, delivering the items only means sorting them by destination.
+        received_items = values if order is None else self._taken(values, order)
+        return self._split_by_block(received_items, table, np.sort(self._layout.nodes))
 
     def _taken(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
         return taken(values, order)
 
     def _addresses(self, requests: list[Any], items: int) -> tuple[Ints, Ints]:
-        """Return the positions of the destinations, and the sources as indices of this rank's node numbers."""
+        """Check the destination and the source of each item in the `Route` requests, and return both as indices.
+
+        A destination becomes its position in the stored order of all nodes. A source, given as a row of its block,
+        becomes its index among this process's nodes, sorted by node number. `items` is the number of items.
+        """
         to = np.concatenate([r.to for r in requests]).astype(np.int64)
         source = np.concatenate([r.source + rows.start for r, rows in zip(requests, self._blocks, strict=True)])
         for r, rows in zip(requests, self._blocks, strict=True):
@@ -80,19 +88,26 @@ class Routes:
             raise RunError(
                 f"Route: got {items} items, {len(to)} destinations and {len(source)} sources. Use equal numbers"
             )
-        return self._layout.topology.position[to], self._rank_of_row[source]
+        return self._layout.topology.position[to], self._source_index_of_row[source]
 
     def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
-        """Return the items of this rank's nodes, ordered, with their counts `[rows, n]` and all node numbers.
+        """Send items to the ranks of their destinations, and receive the items for this rank's nodes.
 
-        `order` sorts the items to send (None: they are sorted), and `table` counts them by destination and source.
+        Args:
+            values: the items to send, one in each row.
+            order: the indices that sort the items by destination and source; None if they are sorted.
+            table: the number of items to send, `[destinations, own sources]`.
+
+        Returns:
+            The received items, sorted by destination and source; their counts `[own rows, sources]`; and the node
+            numbers of the sources, which are all n nodes.
         """
-        tables = self._tables(table, _width(values))
+        incoming_counts_by_rank = self._tables(table, _width(values))
         bounds = [int(table[:first_node].sum()) for first_node in self._layout.ranges]  # of the items for each rank
         if order is None:
-            items, counts = self._exchange_sorted(values, bounds, tables)
+            items, counts = self._exchange_sorted(values, bounds, incoming_counts_by_rank)
         else:
-            items, counts = self._exchange_unsorted(values, order, bounds, tables)
+            items, counts = self._exchange_unsorted(values, order, bounds, incoming_counts_by_rank)
         return items, counts, np.sort(np.concatenate(self._sources))
 
     def _exchange_sorted(self, items: torch.Tensor, bounds: list[int], tables: list[Ints]) -> tuple[torch.Tensor, Ints]:
@@ -102,25 +117,31 @@ class Routes:
         return (arrived if item_order is None else taken(arrived, item_order)), counts
 
     def _exchange_unsorted(
-        self, items: torch.Tensor, order: Ints, bounds: list[int], tables: list[Ints]
+        self, items: torch.Tensor, send_order: Ints, bounds: list[int], incoming_counts_by_rank: list[Ints]
     ) -> tuple[torch.Tensor, Ints]:
-        """Send each other rank its range of `items[order]`. Return this rank's items in order, with their counts.
+        """Exchange items between ranks. Return this rank's items, sorted by destination and source, and their counts.
 
-        Items that stay on this rank are copied once, directly to their final place.
+        Rank r gets the range `bounds[r]:bounds[r + 1]` of `items[send_order]`. Items that stay on this rank are copied
+        once, directly to their final place.
         """
         rank = self._layout.rank
-        # `places` below has the received items first, and then those that stayed.
+        # Work out how to sort the items, if those from other ranks come first, and those that stay come last.
         ranks = [peer for peer in range(self._layout.size) if peer != rank] + [rank]
-        sources = np.concatenate([self._sources[r] for r in ranks])
-        item_order, counts = merged([tables[r] for r in ranks], np.argsort(sources))
-        n_sent, n_received = np.diff(bounds), [table.sum() for table in tables]
+        source_nodes = np.concatenate([self._sources[r] for r in ranks])
+        final_order, counts = merged([incoming_counts_by_rank[r] for r in ranks], np.argsort(source_nodes))
+
+        n_sent = np.diff(bounds)
+        n_received = [incoming.sum() for incoming in incoming_counts_by_rank]
         n_sent[rank] = n_received[rank] = 0
         staying = slice(bounds[rank], bounds[rank + 1])
-        arrived = self._all_to_all(taken(items, np.delete(order, staying)), n_sent, n_received)
-        places = np.concatenate([addresses_of(arrived.numpy()), addresses_of(items.numpy())[order[staying]]])
-        if item_order is not None:
-            places = places[item_order]
-        return rows_at(places, items), counts
+        arrived = self._all_to_all(taken(items, np.delete(send_order, staying)), n_sent, n_received)
+
+        # Sort the memory addresses of the items, and only then copy the items.
+        staying_addresses = addresses_of(items.numpy())[send_order[staying]]
+        addresses = np.concatenate([addresses_of(arrived.numpy()), staying_addresses])
+        if final_order is not None:
+            addresses = addresses[final_order]
+        return rows_at(addresses, items), counts
 
     def _all_to_all(self, items: torch.Tensor, n_sent: Iterable[Any], n_received: Iterable[Any]) -> torch.Tensor:
         """Send the given numbers of consecutive items to the ranks, and return those that arrive, rank by rank."""
@@ -131,10 +152,12 @@ class Routes:
         return torch.from_numpy(received.view(items.numpy().dtype).reshape(-1, *items.shape[1:]))
 
     def _tables(self, table: Ints, width: int) -> list[Ints]:
-        """Exchange the numbers of items. Return, for every rank, those that it sends here: `[own rows, its rows]`.
+        """Tell all ranks how many items they will get. Return how many items this rank will get from each rank.
+
+        Each returned table of counts has a row for each node of this rank, and a column for each node of the sender.
 
         Args:
-            table: the items of this rank, `[position of the destination, own source]`.
+            table: the number of items that this rank sends, `[position of the destination, own source]`.
             width: the bytes of an item. It goes into the header, by which ranks check that they agree.
         """
         layout = self._layout
@@ -142,19 +165,24 @@ class Routes:
         # A message is the header and a table, all as int64. The transport counts in bytes.
         messages = [np.concatenate([head.view(np.int64), table[a:b].ravel()]) for a, b in pairwise(layout.ranges)]
         sent_bytes = [message.nbytes for message in messages]
-        received_bytes = [8 * (HEADER + layout.rows * len(sources)) for sources in self._sources]
+        received_words = [HEADER + layout.rows * len(sources) for sources in self._sources]
+        received_bytes = [8 * n_words for n_words in received_words]
         received = layout.transport.all_to_all(as_bytes(np.concatenate(messages)), sent_bytes, received_bytes)
         tables = []
         for rank, message in enumerate(np.split(received, np.cumsum(received_bytes)[:-1])):
-            refuse_another(layout.transport, rank, message[: head.nbytes], head)
+            refuse_other_request(layout.transport, rank, message[: head.nbytes], head)
             tables.append(message[head.nbytes :].view(np.int64).reshape(layout.rows, -1))
         return tables
 
-    def _blockwise(self, values: torch.Tensor, table: Ints, nodes: Ints) -> list[Routed]:
-        """Split the sorted items into blocks. The shapes are `table [rows, sources]` and `nodes [sources]`."""
+    def _split_by_block(self, values: torch.Tensor, table: Ints, nodes: Ints) -> list[Routed]:
+        """Split the received items, which are sorted by receiving row and then by source, into one answer per block.
+
+        `table [rows, sources]` counts the items of each such pair. `nodes [sources]` has the sources' node numbers.
+        """
         per_row = table.sum(axis=1)
         offsets = np.concatenate([[0], np.cumsum(per_row)])
-        source = np.repeat(np.tile(nodes, len(table)), table.ravel())
+        source_of_pair = np.tile(nodes, len(table))
+        source = np.repeat(source_of_pair, table.ravel())  # of each item
         answers = []
         for rows in self._blocks:
             begin = offsets[rows.start]
@@ -163,17 +191,23 @@ class Routes:
         return answers
 
     def _charge(self, sizes: Ints, listeners: Called) -> None:
-        """Count the messages, given their bytes `[destinations, sources]`."""
-        nodes = np.sort(self._layout.nodes)
+        """Count the messages, and report their ends and sizes to the callbacks `listeners`.
+
+        `sizes` has the bytes for each destination and source. Its rows are all nodes in their stored order (position).
+        Its columns are this rank's nodes, by ascending node number.
+        """
+        topology = self._layout.topology
+        node_of_column = np.sort(self._layout.nodes)
         remote = sizes.copy()
         # Items that a node sends to itself are no messages.
-        remote[self._layout.topology.position[nodes], np.arange(len(nodes))] = 0
+        remote[topology.position[node_of_column], np.arange(len(node_of_column))] = 0
         pairs = int(np.count_nonzero(remote))
         self._counts.charge(messages=pairs, communications=pairs, bytes=int(remote.sum()))
-        for note in listeners:
-            target, source = np.nonzero(remote)
-            ends = nodes[source], self._layout.topology.order[target]
-            note(ends, remote[target, source])
+        for listener in listeners:
+            positions, columns = np.nonzero(remote)
+            senders = node_of_column[columns]
+            receivers = topology.order[positions]
+            listener((senders, receivers), remote[positions, columns])
         # Counts are summed over ranks.
         if self._layout.rank == 0:
             self._counts.charge(exchanges=1)
@@ -223,9 +257,10 @@ def rows_at(places: Ints, like: torch.Tensor) -> torch.Tensor:
 
 
 def sorted_items(to: Ints, source: Ints, destinations: int, sources: int) -> tuple[Ints | None, Ints]:
-    """Return the order by (destination, source, place), and the counts `[destinations, sources]`.
+    """Return the indices that sort items by destination and source, and the number of items of each such pair.
 
-    The order is None if the items are already sorted.
+    Item i travels from `source[i]` to `to[i]`. `destinations` and `sources` are the numbers of possible ends, and so
+    the shape of the counts. The sort is stable. The indices are None if the items are already sorted.
     """
     table = np.zeros((destinations, sources), np.int64)
     order = np.empty(len(to), np.int64)
@@ -235,7 +270,10 @@ def sorted_items(to: Ints, source: Ints, destinations: int, sources: int) -> tup
 
 @njit(cache=True)
 def _counting_sort(to, source, table, order):  # pragma: no cover - compiled
-    """Count the items by receiver and source in `table`, and write their sorted `order`. Return whether it is new."""
+    """Count the items by receiver and source in `table`, and write the indices that sort them to `order`.
+
+    Return whether any item moves, which means that the items were not sorted already.
+    """
     for i in range(len(to)):
         table[to[i], source[i]] += 1
     # `slot` is the next free place in `order` for each pair of receiver and source.
@@ -255,14 +293,16 @@ def _counting_sort(to, source, table, order):  # pragma: no cover - compiled
 
 
 def merged(tables: list[Ints], by_node: Ints) -> tuple[Ints | None, Ints]:
-    """Return the order that sorts arrivals (by rank, then destination, then source) by destination and source.
+    """Return the indices that sort the items from all ranks by destination, and then by source node.
+
+    The items arrive one rank after the other. Those of each rank are already sorted in this way.
 
     Args:
-        tables: counts of each rank, `[rows, its sources]`.
-        by_node: positions of all sources (one rank after the other), by ascending node number.
+        tables: for each sending rank, the numbers of its items, `[destinations, its sources]`.
+        by_node: the indices that sort the columns of all tables, side by side, by the node number of the source.
 
     Returns:
-        The order, or None if the items are already sorted, and the counts `[rows, sources]` by ascending node number.
+        The indices, or None if the items are already sorted, and the counts `[destinations, sorted sources]`.
     """
     # The items with one destination and source form a group, which stays together.
     starts_by_rank, n_items = _group_starts(tables)
@@ -273,11 +313,16 @@ def merged(tables: list[Ints], by_node: Ints) -> tuple[Ints | None, Ints]:
     if (np.diff(old_starts[group_sizes > 0]) > 0).all():
         return None, counts
     new_starts = np.cumsum(group_sizes) - group_sizes
-    return np.arange(n_items) + np.repeat(old_starts - new_starts, group_sizes), counts
+    # All items of a group move by the same distance, so an item's old index is its new index plus this shift.
+    shift_by_item = np.repeat(old_starts - new_starts, group_sizes)
+    return np.arange(n_items) + shift_by_item, counts
 
 
 def _group_starts(tables: list[Ints]) -> tuple[list[Ints], int]:
-    """Return the first place of each group of items that the tables count in turn, and the number of all items."""
+    """Return the index at which each group of items starts, in the shapes of the tables, and the number of items.
+
+    Each entry of a table is the size of one group. The groups follow each other row by row, and table by table.
+    """
     starts_by_table = []
     n_items = 0
     for table in tables:

@@ -10,15 +10,18 @@ NARROWEST, WIDEST = 64, 1024  # columns of one program
 
 
 @triton.jit
-def _sums(rows, offsets, columns, weights, values, out, count, dim, BLOCK: tl.constexpr):  # pragma: no cover
-    """Write one row's sum over its neighbours, left to right and in float64, for BLOCK columns."""
-    place = tl.program_id(0) % count
-    c = (tl.program_id(0) // count).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)
+def _sums(rows, offsets, neighbours, weights, values, out, n_rows, dim, BLOCK: tl.constexpr):  # pragma: no cover
+    """Write BLOCK coordinates of one row's weighted sum over its neighbours, added left to right in float64.
+
+    `offsets`, `neighbours` and `weights` are a CSR matrix of `n_rows` rows. Row i is summed into `out[rows[i]]`.
+    """
+    csr_row = tl.program_id(0) % n_rows
+    coordinates = (tl.program_id(0) // n_rows).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)
     total = tl.zeros((BLOCK,), tl.float64)
-    for edge in range(tl.load(offsets + place), tl.load(offsets + place + 1)):
-        value = tl.load(values + tl.load(columns + edge) * dim + c, mask=c < dim, other=0.0)
+    for edge in range(tl.load(offsets + csr_row), tl.load(offsets + csr_row + 1)):
+        value = tl.load(values + tl.load(neighbours + edge) * dim + coordinates, mask=coordinates < dim, other=0.0)
         total += tl.load(weights + edge) * value.to(tl.float64)
-    tl.store(out + tl.load(rows + place) * dim + c, total.to(out.dtype.element_ty), mask=c < dim)
+    tl.store(out + tl.load(rows + csr_row) * dim + coordinates, total.to(out.dtype.element_ty), mask=coordinates < dim)
 
 
 def write_sums(
