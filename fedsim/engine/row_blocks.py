@@ -126,50 +126,69 @@ class RowBlocks:
         return RowBlocks(parts)
 
     def total(self, layout: Layout) -> NDArray:
-        """Return the sum over the nodes of all ranks, `[d]`. Only sums of intervals leave a device."""
-        tiles = [intervals(lo, hi, layout.n) for lo, hi in pairwise(layout.ranges)]
-        # A tile `(height, index)` has the `2^height` positions from `index 2^height` on.
-        begins = [(index << height) - layout.lo for height, index in tiles[layout.rank]]
-        of_shared: dict[tuple[int, int], torch.Tensor] = {}
-        tile_sums = [self._sum(begin, end, of_shared) for begin, end in pairwise([*begins, len(self)])]
-        sums = np.stack([tile_sum.numpy(force=True) for tile_sum in tile_sums])
-        add = partial(finish, [tile for of_rank in tiles for tile in of_rank], n=layout.n)
-        if layout.size == 1:
-            return add(sums)
-        return over_ranks(sums, [len(of_rank) for of_rank in tiles], add, layout.transport)
+        """Return the sum over the nodes of all ranks, `[d]`, added in pairs along a fixed binary tree.
 
-    def _sum(self, begin: int, end: int, of_shared: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
-        """Return the sum of an interval of the tree. `of_shared` keeps the multiples of shared rows."""
+        Each rank sums the subtrees (tiles) that cover its rows, and `finish` adds the tiles of all ranks. Only the sums
+        of tiles leave a device.
+        """
+        tiles_by_rank = [intervals(lo, hi, layout.n) for lo, hi in pairwise(layout.ranges)]
+        # A tile `(height, index)` has the `2^height` positions from `index 2^height` on.
+        first_rows = [index * 2**height - layout.lo for height, index in tiles_by_rank[layout.rank]]
+        cached_sums: dict[tuple[int, int], torch.Tensor] = {}
+        tile_sums = [self._sum(begin, end, cached_sums) for begin, end in pairwise([*first_rows, len(self)])]
+        own_sums = np.stack([tile_sum.numpy(force=True) for tile_sum in tile_sums])
+
+        all_tiles = [tile for tiles in tiles_by_rank for tile in tiles]
+        add_tile_sums = partial(finish, all_tiles, n=layout.n)
+        if layout.size == 1:
+            return add_tile_sums(own_sums)
+        return over_ranks(own_sums, [len(tiles) for tiles in tiles_by_rank], add_tile_sums, layout.transport)
+
+    def _sum(self, begin: int, end: int, cached_sums: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
+        """Return the sum of the rows `begin:end`, added in pairs along a binary tree, whatever the blocks are.
+
+        A block may be a single row that is expanded to many. `cached_sums` keeps the sums of such rows, by the memory
+        address of the row and the number of repetitions.
+        """
         spans_blocks = bisect_right(self.ends, begin) != bisect_right(self.ends, end - 1)
         if spans_blocks:
             # The tree splits an interval after the largest power of two below its length.
             height = (end - begin - 1).bit_length()
             middle = begin + (1 << (height - 1))
-            left = self._sum(begin, middle, of_shared)
-            return torch.add(left, self._sum(middle, end, of_shared), out=empty_rows(left))
+            left = self._sum(begin, middle, cached_sums)
+            return torch.add(left, self._sum(middle, end, cached_sums), out=empty_rows(left))
         rows = self.between(begin, end)
         if len(rows) == 1:
             return rows[0]
-        if not alike(rows):
+        is_one_expanded_row = alike(rows)
+        if not is_one_expanded_row:
             return tree_sum(rows) if rows.is_cpu else rows.sum(dim=0)
         key = rows.data_ptr(), len(rows)
-        if key not in of_shared:
-            of_shared[key] = total_of_equal(rows[0], len(rows))
-        return of_shared[key]
+        if key not in cached_sums:
+            cached_sums[key] = total_of_equal(rows[0], len(rows))
+        return cached_sums[key]
 
 
 def deferred(own: Sequence[torch.Tensor], whole: Callable[[torch.Tensor], torch.Tensor], row_bytes: int) -> RowBlocks:
-    """Return models of this size, which `whole` computes from the blocks `own` when they are read."""
+    """Return models that are only built when they are read, so that they take no memory in between.
+
+    A block that repeats a single row (`alike`) is the exception: its one model is built at once.
+
+    Args:
+        own: blocks of rows with the part of each model that differs between nodes.
+        whole: builds complete models from such rows.
+        row_bytes: the size of a complete model.
+    """
     blocks: list[Block] = []
-    of_shared: dict[int, torch.Tensor] = {}
+    model_by_address: dict[int, torch.Tensor] = {}
     for rows in filter(len, own):
         if not alike(rows):
             blocks += [Deferred(piece, whole) for piece in rows.cpu().split(rows_of_piece(row_bytes))]
             continue
         # Shared rows are recognised by their address, so they must stay in memory.
-        if rows.data_ptr() not in of_shared:
-            of_shared[rows.data_ptr()] = whole(rows[:1].cpu())
-        blocks.append(repeated(of_shared[rows.data_ptr()], len(rows)))
+        if rows.data_ptr() not in model_by_address:
+            model_by_address[rows.data_ptr()] = whole(rows[:1].cpu())
+        blocks.append(repeated(model_by_address[rows.data_ptr()], len(rows)))
     return RowBlocks(blocks)
 
 

@@ -175,44 +175,55 @@ class RoundDraws:
         self.step = step
         self._device = device
         self._dtype = dtype
+        # A call without a name gets its random stream from the scope, the number of requests so far, and a count.
         self._scope = scope
-        self._requests = 0
-        self._calls: dict[tuple[Any, ...], int] = {}
-        self._names: set[tuple[str, bool]] = set()
+        self._n_requests = 0
+        # Keys are (scope, number of requests, kind of call), or (name,) for the calls of `fresh`.
+        self._call_counts: dict[tuple[Any, ...], int] = {}
+        self._used_names: set[tuple[str, bool]] = set()  # (name of a stream, whether all nodes share it)
 
     def uniform(self, purpose: Any = None, count: Any = None, *, dtype: torch.dtype | None = None) -> torch.Tensor:
-        name, count = self._name_and(purpose, count)
-        drawn = self._there(self.streams.uniform(name, self.nodes, self.step, count), dtype or self._dtype)
+        """Return `[rows, count]` uniform numbers in [0, 1).
+
+        Call it as `uniform(count)` for new numbers, or as `uniform(purpose, count)` with the name of a random stream.
+        """
+        name, count = self._stream_name_and_arguments(purpose, count)
+        drawn = self._to_device(self.streams.uniform(name, self.nodes, self.step, count), dtype or self._dtype)
         if drawn.dtype is torch.float64:
             return drawn
         # Rounding to a shorter type could give 1.
         return drawn.clamp(max=1 - torch.finfo(drawn.dtype).eps / 2)
 
     def normal(self, purpose: Any = None, count: Any = None, *, dtype: torch.dtype | None = None) -> torch.Tensor:
-        name, count = self._name_and(purpose, count)
-        return self._there(self.streams.normal(name, self.nodes, self.step, count), dtype or self._dtype)
+        name, count = self._stream_name_and_arguments(purpose, count)
+        return self._to_device(self.streams.normal(name, self.nodes, self.step, count), dtype or self._dtype)
 
     def integers(self, purpose: Any = None, count: Any = None, high: Any = None) -> torch.Tensor:
-        name, count, high = self._name_and(purpose, count, high)
-        return self._there(self.streams.integers(name, self.nodes, self.step, count, high), torch.int64)
+        name, count, high = self._stream_name_and_arguments(purpose, count, high)
+        return self._to_device(self.streams.integers(name, self.nodes, self.step, count, high), torch.int64)
 
     def shared(self, purpose: str | None = None) -> np.random.Generator:
         name = self.new_name(is_shared=True) if purpose is None else purpose
-        self._use(name, is_shared=True)
+        self._report_if_repeated(name, is_shared=True)
         return self.streams.shared(name, self.step)
 
     def new_name(self, is_shared: bool = False) -> str:
         # A block without rows may skip calls for rows, so shared ones are counted separately.
-        return self._numbered("shared" if is_shared else "rows")
+        return self._next_numbered_name("shared" if is_shared else "rows")
 
     def fresh(self, name: str) -> str:
-        self._calls[name,] = self._calls.get((name,), 0) + 1
-        return f"{name}, call {self._calls[name,]}"
+        self._call_counts[name,] = self._call_counts.get((name,), 0) + 1
+        return f"{name}, call {self._call_counts[name,]}"
 
     @contextmanager
     def section(self) -> Iterator[None]:
+        """Number the draws without a name separately inside this context.
+
+        The scope is part of the name of their random streams. With a scope of their own, the number of draws inside
+        does not affect the draws that follow.
+        """
         outer = self._scope
-        self._scope = self._numbered("section")
+        self._scope = self._next_numbered_name("section")
         try:
             yield
         finally:
@@ -220,27 +231,31 @@ class RoundDraws:
 
     def after_request(self) -> None:
         """Start the numbers of the calls again. The engine calls this when the block gets an answer."""
-        self._requests += 1
+        self._n_requests += 1
 
-    def _numbered(self, kind: str) -> str:
-        key = self._scope, self._requests, kind
-        self._calls[key] = self._calls.get(key, 0) + 1
-        return f"{self._scope}, request {self._requests}, {kind} {self._calls[key]}"
+    def _next_numbered_name(self, kind: str) -> str:
+        key = self._scope, self._n_requests, kind
+        self._call_counts[key] = self._call_counts.get(key, 0) + 1
+        return f"{self._scope}, request {self._n_requests}, {kind} {self._call_counts[key]}"
 
-    def _name_and(self, purpose: Any, *numbers: Any) -> tuple[Any, ...]:
-        """Return the name of a call, followed by its other arguments."""
+    def _stream_name_and_arguments(self, purpose: Any, *numbers: Any) -> tuple[Any, ...]:
+        """Return the name of the random stream for a call such as `normal`, followed by its numeric arguments.
+
+        The caller may omit the name, so that `purpose` holds the first number. A new name is then generated. The name
+        is recorded, so that a second use in this round can be reported.
+        """
         name, *arguments = name_and_numbers(purpose, *numbers)
         name = self.new_name() if name is None else name
-        self._use(name, is_shared=False)
+        self._report_if_repeated(name, is_shared=False)
         return name, *arguments
 
-    def _use(self, name: str, is_shared: bool) -> None:
+    def _report_if_repeated(self, name: str, is_shared: bool) -> None:
         """Report a name that is used a second time in this round, since it gives the same random numbers again."""
         if self.on_repeat is not None:
-            if (name, is_shared) in self._names:
+            if (name, is_shared) in self._used_names:
                 self.on_repeat(name)
-            self._names.add((name, is_shared))
+            self._used_names.add((name, is_shared))
 
-    def _there(self, drawn: NDArray, dtype: torch.dtype) -> torch.Tensor:
+    def _to_device(self, drawn: NDArray, dtype: torch.dtype) -> torch.Tensor:
         """Move numbers to the device of the rows. They come from the CPU, so they are the same for every device."""
         return torch.from_numpy(drawn).to(dtype).to(self._device)

@@ -520,7 +520,8 @@ class LocalNetwork:
             for listener in self.hooks.compressed:
                 listener(sent_bytes, plan.messages * row_bytes)
         for listener in self.hooks.exchanged:
-            listener(plan.senders_and_receivers, sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers))
+            senders_and_receivers = plan.told
+            listener(senders_and_receivers, sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers))
         self._counts.charge(messages=plan.messages, bytes=sent_bytes)
         # Counts are added up over ranks, so only one rank counts what all of them do together.
         if self._layout.rank == 0:

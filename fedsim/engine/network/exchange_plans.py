@@ -72,8 +72,8 @@ class Plan:
         return int(self.receivers.sum())
 
     @cached_property
-    def senders_and_receivers(self) -> tuple[Ints, Ints]:
-        """The node numbers of the sender and of the receiver of each message that this rank's nodes send.
+    def told(self) -> tuple[Ints, Ints]:
+        """Who tells whom: the node numbers of the sender and the receiver of each message from this rank's nodes.
 
         The messages are sorted by the sender's position, and then by the receiver's. A position is a node's index in
         the order in which nodes are stored, and `topology.order` converts it to the node number.

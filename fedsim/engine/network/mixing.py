@@ -156,71 +156,49 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     else:
         output_prefetch_bytes = 0
     for start in range(0, dim, pass_width):
-        n_columns = min(pass_width, dim - start)
+        n = min(pass_width, dim - start)  # the columns of this pass
         column_offset = start * itemsize
         input_base = base + column_offset
-        input_prefetch_bytes = min(pass_width, dim - start - n_columns) * itemsize if prefetches else 0
+        input_prefetch_bytes = min(pass_width, dim - start - n) * itemsize if prefetches else 0
         for row in range(out.shape[0]):
             for line in range(0, input_prefetch_bytes, 64):
-                _fetch(input_base + addresses[first + row] + n_columns * itemsize + line)
+                _fetch(input_base + addresses[first + row] + n * itemsize + line)
             for line in range(0, output_prefetch_bytes, 64):
                 _fetch_for_writing(out_address + (row + 2) * dim * itemsize + line)
-            entry = offsets[first + row]
+            p = offsets[first + row]  # the next entry of this row of the matrix
             end = offsets[first + row + 1]
             target = out_address + row * dim * itemsize + column_offset
             total = _pointer(piece.ctypes.data if bypasses_caches else target, out)
-            if entry + 5 <= end:
-                a = _pointer(input_base + addresses[columns[entry]], out)
-                b = _pointer(input_base + addresses[columns[entry + 1]], out)
-                c = _pointer(input_base + addresses[columns[entry + 2]], out)
-                d = _pointer(input_base + addresses[columns[entry + 3]], out)
-                e = _pointer(input_base + addresses[columns[entry + 4]], out)
+            if p + 5 <= end:
+                a = _pointer(input_base + addresses[columns[p]], out)
+                b = _pointer(input_base + addresses[columns[p + 1]], out)
+                c = _pointer(input_base + addresses[columns[p + 2]], out)
+                d = _pointer(input_base + addresses[columns[p + 3]], out)
+                e = _pointer(input_base + addresses[columns[p + 4]], out)
                 _write_five(
-                    n_columns,
-                    total,
-                    a,
-                    b,
-                    c,
-                    d,
-                    e,
-                    weights[entry],
-                    weights[entry + 1],
-                    weights[entry + 2],
-                    weights[entry + 3],
-                    weights[entry + 4],
+                    n, total, a, b, c, d, e, weights[p], weights[p + 1], weights[p + 2], weights[p + 3], weights[p + 4]
                 )
-                entry += 5
-            elif entry + 3 == end:
-                a = _pointer(input_base + addresses[columns[entry]], out)
-                b = _pointer(input_base + addresses[columns[entry + 1]], out)
-                c = _pointer(input_base + addresses[columns[entry + 2]], out)
-                _write_three(n_columns, total, a, b, c, weights[entry], weights[entry + 1], weights[entry + 2])
-                entry += 3
+                p += 5
+            elif p + 3 == end:
+                a = _pointer(input_base + addresses[columns[p]], out)
+                b = _pointer(input_base + addresses[columns[p + 1]], out)
+                c = _pointer(input_base + addresses[columns[p + 2]], out)
+                _write_three(n, total, a, b, c, weights[p], weights[p + 1], weights[p + 2])
+                p += 3
             else:
-                _clear(n_columns, total)
-            while entry + 4 <= end:
-                a = _pointer(input_base + addresses[columns[entry]], out)
-                b = _pointer(input_base + addresses[columns[entry + 1]], out)
-                c = _pointer(input_base + addresses[columns[entry + 2]], out)
-                d = _pointer(input_base + addresses[columns[entry + 3]], out)
-                _add_four(
-                    n_columns,
-                    total,
-                    a,
-                    b,
-                    c,
-                    d,
-                    weights[entry],
-                    weights[entry + 1],
-                    weights[entry + 2],
-                    weights[entry + 3],
-                )
-                entry += 4
-            while entry < end:
-                _add(n_columns, total, _pointer(input_base + addresses[columns[entry]], out), weights[entry])
-                entry += 1
+                _clear(n, total)
+            while p + 4 <= end:
+                a = _pointer(input_base + addresses[columns[p]], out)
+                b = _pointer(input_base + addresses[columns[p + 1]], out)
+                c = _pointer(input_base + addresses[columns[p + 2]], out)
+                d = _pointer(input_base + addresses[columns[p + 3]], out)
+                _add_four(n, total, a, b, c, d, weights[p], weights[p + 1], weights[p + 2], weights[p + 3])
+                p += 4
+            while p < end:
+                _add(n, total, _pointer(input_base + addresses[columns[p]], out), weights[p])
+                p += 1
             if bypasses_caches:
-                _stream_to_memory(piece, n_columns, target)
+                _stream_to_memory(piece, n, target)
     if bypasses_caches:
         _fence()
 

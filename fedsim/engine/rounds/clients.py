@@ -54,23 +54,28 @@ class Clients:
     def __init__(self, run: Run, player: Player, streams: Streams, block: int | Literal["auto"]) -> None:
         self._layout = run.layout
         self._network = run.network
-        self._everybody = run.oracles[0]
+        self._oracle_of_all = run.oracles[0]  # A run with clients has a single oracle, for all nodes of this rank.
         self._player = player
         self._streams = streams
         self._x0 = run.start
+        # An algorithm's `cohort` method may have a parameter `s`, through which it gets the state's shared fields.
         self._cohort_needs_state = "s" in signature(run.algorithm.cohort).parameters
-        self._block: int | Literal["auto"] = block
-        self.idle: bool | None = None
+        self._rows_per_block: int | Literal["auto"] = block
+        self.idle: bool | None = None  # whether all rounds so far had no client; None before the first round
+        # The last round's state of each block, and the node numbers of each block.
         self.played: tuple[Sequence[Any], Sequence[NDArray[np.int64]]] = (), ()
 
     def start(self, algorithm: SyncAlgorithm, step: int) -> Any:
-        """Return the state of all nodes before round 0. `step` is the number of its random draws."""
+        """Run the algorithm's `start` on all clients, and return the state of all nodes before round 0.
+
+        `step` is the index that selects the random numbers of the start, as the round's number does later.
+        """
         everybody = Cohort(self._layout, np.arange(self._layout.n))
 
         def points_of(blocks: Sequence[slice]) -> list[torch.Tensor]:
             return [self._x0[rows] for rows in blocks]
 
-        state = self._play(everybody, None, step, points_of, algorithm.start)
+        state = self._play(everybody, before=None, step=step, arguments=points_of, begin=algorithm.start)
         self._x0 = self._x0[:0].clone()  # Only the type and the length of a row are needed from now on.
         return state
 
@@ -90,38 +95,44 @@ class Clients:
         layout = self._layout
         sampled = self._sample_clients(algorithm, state, k)
         members = sampled if here is None else sampled[here[sampled]]
-        # `idle` starts as None, and is true as long as every round was without clients.
-        self.idle = not len(members) and self.idle is not False
+        had_clients_before = self.idle is False  # `idle` is None before the first round.
+        self.idle = not len(members) and not had_clients_before
         if len(members) < algorithm.min_clients:
             return state
-        work = algorithm.work(self._everybody.problem.records[members])
+        work = algorithm.work(self._oracle_of_all.problem.records[members])
         cohort = Cohort(layout, members, work, shared=True)
 
-        def states_of(blocks: Sequence[slice]) -> list[Any]:
-            return copies(taken(state, cohort, blocks), safe)
+        def protected(tensor: torch.Tensor) -> torch.Tensor:
+            """Return the tensor, or a copy if it is needed again and a custom algorithm could change it in place."""
+            # One expanded row is always needed again, because all clients that have never taken part share it.
+            is_needed_again = needs_old or (tensor.dim() > 0 and alike(tensor))
+            return self._player.kept_safe(tensor) if is_needed_again else tensor
 
-        def safe(tensor: torch.Tensor) -> torch.Tensor:
-            # A tensor must be protected if the old state is needed again, or if it is one expanded row, which clients
-            # that have never taken part share.
-            is_needed = needs_old or (tensor.dim() > 0 and alike(tensor))
-            return self._player.kept_safe(tensor) if is_needed else tensor
+        def states_of(blocks: Sequence[slice]) -> list[Any]:
+            states_of_members = taken(state, cohort, blocks)
+            return copies(states_of_members, protected)
 
         try:
-            self._everybody.may_overwrite = not needs_old and len(members) == layout.n and comes_with_fedsim(algorithm)
+            # Only built-in algorithms may reuse the memory of the old state, and only if all clients replace theirs.
+            is_state_replaced = not needs_old and len(members) == layout.n
+            self._oracle_of_all.may_overwrite = is_state_replaced and comes_with_fedsim(algorithm)
             return self._play(cohort, state, k, states_of, lambda s, f, rng: algorithm.round(s, k, f, rng))
         except TooFewClients:
             return state
         finally:
             self._network.here = None
-            self._everybody.may_overwrite = False
+            self._oracle_of_all.may_overwrite = False
 
     def _sample_clients(self, algorithm: SyncAlgorithm, state: Any, k: int) -> NDArray[np.int64]:
         """Return the clients that the algorithm selects for round k."""
         # Clients that are held out for evaluation have the last numbers, and are never sampled.
-        n = self._layout.n - self._everybody.problem.unseen_clients
+        n = self._layout.n - self._oracle_of_all.problem.unseen_clients
+        # The selection only uses random numbers that all nodes share, so the draws belong to no node.
         draws = RoundDraws(self._streams, nodes=np.empty(0, np.int64), step=k, scope="cohort")
-        shared = {"s": shared_fields(state)} if self._cohort_needs_state else {}
-        chosen = drive_one(algorithm.cohort(k, n, draws, **shared), self._network)
+        # `algorithm.cohort` only gets the state's shared fields if it has a parameter `s` for them.
+        optional_arguments = {"s": shared_fields(state)} if self._cohort_needs_state else {}
+        coroutine = algorithm.cohort(k, n, draws, **optional_arguments)
+        chosen = drive_one(coroutine, self._network)  # answers its requests until it returns
         return np.arange(n) if chosen is None else checked_members(chosen, n)
 
     def _play(
@@ -136,8 +147,8 @@ class Clients:
 
         Args:
             before: the state before the round; None: this is the start.
-            arguments: returns the first argument of `begin` for each block, given the blocks' rows in the cohort.
-            begin: returns the coroutine of a block, given this argument, its oracle and its random draws.
+            arguments: returns each block's state or initial models, given the blocks' rows in the cohort.
+            begin: the algorithm's start or round. It gets a block's state or initial models, its oracle and its draws.
 
         Raises:
             TooFewClients: too many clients were late.
@@ -152,11 +163,13 @@ class Clients:
                 for finish in self._network.hooks.end_blocks:
                     finish(oracles, cohort)
         finally:
-            self._everybody.take_over(oracles[0])
-        share(states)
+            # The oracles of the blocks end with this round, so their count of draws and their features' data move back.
+            self._oracle_of_all.take_over(oracles[0])
+        share(states)  # All blocks now refer to one copy of each shared field.
         for oracle in oracles:
             oracle.server = None  # This frees the old model.
-        self.played = states, [oracle.nodes for oracle in oracles]
+        nodes_by_block = [oracle.nodes for oracle in oracles]
+        self.played = states, nodes_by_block
         # Late clients keep the state that they had before the round.
         return merged(states, before, cohort, changes=self._in_time(cohort))
 
@@ -166,13 +179,17 @@ class Clients:
         return max(BLOCK_BYTES, len(cohort.nodes) * row_bytes // BLOCKS_AT_START)
 
     def _blocks_of(self, cohort: Cohort, block_bytes: int) -> list[slice]:
-        least_rows = self._everybody.problem.rows_at_once()
-        return blocks_of(len(cohort.nodes), self._x0, self._block, block_bytes, least_rows)
+        least_rows = self._oracle_of_all.problem.rows_at_once()
+        return blocks_of(len(cohort.nodes), self._x0, self._rows_per_block, block_bytes, least_rows)
 
     def _prepare_oracles(self, cohort: Cohort, blocks: Sequence[slice], state: Any) -> list[BlockOracle]:
-        """Return the view of the problem for each block. After the start, it has the server's model of `state`."""
-        members = cohort.members if len(cohort.members) < self._layout.n else None
-        oracles = [self._everybody.among(cohort.nodes[rows], members) for rows in blocks]
+        """Return an oracle for each block of the cohort's clients, restricted to the nodes of that block.
+
+        In a round, each oracle also gets the server's model, which is the shared field `x` of `state`. At the start,
+        `state` is None.
+        """
+        members = cohort.members if len(cohort.members) < self._layout.n else None  # None: all clients take part
+        oracles = [self._oracle_of_all.among(cohort.nodes[rows], members) for rows in blocks]
         if state is not None:
             for oracle in oracles:
                 oracle.server = getattr(shared_fields(state), "x", None)

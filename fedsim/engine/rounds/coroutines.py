@@ -37,22 +37,28 @@ class Player:
     def __init__(self, run: Run, streams: Streams) -> None:
         self._run = run
         self._streams = streams
-        self._active: Sequence[RoundDraws] = ()
+        self._draws_by_block: Sequence[RoundDraws] = ()
 
     def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
-        """Return the new state of each block. The list `given` is emptied, so that the old states can be freed."""
-        self._active = [self._draws(f.nodes, step) for f in oracles]
-        for f, draws in zip(oracles, self._active, strict=True):
+        """Run the start or one round on all blocks, and return the new state of each block.
+
+        Args:
+            step: the number of the round, or `START`. It selects the random numbers.
+            begin: the algorithm's start or round. It gets a block's input, its oracle and its random draws.
+            given: each block's input: its state or initial models. The list is emptied, to free the old states.
+        """
+        self._draws_by_block = [self._draws(f.nodes, step) for f in oracles]
+        for f, draws in zip(oracles, self._draws_by_block, strict=True):
             f.rng = draws
-            f.trained = ()
-        blocks = list(map(begin, given, oracles, self._active))
+            f.trained = ()  # Forget the models that local training has returned in the previous round.
+        blocks = list(map(begin, given, oracles, self._draws_by_block))
         given.clear()
         return drive(blocks, self)
 
     def answer(self, requests: list[Any]) -> list[Any]:
         """Return the answer of the network to each block."""
         answers = self._run.network.answer(requests)
-        for draws in self._active:
+        for draws in self._draws_by_block:
             draws.after_request()
         return answers
 

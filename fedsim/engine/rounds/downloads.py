@@ -20,70 +20,79 @@ class Downloads:
 
     Args:
         state: the state before the round.
-        least: the number of parameters that a model sends. Shorter fields are left out.
-        of_server: the fields that only the server uses, whenever they are read.
+        model_size: the number of parameters that a model sends. Shorter fields are left out.
+        server_only_fields: the fields that only the server uses, whenever they are read.
     """
 
-    def __init__(self, state: Any, least: int, of_server: tuple[str, ...]) -> None:
-        self._class: Any = type(state)
-        # The address, the version and the size of each shared tensor of at least `least` numbers that clients may need.
-        self._vectors = {}
+    def __init__(self, state: Any, model_size: int, server_only_fields: tuple[str, ...]) -> None:
+        self._state_class: Any = type(state)
+        # The address, the version and the size of each shared tensor that has at least the size of a model.
+        self._shared_vectors = {}
         for name, value, is_rows in parts_of(state):
-            is_vector = not is_rows and isinstance(value, torch.Tensor) and value.numel() >= least
-            if is_vector and name not in of_server:
-                self._vectors[name] = (value.data_ptr(), value._version, value.numel())
-        self._least = least
-        self._read: set[str] = set()
-        self._needed: set[str] = set()
-        self._received = 0
+            is_vector = not is_rows and isinstance(value, torch.Tensor) and value.numel() >= model_size
+            if is_vector and name not in server_only_fields:
+                self._shared_vectors[name] = (value.data_ptr(), value._version, value.numel())
+        self._model_size = model_size
+        self._fields_read: set[str] = set()
+        self._fields_needed_by_clients: set[str] = set()
+        self._n_numbers_received = 0
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Record the fields that are read from any state of this class. The states themselves stay as they are."""
-        if not self._vectors or "__getattribute__" in vars(self._class):
+        """Record which fields are read from any object of the state's class, by patching its `__getattribute__`.
+
+        The states themselves stay as they are. Nothing is recorded if no shared field is as large as a model, or if the
+        class defines its own `__getattribute__`, which the patch would destroy.
+        """
+        if not self._shared_vectors or "__getattribute__" in vars(self._state_class):
             yield
             return
-        plain = self._class.__getattribute__
+        plain = self._state_class.__getattribute__
 
         def recording(state: Any, name: str) -> Any:
-            self._read.add(name)
+            self._fields_read.add(name)
             return plain(state, name)
 
-        self._class.__getattribute__ = recording
+        self._state_class.__getattribute__ = recording
         try:
             yield
         finally:
-            del self._class.__getattribute__
+            del self._state_class.__getattribute__
 
     @contextmanager
     def answering(self, is_upload: bool) -> Iterator[None]:
-        """Return the context of a request. Fields read before an upload count as needed by the clients.
+        """Wrap the answer to a request, and track which fields of the state the clients need.
 
-        Fields that the server's function reads during the request do not count.
+        What the algorithm reads before an upload may enter the clients' messages, so the clients must have downloaded
+        it. What the server's function reads during the request stays on the server, and is forgotten.
         """
-        before = set(self._read)
+        read_before_request = set(self._fields_read)
         if is_upload:
-            self._needed |= before
+            self._fields_needed_by_clients |= read_before_request
         yield
-        self._read = before
+        self._fields_read = read_before_request
 
     def receive(self, answer: Any) -> None:
         """Count the numbers in the answer to one client."""
         if isinstance(answer, torch.Tensor):
-            self._received += answer.shape[1:].numel()
+            self._n_numbers_received += answer.shape[1:].numel()
         elif isinstance(answer, tuple):
             for part in answer:
                 self.receive(part)
 
     def unsent(self, state: Any) -> list[str]:
-        """Return the changed fields that clients have read, if they exceed the downloads by a model or more."""
+        """Return the names of shared fields that clients have used in this round, but apparently have not received.
+
+        Only fields that the round has changed count. They are reported if their total size exceeds the numbers that a
+        client has received by at least the size of one model.
+        """
         sizes = {}
-        for name in sorted(self._needed & self._vectors.keys()):
-            address, version, size = self._vectors[name]
+        for name in sorted(self._fields_needed_by_clients & self._shared_vectors.keys()):
+            address, version, size = self._shared_vectors[name]
             value = getattr(state, name, None)
             # A field has changed if it is another tensor, or if torch's version counter shows a change in place.
             if isinstance(value, torch.Tensor) and (value.data_ptr(), value._version) != (address, version):
                 sizes[name] = size
-        if sum(sizes.values()) < self._received + self._least:
+        if sum(sizes.values()) < self._n_numbers_received + self._model_size:
             return []
         return list(sizes)

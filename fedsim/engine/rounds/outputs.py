@@ -44,7 +44,7 @@ class Outputs:
         self._run = run
         self._features = features
         self._streams = streams
-        self._is_built_in = comes_with_fedsim(run.problem) and comes_with_fedsim(run.algorithm)
+        self._has_no_custom_code = comes_with_fedsim(run.problem) and comes_with_fedsim(run.algorithm)
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
         self._row_bytes = run.problem.dim * run.start.element_size()
         self._oracles = [self._oracle_of(f.nodes) for f in run.oracles]
@@ -62,22 +62,26 @@ class Outputs:
         a device, stay in their blocks. `k` is the latest round, whose step sizes apply.
         """
         algorithm = self._run.algorithm
+        # Some algorithms fine-tune their output models with the largest step size, instead of that of round k.
         if not algorithm._tunes_with_largest_step:
             algorithm = algorithm.in_round(k)
-        problem = self._run.problem
-        named = algorithm.models()
-        if not named:
+        named_functions = algorithm.models()
+        if not named_functions:
             return self._default_models(blocks, algorithm)
-        # A built-in method may say that a field holds its models, which can then be read without a copy.
-        field = getattr(algorithm, "_model_field", None) if name is None and self._is_built_in else None
+
+        # A built-in method may name the field of its state that holds the models. They are then read without a copy.
+        field = getattr(algorithm, "_model_field", None) if name is None and self._has_no_custom_code else None
         if field and are_large(self._run.layout.rows, self._row_bytes):
             return self._models_in_field(getattr(blocks[0], field))
-        model = algorithm.local_model if name is None else named[name]
-        if iscoroutinefunction(model):
-            return self._completed(self._models_of_coroutine(blocks, model))
-        models = self._trained_models(blocks, model)
-        if problem.node_states is not None:
-            problem.node_states.undo()
+
+        compute_models = algorithm.local_model if name is None else named_functions[name]
+        if iscoroutinefunction(compute_models):
+            return self._with_buffers_and_layers(self._models_of_coroutine(blocks, compute_models))
+        models = self._trained_models(blocks, compute_models)
+        # Training may have changed Python attributes of the nodes' networks, but observing must not change the run.
+        node_states = self._run.problem.node_states
+        if node_states is not None:
+            node_states.undo()
         return models
 
     def _models_in_field(self, field: ClientRows | torch.Tensor) -> Models:
@@ -85,41 +89,50 @@ class Outputs:
         return self._as_models(field.blocks()) if isinstance(field, ClientRows) else self._models_of_server(field)
 
     def _default_models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
-        """Return the models of an algorithm that names no further ones."""
-        if type(algorithm).final_model is not SyncAlgorithm.final_model:
-            return self._completed(self._models_of_coroutine(blocks, algorithm.final_model))
+        """Return the models of an algorithm without named models: from `final_model`, or else from `local_model`."""
+        overrides_final_model = type(algorithm).final_model is not SyncAlgorithm.final_model
+        if overrides_final_model:
+            return self._with_buffers_and_layers(self._models_of_coroutine(blocks, algorithm.final_model))
         parts = []
-        for _, s, f in self._pieces(blocks):
-            x = algorithm.local_model(s, f)
+        for _rows, state, oracle in self._states_by_range(blocks):
+            x = algorithm.local_model(state, oracle)
+            # If these clients use the server's model, all do, so the other ranges need not be computed.
             if algorithm.plays_in_cohorts and states.is_shared(x, blocks[0]):
                 return self._models_of_server(x.detach())
             parts.append(x.detach() if x.requires_grad else x)
-        return self._completed(parts)
+        return self._with_buffers_and_layers(parts)
 
     def _trained_models(self, blocks: Sequence[Any], model: Model) -> Models:
         """Return models that may train during the observation, on copies of the nodes' layers and buffers."""
         problem = self._run.problem
         parts = []
-        # Completing zeros gives the personal layers and the buffers of all nodes.
+        # Features insert each node's personal layers and buffers into a model. A model of zeros gives just these.
         zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
         stored = in_blocks(self._features.complete(zeros))
-        for rows, s, block_oracle in self._pieces(blocks):
+        for rows, s, block_oracle in self._states_by_range(blocks):
             stored_rows = stored.between(rows.start, rows.stop)
             f = self._observing_oracle(block_oracle.nodes, stored_rows)
             x = model(s, f).detach()
             self._check_model_shape(x, stored_rows)
+            # A stride of 0 marks one expanded row. If that is the server's model, all other nodes use it too.
             is_one_row = len(x) == 1 or x.stride(0) == 0
             if states.is_shared(x, blocks[0]) and is_one_row:
                 return self._models_of_server(x)
-            parts.append(f.whole(x) if x.shape[1] == problem.dim else x.expand(len(stored_rows), -1))
+            lacks_buffers = x.shape[1] == problem.dim  # `f.whole` appends them.
+            parts.append(f.whole(x) if lacks_buffers else x.expand(len(stored_rows), -1))
         return self._as_models(parts)
 
     def _observing_oracle(self, nodes: NDArray[np.int64], whole_models: torch.Tensor) -> BlockOracle:
-        """Return an uncounted oracle with the buffers and the personal layers in these nodes' whole models."""
+        """Return an uncounted oracle for these nodes, with the buffers from their `whole_models`.
+
+        A whole model has the common parameters, then the personal layers (`local_dim` of the `dim` parameters), then
+        the buffers. Only oracles of a server's clients store personal layers. Other nodes keep them in their own
+        models.
+        """
         problem = self._run.problem
         device = self._run.start.device
         oracle = self._oracle_of(nodes)
-        # It samples the same batches in every observation, and other ones than the training.
+        # Its batches are numbered from a fixed, high number: the same in every observation, and unlike in training.
         oracle.draws = OBSERVATION
         oracle.buffers = whole_models[:, problem.dim :].to(device)
         if problem.local_dim and self._run.algorithm.plays_in_cohorts:
@@ -137,22 +150,26 @@ class Outputs:
                 "or one row for all"
             )
 
-    def _pieces(self, blocks: Sequence[Any]) -> Iterator[tuple[slice, Any, BlockOracle]]:
-        """Yield ranges of this rank's rows, each with its state and an oracle."""
+    def _states_by_range(self, blocks: Sequence[Any]) -> Iterator[tuple[slice, Any, BlockOracle]]:
+        """Yield consecutive ranges of this rank's rows, each with its state and an oracle.
+
+        Normally, each block is one range. The clients of a server all lie in a single block, so large models are cut
+        into several ranges, which need less memory.
+        """
         run = self._run
         if run.algorithm.plays_in_cohorts and are_large(run.layout.rows, self._row_bytes):
-            copies = not comes_with_fedsim(run.algorithm)
+            copies = not comes_with_fedsim(run.algorithm)  # A custom algorithm could change the rows in place.
             for rows, s in pieces_of_clients(blocks[0], run.layout.rows, self._row_bytes, copies):
                 yield rows, s, self._oracle_of(run.layout.nodes[rows])
             return
         begin = 0
-        for s, f in zip(self._views(blocks), self._oracles, strict=True):
+        for s, f in zip(self._readable_states(blocks), self._oracles, strict=True):
             yield slice(begin, begin + len(f.nodes)), s, f
             begin += len(f.nodes)
 
     def _models_of_server(self, x: torch.Tensor) -> Models:
         """Return the models of nodes that all use the first row of x."""
-        rows = repeated(x[:1].to("cpu", copy=not self._is_built_in), self._run.layout.rows)
+        rows = repeated(x[:1].to("cpu", copy=not self._has_no_custom_code), self._run.layout.rows)
         return self._features.complete(rows) if self._lacks_buffers(x) else rows
 
     def _lacks_buffers(self, x: torch.Tensor) -> bool:
@@ -161,16 +178,23 @@ class Outputs:
         is_whole = problem.buffers and x.shape[1] == problem.dim + problem.buffers
         return bool(self._features.hooks.complete) and not is_whole
 
-    def _completed(self, parts: list[torch.Tensor]) -> Models:
-        """Return the whole models of all nodes, given their parameters by block."""
+    def _with_buffers_and_layers(self, parts: list[torch.Tensor]) -> Models:
+        """Return the models of all nodes, given their parameters by block. Features add buffers and personal layers."""
         if self._lacks_buffers(parts[0]):
-            x = joined(parts)
-            whole = self._features.complete(x.cpu() if self._run.algorithm.plays_in_cohorts else x)
-            parts = list(in_blocks(whole).blocks)
+            parameters = joined(parts)
+            # The models of a server's clients are observed on the CPU.
+            whole_models = self._features.complete(
+                parameters.cpu() if self._run.algorithm.plays_in_cohorts else parameters
+            )
+            parts = list(in_blocks(whole_models).blocks)
         return self._as_models(parts)
 
     def _as_models(self, parts: list[torch.Tensor]) -> Models:
-        """Return the models of all nodes, given by block."""
+        """Combine the models of all blocks into one tensor, or into `RowBlocks` if they are large or on a device.
+
+        The models of a server's clients are always observed on the CPU. `torch.cat` always copies the rows, which
+        protects them from custom code, whereas `joined` avoids a copy where possible.
+        """
         if self._run.algorithm.plays_in_cohorts:
             parts = [moved(part, "cpu") for part in parts]
         # The metrics of a custom problem could change the models.
@@ -179,15 +203,18 @@ class Outputs:
         if not parts[0].is_cpu or are_large(self._run.layout.rows, self._row_bytes):
             return RowBlocks(parts)
         # The next round of a custom algorithm could change the models, too, so `cat` copies them.
-        return joined(parts) if self._is_built_in else torch.cat(parts)
+        return joined(parts) if self._has_no_custom_code else torch.cat(parts)
 
     def _models_of_coroutine(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
-        """Return the models of each block from a coroutine. Its requests do not belong to the run."""
+        """Return the models of each block from an algorithm's method that may communicate.
+
+        The messages only serve the observation, so they must neither be counted nor take simulated time.
+        """
         run = self._run
-        pairs = zip(self._views(blocks), self._oracles, strict=True)
-        with run.costs.only(()):
+        pairs = zip(self._readable_states(blocks), self._oracles, strict=True)
+        with run.costs.only(()):  # The messages are charged to no count.
             models = drive([model(s, f) for s, f in pairs], run.network)
-        self._features.call("discard_steps")
+        self._features.call("discard_steps")  # Features forget the messages that they have just recorded.
         return models
 
     def metrics(self, blocks: Sequence[Any], k: int) -> dict[str, float | None]:
@@ -195,7 +222,9 @@ class Outputs:
         if not self._has_state_metrics:
             return {}
         algorithm = self._run.algorithm.in_round(k)
-        by_block = [algorithm.state_metrics(s, f) for s, f in zip(self._views(blocks), self._oracles, strict=True)]
+        by_block = [
+            algorithm.state_metrics(s, f) for s, f in zip(self._readable_states(blocks), self._oracles, strict=True)
+        ]
         return {name: self._mean_over_nodes([metrics[name] for metrics in by_block]) for name in by_block[0]}
 
     def _mean_over_nodes(self, by_block: Sequence[torch.Tensor | None]) -> float | None:
@@ -208,8 +237,12 @@ class Outputs:
         column = torch.cat(values).cpu().double()[:, None]
         return float(total(column, self._run.layout)[0]) / self._run.layout.n
 
-    def _views(self, blocks: Sequence[Any]) -> Sequence[Any]:
-        """Return the states in the form that algorithms can read."""
+    def _readable_states(self, blocks: Sequence[Any]) -> Sequence[Any]:
+        """Return the state of each block in a form whose fields are tensors, as algorithms expect.
+
+        The engine stores the rows of a server's clients compactly, and not as tensors. A `View` builds the tensor of a
+        field when the field is read.
+        """
         if not self._run.algorithm.plays_in_cohorts:
             return blocks
         rows = np.arange(self._run.layout.rows)

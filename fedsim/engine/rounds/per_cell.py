@@ -23,31 +23,41 @@ class PerCell:
 
     def __init__(self, values: Sequence[float], n: int) -> None:
         self.values = values
-        self._n = n
+        self._n_nodes = n
 
     @cached_property
     def _column(self) -> torch.Tensor:
-        return torch.tensor(self.values, dtype=torch.float64).repeat(self._n)[:, None]
+        return torch.tensor(self.values, dtype=torch.float64).repeat(self._n_nodes)[:, None]
 
-    def _combined(self, operation: Callable[[Any, Any], Any], is_left: bool, other: Any) -> Any:
-        """Apply an operator with this number on its left or right, if every cell gets the same bits as alone."""
+    def _combined(self, operation: Callable[[Any, Any], Any], is_self_left: bool, other: Any) -> Any:
+        """Apply a binary operator to each cell's value and `other`. A cell is one run of a sweep.
+
+        Numbers are combined in Python, exactly as in a single run. Unsupported operands give `NotImplemented`.
+        """
         if isinstance(other, torch.Tensor):
-            return self._combined_with_tensor(operation, is_left, other)
+            return self._combined_with_tensor(operation, is_self_left, other)
         if not isinstance(other, PerCell | int | float):
             return NotImplemented
         others = other.values if isinstance(other, PerCell) else [other] * len(self.values)
-        left, right = (self.values, others) if is_left else (others, self.values)
-        return PerCell(list(map(operation, left, right)), self._n)
+        left, right = (self.values, others) if is_self_left else (others, self.values)
+        return PerCell(list(map(operation, left, right)), self._n_nodes)
 
-    def _combined_with_tensor(self, operation: Callable[[Any, Any], Any], is_left: bool, rows: torch.Tensor) -> Any:
-        """Apply an operator to each row and the value of its cell, unless the rounding would differ from a number's."""
+    def _combined_with_tensor(
+        self, operation: Callable[[Any, Any], Any], is_self_left: bool, rows: torch.Tensor
+    ) -> Any:
+        """Apply a binary operator to each row of a tensor and the value for that row's cell (one run of a sweep).
+
+        Each run must get the same bits as with a plain Python number. Where torch would round a tensor operand
+        differently, the result is `NotImplemented`.
+        """
         # torch divides a number by a tensor with the reciprocal, and has special cases for powers.
-        divides_by_tensor = operation is operator.truediv and is_left
+        divides_by_tensor = operation is operator.truediv and is_self_left
         if divides_by_tensor or operation is operator.pow:
             return NotImplemented
+        # The tensor must be a float64 matrix with one row for each node and cell, like the column of values.
         if rows.dtype is not torch.float64 or rows.shape[:-1] != self._column.shape[:1]:
             return NotImplemented
-        return operation(self._column, rows) if is_left else operation(rows, self._column)
+        return operation(self._column, rows) if is_self_left else operation(rows, self._column)
 
     __add__ = partialmethod(_combined, operator.add, True)
     __radd__ = partialmethod(_combined, operator.add, False)
@@ -60,7 +70,7 @@ class PerCell:
     __pow__ = partialmethod(_combined, operator.pow, True)
 
     def __neg__(self) -> PerCell:
-        return PerCell([-value for value in self.values], self._n)
+        return PerCell([-value for value in self.values], self._n_nodes)
 
     def __bool__(self) -> bool:
         if any(self.values) != all(self.values):
@@ -71,7 +81,7 @@ class PerCell:
         """Compare every value. The default would silently say that none is equal."""
         if not isinstance(other, int | float | str):
             raise TypeError("the cells can only be compared with a constant")
-        return bool(PerCell([value == other for value in self.values], self._n))
+        return bool(PerCell([value == other for value in self.values], self._n_nodes))
 
     __hash__ = None  # pyright: ignore[reportAssignmentType]
 
@@ -84,16 +94,19 @@ def is_built_in(value: Any) -> bool:
 
 
 def merged(values: Sequence[Any], n: int) -> Any:
-    """Return one algorithm, or one of its parameters, for those of all cells with `n` nodes each.
+    """Merge the algorithms of several runs of a sweep (cells), with `n` nodes each, into one algorithm.
+
+    Dataclasses are merged field by field. Floats that differ become a `PerCell`. All other values, including integers,
+    must be equal.
 
     Raises:
-        TypeError: they differ in more than numbers, or contain an object that a run could change.
+        TypeError: the values differ in more than floats, or contain an object that a run could change.
     """
     first = values[0]
     if len(set(map(type, values))) > 1:
         raise TypeError("the cells have parameters of different types")
     if is_dataclass(first) and not isinstance(first, type):
-        # Schedules have already set the step sizes of this round.
+        # `_changing` holds the schedules. It is skipped, because they have already set the step sizes of this round.
         names = vars(first).keys() - {"_changing"}
         by_field = {name: [vars(value)[name] for value in values] for name in names}
         return with_fields(first, **{name: merged(of_cells, n) for name, of_cells in by_field.items()})

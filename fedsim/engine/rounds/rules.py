@@ -61,25 +61,26 @@ class CheckedPlayer(Player):
 
     def __init__(self, run: Run, streams: Streams) -> None:
         super().__init__(run, streams)
-        self.violations: dict[str, str] = {}
-        self._watched: list[_Watched] = []
-        self._when = ""
-        self._options = dict(run.algorithm.options_to_apply)
-        self._read: set[str] = set()
-        self._has_played = False
+        self.violations: dict[str, str] = {}  # for each broken rule and subject, the note for the user
+        self._watched: list[_Watched] = []  # tensors that the algorithm must not change in place
+        self._when = ""  # for messages, such as "in round 3"
+        # The settings that some round must read, each with the advice to give if none does.
+        self._advice_by_option = dict(run.algorithm.options_to_apply)
+        self._options_read: set[str] = set()
+        self._has_played_round = False
         self._downloads: Downloads | None = None
 
     def for_round(self, k: int) -> SyncAlgorithm:
         algorithm = super().for_round(k)
-        return algorithm.derived(_read_options=self._read) if self._options else algorithm
+        return algorithm.derived(_read_options=self._options_read) if self._advice_by_option else algorithm
 
     def refuse_ignored_options(self) -> None:
         """Reject options that no round has read. An option may only be needed in some rounds, or on some ranks."""
-        if not self._options:
+        if not self._advice_by_option:
             return
-        were_read = self._run.total(np.array([int(name in self._read) for name in self._options]))
-        for (name, advice), was_read in zip(self._options.items(), were_read, strict=True):
-            if self._has_played and not was_read:
+        were_read = self._run.total(np.array([int(name in self._options_read) for name in self._advice_by_option]))
+        for (name, advice), was_read in zip(self._advice_by_option.items(), were_read, strict=True):
+            if self._has_played_round and not was_read:
                 error = InputError(
                     f"algorithm.{name}: the rounds of {self._run.algorithm.called} have ignored this setting. Remove"
                     f" it, or {advice}"
@@ -91,13 +92,19 @@ class CheckedPlayer(Player):
         return tensor.clone()
 
     def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
-        """Play the step as `Player` does. Watch the tensors meanwhile, and check the new states afterwards."""
+        """Run the start or a round as `Player` does, and check that the custom algorithm follows the rules.
+
+        Args:
+            step: the number of the round, or `START`.
+            begin: the algorithm's start or round, which returns the coroutine of a block.
+            given: each block's state or initial models.
+        """
         self._begin_watching(step, given, oracles)
         try:
             with self._downloads.watching() if self._downloads else nullcontext():
                 states = super().play(step, begin, given, oracles)
         except RuntimeError as error:
-            self._blame_field_type(error)
+            self._raise_if_field_type_is_cause(error)
             raise
         else:
             self._look_for_changes()
@@ -106,21 +113,26 @@ class CheckedPlayer(Player):
         self._check_fields(states, oracles, is_start=step == START)
         self._check_downloads(states[0])
         self._compare_shared_fields(states[0])
-        self._has_played = step != START
+        self._has_played_round = step != START
+        # Watch the new states until the next round, because observations could change them in place.
         self._watch_given(states)
         return states
 
     def _begin_watching(self, step: int, given: list[Any], oracles: Sequence[BlockOracle]) -> None:
-        """Prepare the checks of a step, whose blocks get the states or start points `given`."""
+        """Start to watch a step's inputs for changes in place, and to track what its clients download.
+
+        `given` has each block's state or initial models. First, report whether observations have changed the states
+        since the last step.
+        """
         self._note_changes_by_observations()
         self._when = "at the start" if step == START else f"in round {step}"
         self._watch_given(given)
         for oracle in oracles:
-            oracle.remark = self._note
+            oracle.remark = self._note  # Through this callback, code that has the oracle can report a violation.
         self._watch_weights(oracles)
         self._downloads = self._downloads_of(given[0], oracles[0])
 
-    def _blame_field_type(self, error: RuntimeError) -> None:
+    def _raise_if_field_type_is_cause(self, error: RuntimeError) -> None:
         """If a field has had the wrong type, raise a RunError that names it as the likely cause of an error."""
         causes = [note for key, note in self.violations.items() if key.startswith("type of field")]
         if causes:
@@ -138,36 +150,49 @@ class CheckedPlayer(Player):
         self._watched = []
 
     def answer(self, requests: list[Any]) -> list[Any]:
+        """Answer the requests, check the type of the message, and watch the answers for changes in place.
+
+        Around a server's function, the watched tensors are checked twice, to tell its changes from those of the blocks.
+        `Attacked` returns the algorithm's own message, so its answer is not watched.
+        """
         first = requests[0]
-        what = type(first).__name__
+        request_name = type(first).__name__
         calls_server = isinstance(first, Serve | Collect)
         if calls_server:
             self._look_for_changes()
         answers = self._answer_with_downloads(requests)
         if calls_server:
             self._look_for_changes(by_server=True)
-        self._check_message(what, getattr(first, "v", None))
+        message = getattr(first, "v", None)
+        self._check_message(request_name, message)
         if not isinstance(first, Attacked):
-            self._watch(f"the answer to {what}", [list(_tensors(answer)) for answer in answers])
+            self._watch(f"the answer to {request_name}", [list(_tensors(answer)) for answer in answers])
         return answers
 
     def _downloads_of(self, state: Any, f: BlockOracle) -> Downloads | None:
-        """Return the record of a round that some clients skip, and None for other rounds."""
-        if f.cohort is None or "unsent fields" in self.violations:
+        """Return a tracker of whether clients read shared fields that they were not sent, or None if needless."""
+        all_clients_take_part = f.cohort is None
+        is_already_reported = "unsent fields" in self.violations
+        if all_clients_take_part or is_already_reported:
             return None
         problem = self._run.problem
-        # The common round passes the last result of a robust rule on to the server's function.
-        of_server = ("change",) if self._run.algorithm.aggregates_robustly else ()
-        return Downloads(state, problem.dim - problem.local_dim, of_server)
+        # With robust aggregation, fedsim's own round reads the last aggregate, the field `change`, only for the server.
+        server_only_fields = ("change",) if self._run.algorithm.aggregates_robustly else ()
+        return Downloads(state, model_size=problem.dim - problem.local_dim, server_only_fields=server_only_fields)
 
     def _answer_with_downloads(self, requests: list[Any]) -> list[Any]:
         """Answer the requests, and record how much the clients download with the answer."""
         first = requests[0]
-        if self._downloads is None or isinstance(first, Attacked):
+        sends_nothing = isinstance(first, Attacked)
+        if self._downloads is None or sends_nothing:
             return super().answer(requests)
-        with self._downloads.answering(is_upload=getattr(first, "v", None) is not None):
+        message = getattr(first, "v", None)
+        with self._downloads.answering(is_upload=message is not None):
             answers = super().answer(requests)
-        self._downloads.receive(answers[0][0] if isinstance(first, Serve) else answers[0])
+        downloaded = answers[0]
+        if isinstance(first, Serve):
+            downloaded, _server_memory = downloaded
+        self._downloads.receive(downloaded)
         return answers
 
     def _check_downloads(self, state: Any) -> None:
@@ -222,7 +247,12 @@ class CheckedPlayer(Player):
                     self._watched.append(_Watched(name, counter, counter._version, is_common))
 
     def _look_for_changes(self, by_server: bool = False) -> None:
-        """Report tensors that have changed since the last look. A server function runs only once for all blocks."""
+        """Report watched tensors that were changed in place since the last look.
+
+        torch raises `counter._version` with every such change, and `version` is its value at the last look. Changing a
+        tensor that several blocks share (`is_common`) is an error, because each block applies the change again. With
+        `by_server`, the change comes from a server's function. That runs only once, so a note is enough.
+        """
         changed = [watched for watched in self._watched if watched.counter._version != watched.version]
         if not changed:
             return
@@ -242,29 +272,37 @@ class CheckedPlayer(Player):
                 f" too. {NEW_TENSORS}",
             )
 
-    def _is_other_type(self, value: Any) -> bool:
-        """Return whether a tensor is as long as a model, but has another type of real numbers."""
-        problem = self._run.problem
-        if not isinstance(value, torch.Tensor) or value.dtype == problem.dtype or not value.is_floating_point():
+    def _is_model_in_other_float_type(self, value: Any) -> bool:
+        """Return whether a tensor has rows of at least a model's length, in another floating-point type."""
+        if not isinstance(value, torch.Tensor):
             return False
-        return value.shape[1:].numel() >= problem.dim
+        problem = self._run.problem
+        has_other_float_type = value.is_floating_point() and value.dtype != problem.dtype
+        return has_other_float_type and value.shape[1:].numel() >= problem.dim
 
-    def _types(self, value: torch.Tensor) -> str:
+    def _describe_type_mismatch(self, value: torch.Tensor) -> str:
         return f"{value.dtype} {self._when}, but the model has {self._run.problem.dtype}".replace("torch.", "")
 
-    def _check_message(self, what: str, v: Any) -> None:
-        # A shorter type is a way to compress a message.
-        for part in v if isinstance(v, tuple) else (v,):
-            if self._is_other_type(part) and part.dtype.itemsize > self._run.problem.dtype.itemsize:
+    def _check_message(self, request_name: str, message: Any) -> None:
+        """Note if a message sends models in a wider floating-point type than the problem's, which wastes bytes.
+
+        A narrower type is not reported, because it is a way to compress a message.
+        """
+        for part in message if isinstance(message, tuple) else (message,):
+            if self._is_model_in_other_float_type(part) and part.dtype.itemsize > self._run.problem.dtype.itemsize:
+                mismatch = self._describe_type_mismatch(part)
                 advice = "These bytes are counted. Convert the message with .to(s.x)"
-                self._note(f"type of {what}", f"{what} has sent {self._types(part)}. {advice}")
+                self._note(f"type of {request_name}", f"{request_name} has sent {mismatch}. {advice}")
 
     def _check_fields(self, states: Sequence[Any], oracles: Sequence[BlockOracle], is_start: bool) -> None:
         """Note fields of another type than the model, and shared fields that depend on the nodes."""
         for name, value, is_rows in parts_of(states[0]):
-            if self._is_other_type(value):
+            if self._is_model_in_other_float_type(value):
                 field = f"{type(states[0]).__name__}.{name}"
-                self._note(f"type of field {name}", f"{field} has {self._types(value)}. Convert it with .to(x0)")
+                self._note(
+                    f"type of field {name}",
+                    f"{field} has {self._describe_type_mismatch(value)}. Convert it with .to(x0)",
+                )
             if not is_rows:
                 self._check_same_in_all_blocks(states, name, is_start)
                 self._note_rows_in_shared_field(states, name, oracles[0])
@@ -276,22 +314,33 @@ class CheckedPlayer(Player):
             return
         field = f"{type(states[0]).__name__}.{name}"
         if not is_start:
-            raise BrokenRule(f"algorithm: {field} differs between blocks of nodes {self._when}. {self._advice}")
+            raise BrokenRule(
+                f"algorithm: {field} differs between blocks of nodes {self._when}. {self._advice_on_shared_field}"
+            )
         # `x0[:1]` is the usual way to start all nodes from the point of the first one.
         self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
 
     def _note_rows_in_shared_field(self, states: Sequence[Any], name: str, first_oracle: BlockOracle) -> None:
-        """Note a shared field that seems to have a row for each node: x with several rows, or a row per client."""
+        """Note a field that is declared as shared by all nodes, but seems to hold one row for each node.
+
+        A shared model `x` must be a single row. Other fields may have several, such as a server's table of all n
+        clients. They are only suspicious if they have exactly one row for each of the fewer nodes in this block.
+        """
         n_rows = _rows_in(getattr(states[0], name))
-        # Other fields may be tables of the server. In several blocks, the rows of nodes would have differed.
+        # With several blocks, such rows would differ between the blocks, which another check has already reported.
         has_row_per_client = len(states) == 1 and n_rows == len(first_oracle.nodes) and n_rows < first_oracle.n
         if n_rows > 1 and (name == "x" or has_row_per_client):
             field = f"{type(states[0]).__name__}.{name}"
             text = f"{field} has {n_rows} rows {self._when}, which only works with a single block of nodes"
-            self._note(f"rows of {name}", f"{text}. {self._advice}")
+            self._note(f"rows of {name}", f"{text}. {self._advice_on_shared_field}")
 
     @property
-    def _advice(self) -> str:
+    def _advice_on_shared_field(self) -> str:
+        """The advice for a field that is declared as shared, but differs between nodes.
+
+        With personal layers (`problem.local`), even the answer to `Mean` differs, because each node gets its own layers
+        back. This does not happen for the clients of a server (`plays_in_cohorts`).
+        """
         advice = "It is declared as Shared. Compute it from shared values, or declare it as Rows"
         if self._run.problem.local_dim and not self._run.algorithm.plays_in_cohorts:
             return f"{advice}: with problem.local, a mean has the personal layers of each node"
@@ -313,12 +362,17 @@ class CheckedPlayer(Player):
         """Raise BrokenRule on all ranks if their values of a shared field differ by more than rounding."""
         first, *others = self._run.layout.transport.gather_objects(_one_row(value))
         if not all(_is_same(first, other) for other in others):
-            error = BrokenRule(f"algorithm: {field} differs between processes {self._when}. {self._advice}")
+            error = BrokenRule(
+                f"algorithm: {field} differs between processes {self._when}. {self._advice_on_shared_field}"
+            )
             error.on_all_ranks = True
             raise error
 
     def compare_processes(self, state: Any) -> None:
-        """Let every rank know the violations that the others have found. All ranks call this."""
+        """Merge the violations that all ranks have found, so that each rank knows them all. All ranks call this.
+
+        `state` belongs to the signature of the `Player` hook, and is not needed here.
+        """
         if self._run.layout.size > 1:
             by_rank = self._run.layout.transport.gather_objects(self.violations)
             self.violations = {}
@@ -330,17 +384,18 @@ class CheckedPlayer(Player):
         return list(self.violations.values())
 
     def save(self) -> dict[str, NDArray]:
-        record = {"violations": self.violations, "read": sorted(self._read & self._options.keys())}
+        record = {"violations": self.violations, "read": sorted(self._options_read & self._advice_by_option.keys())}
         return {SAVED: np.frombuffer(json.dumps(record).encode(), np.uint8)}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
+        """Restore the violations, and the options that rounds have read, from the checkpoint's entry `SAVED`."""
         if SAVED not in saved:
-            # An earlier version has not recorded which options its rounds have read.
-            self._options = {}
+            # An older checkpoint does not say which options were read. Check none, so that none is wrongly rejected.
+            self._advice_by_option = {}
             return
         record = json.loads(saved[SAVED].tobytes())
         self.violations = record["violations"]
-        self._read.update(record["read"])
+        self._options_read.update(record["read"])
 
 
 def _tensors(answer: Any) -> Iterator[torch.Tensor]:

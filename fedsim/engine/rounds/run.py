@@ -88,6 +88,7 @@ class Rounds(Runner):
         siblings: Siblings | None = None,
         oracle: type[BlockOracle] = BlockOracle,
     ) -> None:
+        """Set up the blocks, the network and the features of a run. The class docstring describes the arguments."""
         self.counts = Counts()
         self._costs = RoundCosts()
         self._algorithm = algorithm
@@ -104,6 +105,7 @@ class Rounds(Runner):
         self._run = Run(
             algorithm, problem, layout, self.counts, self._costs, self._network, self._oracles, x0, stop or {}
         )
+        # The player runs the algorithm on all blocks. For a custom algorithm, it also checks the rules.
         player_class = Player if comes_with_fedsim(algorithm) else CheckedPlayer
         self.player = player_class(self._run, self._streams)
         self._clients = Clients(self._run, self.player, self._streams, block) if by_cohort else None
@@ -112,15 +114,16 @@ class Rounds(Runner):
         self._outputs = Outputs(self._run, self._features, self._streams)
         self._states: list[Any] = []
         self._round = 0
-        self._until_close: ExitStack | None = None
-        # Small runs of built-in methods may compute their rounds together with other cells of their sweep.
+        self._open_contexts: ExitStack | None = None  # the features' contexts, between `open` and `close`
+        # Small runs of a sweep (siblings) may be computed together, as further rows of one run (a stack). This needs
+        # `is_built_in`: neither the algorithm nor any of its parameters may contain code of a user.
         is_small = layout.size == 1 and links is None and not by_cohort and block == "auto" and x0.numel() <= SMALL
         is_plain = comes_with_fedsim(problem) and problem.is_compiled and WITH_STACKS.issuperset(self._features.names)
         self._siblings = siblings if is_small and is_plain and is_built_in(algorithm) else None
         if self._siblings and not self._siblings.stack:
             rounds = play_together(self._siblings.algorithms, problem, layout, matrices, x0.clone(), seed)
             self._siblings.stack = Stack(rounds)
-        self._stacked_cells = 0
+        self._n_stacked_cells = 0
         self._is_known_finite = False
 
     def _make_blocks(self, problem: Problem, block: int | Literal["auto"]) -> list[slice]:
@@ -152,31 +155,39 @@ class Rounds(Runner):
 
     @property
     def row_names(self) -> frozenset[str]:
+        """The names of all arrays that have one row for each node, in results and in checkpoints.
+
+        A field of the state has its bare name in results, and the prefix "state." in checkpoints.
+        """
         names = [name for name, is_rows in states.state_fields(type(self._states[0])).items() if is_rows]
-        # The rows of clients are saved as `Kept`, without those of clients that never participated.
+        # Checkpoints leave out the clients that never participated, so those arrays lack a row for each node.
         if self._clients:
-            saved = []
+            checkpoint_names = []
         else:
-            saved = [f"state.{name}" for name in names]
-        return self._features.row_names.union(names, saved)
+            checkpoint_names = [f"state.{name}" for name in names]
+        return self._features.row_names.union(names, checkpoint_names)
 
     @property
     def may_run_ahead(self) -> bool:
         return not (self._hooks.facts or self._hooks.logs)
 
     def start(self) -> None:
-        """Start the algorithm. Its requests and gradients are counted.
+        """Run the algorithm's start. Its requests and gradients are counted.
+
+        A limit of `stop` can interrupt the start by raising `Spent`, or be found exceeded afterwards. Both are errors.
+        A limit that is reached exactly is allowed. Its name goes to `self.spent`, so that no round follows.
 
         Raises:
             InputError: the start alone exceeds a bound of `stop`.
         """
         try:
+            # Features have one context around any number of steps, and one around each single step.
             with self._features.advancing(), self._features.playing(START):
                 self._states = self._start_states()
         except Spent as end:
             raise exceeded_at_start(end.bound, end.limit) from None
         self._costs.commit(self.counts)
-        # Only their type and device are needed from now on.
+        # Free the initial models. Only their type and device are needed from now on.
         self._x0 = self._run.start = self._x0[:0].clone()
         states.share(self._states)
         states.refuse_missing_model(states.state_fields(type(self._states[0])), self._algorithm)
@@ -194,51 +205,61 @@ class Rounds(Runner):
         return self.player.play(START, algorithm.start, points, self._oracles)
 
     def advance(self, until: float) -> None:
-        """Run rounds up to number `until`.
+        """Run rounds up to number `until`, or until a limit of the run is used up (`self.spent`).
 
         Raises:
             Diverged: a row is no longer finite.
         """
         # After `open`, the features' contexts are already entered.
-        with self._features.advancing() if self._until_close is None else nullcontext():
+        with self._features.advancing() if self._open_contexts is None else nullcontext():
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
-        # The check is skipped if the stack has already found this round's values to be finite.
-        if not self._is_known_finite:
-            if self._clients:
-                played = self._clients.played
-            else:
-                played = (self._states, [f.nodes for f in self._oracles])
-            states.refuse_divergence(*played, self._round)
+        # A round that was computed together with other runs of a sweep may have been checked there.
+        if self._is_known_finite:
+            return
+        if self._clients:
+            block_states, nodes_by_block = self._clients.played
+        else:
+            block_states, nodes_by_block = self._states, [f.nodes for f in self._oracles]
+        states.refuse_divergence(block_states, nodes_by_block, self._round)
 
     def _next_round(self) -> None:
-        """Run a round. If a bound ends the run before it, restore the old state."""
+        """Try the next round, and count it as completed unless it exceeds a limit of the run.
+
+        If it does, `_try_round` has already restored the old state.
+        """
         k = self._run.round = self._round
         hooks = self._hooks
         self._network.at_round(k)
         for begin in hooks.begin_round:
             begin(k)
         try:
-            is_accepted = self._try_round(k)
+            is_within_limits = self._try_round(k)
         finally:
             # The totals of a run that fails include the work of its last round.
             self._costs.commit(self.counts)
-        if not is_accepted:
+        if not is_within_limits:
             return
-        states.share(self._states)
+        states.share(self._states)  # All blocks now refer to one copy of each shared field.
         self._round += 1
         for accept in hooks.end_round:
             accept()
 
     def _try_round(self, k: int) -> bool:
-        """Run round k, and return whether the bounds allow it."""
+        """Run round k, and return whether the limits of the run allow it.
+
+        Small runs of a sweep (siblings) may be computed together, as one stack. This run then copies its round from
+        there, if it can, and otherwise computes the round itself.
+        """
         has_bounds = bool(self._hooks.check_bounds)
         # A round is undone if it exceeds a bound. States are never modified, only replaced.
         before = self._states if has_bounds else []
         try:
             # The first `TRIAL` rounds are computed alone, so that the run can compare them with those of the stack.
-            is_stacked = self._siblings is not None and k >= TRIAL and self._take_round(k, self._siblings)
-            if not is_stacked:
+            was_copied = False
+            if self._siblings is not None and k >= TRIAL:
+                was_copied = self._copy_round_from_stack(k, self._siblings)
+            if not was_copied:
                 with self._features.playing(k):
                     self._play_round(k)
         except Spent as end:
@@ -250,14 +271,17 @@ class Rounds(Runner):
         is_undone = has_bounds and self._undo_if_exceeded(before)
         return not is_undone
 
-    def _take_round(self, k: int, siblings: Siblings) -> bool:
-        """Take round k from the stack of the siblings. Return False if this run must continue alone."""
+    def _copy_round_from_stack(self, k: int, siblings: Siblings) -> bool:
+        """Copy round k from the stack, which computes several runs of a sweep (siblings) at once.
+
+        `siblings.cell` is this run's index among them. Return False if this run must continue alone.
+        """
         assert siblings.stack is not None
         begun = time.perf_counter()
-        played = siblings.stack.after(k)
+        played = siblings.stack.after(k)  # the result of round k, computed now unless a sibling has needed it before
         if played is None or not self._can_trust_stack(siblings.stack, siblings.cell, k):
             self._siblings = None
-            self._is_known_finite = False
+            self._is_known_finite = False  # From now on, this run must check its own values.
             return False
         self._adopt_round(played, siblings.cell)
         # The run is charged its share of the stack's time, instead of the time that this call took.
@@ -265,21 +289,29 @@ class Rounds(Runner):
         return True
 
     def _can_trust_stack(self, stack: Stack, cell: int, k: int) -> bool:
-        """Return whether the stack had the same costs and state as this run before round k. It is checked once."""
-        has_taken_rounds = self._stacked_cells > 0
-        if has_taken_rounds:
+        """Return whether the stack, which computes several runs at once, agrees with this run before round k.
+
+        `cell` is this run's index in the stack. Costs, random draws and state must be identical. They are only compared
+        before the first round that this run copies.
+        """
+        has_copied_a_round = self._n_stacked_cells > 0  # The first copied round sets this number.
+        if has_copied_a_round:
             return True
         before = stack.after(k - 1)
         assert before is not None
-        has_same_costs = (before.counts, before.draws) == (vars(self.counts), self._oracles[0].draws)
-        return has_same_costs and states.are_identical(before.states[cell], self._states[0])
+        has_same_costs = before.counts == vars(self.counts)
+        has_same_draws = before.draws == self._oracles[0].draws
+        return has_same_costs and has_same_draws and states.are_identical(before.states[cell], self._states[0])
 
     def _adopt_round(self, played: Played, cell: int) -> None:
-        """Continue with the state, the costs and the exchanges that a stack has computed for this cell."""
+        """Take over the state, the costs and the exchanges of a round that was computed for several runs at once.
+
+        `cell` is this run's index among these runs of a sweep.
+        """
         (oracle,) = self._oracles
         self._states = [played.states[cell]]
-        oracle.draws = played.draws
-        self._stacked_cells = len(played.states)
+        oracle.draws = played.draws  # the number of minibatches so far, from which this run could continue alone
+        self._n_stacked_cells = len(played.states)  # for the result's facts
         self._is_known_finite = played.is_finite
         self._costs.charge(**played.costs)
         for note in self._hooks.exchanged:
@@ -289,16 +321,22 @@ class Rounds(Runner):
     def _play_round(self, k: int) -> None:
         """Run round k with the nodes that are available. The others keep their state."""
         algorithm = self.player.for_round(k)
-        here = self._features.present() if self._hooks.present else None
+        is_present = self._features.present() if self._hooks.present else None
+        # The old state is needed again if the round exceeds a limit, or is interrupted: by a feature that answers
+        # requests, such as the privacy guard, or by the end of the budget of queries.
         can_be_undone = bool(self._hooks.check_bounds or self._hooks.answer) or "queries" in self._run.stop
-        needs_old = can_be_undone or here is not None
+        needs_old_state = can_be_undone or is_present is not None
         if self._clients:
-            self._states = [self._clients.round(algorithm, self._states[0], k, here, needs_old)]
+            self._states = [self._clients.round(algorithm, self._states[0], k, is_present, needs_old_state)]
         else:
-            self._play_blocks(algorithm, k, here, needs_old)
+            self._play_blocks(algorithm, k, is_present, needs_old_state)
 
     def _play_blocks(self, algorithm: SyncAlgorithm, k: int, here: NDArray[np.bool_] | None, needs_old: bool) -> None:
-        """Run round k on all blocks, for the nodes `here` (None: all). With `needs_old`, the old states stay intact."""
+        """Run round k on all blocks, for the nodes in the mask `here` (None: all).
+
+        With `needs_old`, the old states stay intact, and a custom algorithm gets copies of their tensors. The caller
+        always sets it if there is a mask, because absent nodes keep their old rows.
+        """
         # Algorithms may delete fields of the state that they get, to free memory.
         before = self._states
         if needs_old:
@@ -310,9 +348,10 @@ class Rounds(Runner):
         self._let_take_part(here)
         self._states = self.player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), inputs, self._oracles)
         for finish in self._hooks.end_blocks:
-            finish(self._oracles, None)
+            finish(self._oracles, None)  # There is no cohort of clients.
         self._let_take_part(None)
         if here is not None:
+            # Absent nodes get their old rows back.
             parts = zip(self._states, before, self._oracles, strict=True)
             self._states = [states.stay(new, old, here[f.nodes]) for new, old, f in parts]
 
@@ -322,15 +361,20 @@ class Rounds(Runner):
             part.here = here
 
     def _undo_if_exceeded(self, state: list[Any]) -> bool:
-        """If the round exceeds a bound, restore the state before it. Return whether it does."""
+        """If the round has exceeded a limit of the run, restore `state`, the state before it. Return whether it has.
+
+        A limit that is reached exactly leaves the round valid. In both cases, `self.spent` gets the name of the limit,
+        which ends the run.
+        """
         bound = self._features.reached_bound()
         self.spent = None if bound is None else bound.name
         if bound is None or not bound.exceeded:
             return False
+        # Features drop what they have recorded in this round, and return to their own earlier state.
         self._features.call("discard_steps")
         self._states = state
         self._features.call("undo_round")
-        self._network.forget()
+        self._network.forget()  # Its copies of other ranks' rows are outdated.
         # Function values stay counted, because they have been evaluated.
         self._costs.cancel(kept=["queries"])
         return True
@@ -362,31 +406,41 @@ class Rounds(Runner):
         return self.feature("traffic").total()
 
     def facts(self) -> dict[str, Any]:
-        return self._features.merged("facts") | ({"stacked_cells": self._stacked_cells} if self._stacked_cells else {})
+        return self._features.merged("facts") | (
+            {"stacked_cells": self._n_stacked_cells} if self._n_stacked_cells else {}
+        )
 
     local_facts = facts
 
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
+        """Let the features open their files in the run's folder, and enter their contexts until `close`.
+
+        Args:
+            again: whether the run is resumed.
+            saved: the arrays of the checkpoint.
+            observed: returns the value that the metrics have already recorded in a column.
+        """
         self._features.call("open", folder, again, saved, observed)
-        # Entering these contexts takes longer than a small round, so a run with a folder does it only once.
-        self._until_close = ExitStack()
-        self._until_close.enter_context(self._features.advancing())
+        # Entering the contexts takes longer than a small round, so it is done once here, and not in every `advance`.
+        self._open_contexts = ExitStack()
+        self._open_contexts.enter_context(self._features.advancing())
 
     def logs(self, finished: bool) -> dict[str, Mapping[str, NDArray]]:
         return self._features.merged("logs", finished)
 
     def close(self) -> None:
-        contexts = self._until_close
-        self._until_close = None
+        contexts = self._open_contexts
+        self._open_contexts = None
         with contexts or nullcontext():
             self._features.call("close")
 
     def notes(self) -> list[str]:
         """Return notes for readers of the result."""
         notes = [note for of_feature in self._hooks.notes for note in of_feature()] + self.player.notes()
-        if self.spent and not self._round:
-            notes += [f"the run ended before its first round, because of the limit of {self.spent}. Raise this limit"]
-        # Private methods, which need no client, must not reveal that none was sampled.
+        limit_name = self.spent
+        if limit_name and not self._round:
+            notes += [f"the run ended before its first round, because of the limit of {limit_name}. Raise this limit"]
+        # Private methods have `min_clients` 0. They get no such note, since their sample of clients must stay secret.
         if self._clients is not None and self._clients.idle and self._algorithm.min_clients:
             notes += [
                 "no client took part in any round since the run was started or resumed; see algorithm.participants"
@@ -409,7 +463,12 @@ class Rounds(Runner):
         return fields_in_blocks(self._states, self._layout.rows) | self._features.merged("fields")
 
     def save(self) -> dict[str, NDArray]:
-        """Return the state, the round, the number of draws, and the counts of all ranks. All ranks call this."""
+        """Return the arrays of a checkpoint. All ranks call this.
+
+        They hold the state, the data of the features and of the rule checks (`player`), and the counts of all ranks.
+        The entry "round" has two numbers: the round, and the minibatches drawn so far.
+        """
+        # Python values are shared by all blocks, so the first block's are enough.
         saved = states.saved_fields(self.fields(), self._layout) | states.saved_python_values(self._states[0])
         saved["round"] = np.array([self._round, self._oracles[0].draws])
         saved |= self._features.save() | self.player.save()
@@ -417,7 +476,8 @@ class Rounds(Runner):
         return saved | {f"count.{name}": np.array(count) for name, count in counts.items()}
 
     def load(self, saved: dict[str, NDArray]) -> None:
-        self._network.forget()
+        """Continue from the arrays of a checkpoint."""
+        self._network.forget()  # Its copies of other ranks' rows belong to the old state.
         self._round, draws = (int(number) for number in saved["round"])
         # Counts are added up over ranks, so rank 0 continues with those of all.
         counts = {name.removeprefix("count."): int(count) for name, count in saved.items() if name.startswith("count.")}
@@ -428,6 +488,7 @@ class Rounds(Runner):
         self._states = [states.restored(state, saved, rows, self._layout, self._x0.device) for state, rows in blocks]
         self._features.load(saved)
         self.player.load(saved)
-        # The saved round may have used up a budget. A further one would be undone, but its epsilon and queries not.
+        # If the checkpoint has already reached a limit, store the limit's name, which prevents further rounds. Such a
+        # round would be undone, but the privacy budget and the queries that it uses would stay spent.
         bound = self._features.reached_bound()
         self.spent = None if bound is None else bound.name

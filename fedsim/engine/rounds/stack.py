@@ -75,11 +75,19 @@ class _StackedNetwork(LocalNetwork):
         self._rows = cells * layout.n
 
     def answer(self, requests: list[Any]) -> list[Any]:
+        """Answer a plain `Mix` for several runs of a sweep (cells) at once. Raise TypeError for any other request.
+
+        Each node has one row for every cell, and these rows are adjacent. They are mixed as one long row, which is
+        then split again.
+        """
         (request,) = requests
-        is_plain = type(request) is Mix and request.copies is None and request.rows is None
-        if not (is_plain and isinstance(request.v, torch.Tensor) and request.v.shape[:-1] == (self._rows,)):
+        is_plain_mix = type(request) is Mix and request.copies is None and request.rows is None
+        v: Any = request.v if is_plain_mix else None
+        mixes_all_rows = isinstance(v, torch.Tensor) and v.shape[:-1] == (self._rows,)
+        if not mixes_all_rows:
             raise TypeError("the cells can only mix whole rows")
-        mixed = super().answer([Mix(request.v.reshape(self._layout.n, -1), request.matrix)])[0]
+        one_row_per_node = v.reshape(self._layout.n, -1)
+        mixed = super().answer([Mix(one_row_per_node, request.matrix)])[0]
         return [mixed.view(self._rows, -1)]
 
 
@@ -87,6 +95,11 @@ class _StackedOracle(BlockOracle):
     """Samples the minibatch of a node once for all cells."""
 
     def sample(self, sampling: Sampling | None, rng: Draws | None = None) -> Minibatch | None:
+        """Draw one minibatch for each node, and repeat it for all runs of the sweep (cells).
+
+        The rows are ordered by node and then by cell, so `[::cells]` has one row of each node. As in the base class,
+        the batch depends on the seed and on the count of draws, and not on `rng`.
+        """
         if sampling is None:
             return None
         cells = len(self.nodes) // self.n
@@ -108,11 +121,14 @@ class Stack:
         self._played = list[Played]()
 
     def after(self, k: int) -> Played | None:
-        """Return the result of round k, or None if the cells must compute it themselves."""
+        """Return the result of round k for all stacked runs, and compute any rounds that are still missing.
+
+        Return None if the stack cannot compute the round. Each run must then continue alone.
+        """
         try:
             while len(self._played) <= k:
                 self._played.append(next(self._rounds))
-        # If this is an error of the algorithm, every cell raises it again with its own numbers.
+        # No error is lost: if the algorithm is at fault, each run meets the error again when it computes alone.
         except Exception:
             return None
         return self._played[k]
@@ -131,7 +147,11 @@ def play_together(
     x0: torch.Tensor,
     seed: int,
 ) -> Iterator[Played]:
-    """Yield the rounds of the cells whose resolved `algorithms` a function returns. See `Rounds` for the arguments."""
+    """Run several algorithms that differ only in numbers as a single one, and yield the result of each round.
+
+    Each algorithm is one cell of a sweep, and every node has one row for each cell. `algorithms()` returns the resolved
+    algorithms. See `Rounds` for the other arguments.
+    """
     cells = algorithms()
     n = layout.n
     counts = Counts()
@@ -143,7 +163,8 @@ def play_together(
     x0 = x0.repeat_interleave(len(cells), dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
     has_schedules = any(cell._changing for cell in cells)
-    # The stack keeps every round for the other cells. It ends when these copies have used up `free_bytes`.
+    # The caller keeps every round for the other cells, so stop when these copies have used up `free_bytes`. They may
+    # take an eighth of the memory per core, and at most `MOST_BYTES`.
     free_bytes = min(MOST_BYTES, memory() // (8 * free_cores()))
     totals = _of_one_cell(counts, len(cells))
     for k in itertools.count():
@@ -154,6 +175,7 @@ def play_together(
         network.at_round(k)
         state = drive_one(algorithm.round(state, k, f, RoundDraws(streams, f.nodes, k)), network)
         by_cell, stored = _by_cell(state, len(cells), n)
+        # Each cell has its own view of a stored tensor, which takes `VIEW` bytes.
         free_bytes -= sum(rows.nbytes + VIEW * len(cells) for rows in stored)
         if free_bytes < 0:
             return
@@ -161,16 +183,28 @@ def play_together(
         totals = _of_one_cell(counts, len(cells))
         costs = {name: count - totals_before[name] for name, count in totals.items() if count > totals_before[name]}
         is_finite = all(map(states.is_finite, stored))
-        yield Played(by_cell, totals, costs, f.draws, [*sent], is_finite, (time.perf_counter() - begun) / len(cells))
+        yield Played(
+            states=by_cell,
+            counts=totals,
+            costs=costs,
+            draws=f.draws,
+            exchanges=[*sent],
+            is_finite=is_finite,
+            seconds=(time.perf_counter() - begun) / len(cells),
+        )
 
 
-def _record_exchanges(network: LocalNetwork, cells: int) -> list[tuple[Any, Any]]:
-    """Return a list to which the network adds the ends and the size of one cell's messages in every exchange."""
+def _record_exchanges(network: LocalNetwork, n_runs: int) -> list[tuple[Any, Any]]:
+    """Replace the network's hooks by a recorder, and return the list that it fills.
+
+    For every exchange, the list gets the senders and receivers, and the size of a message in a single run.
+    """
     exchanges = []
 
-    def note_exchange(ends: Any, sizes: Any) -> None:
-        # A stacked message holds those of all cells.
-        exchanges.append((ends, same_size(int(sizes[0]) // cells)))
+    def note_exchange(senders_and_receivers: Any, sizes: Any) -> None:
+        # All messages are equally long, so `sizes` has one number. Each message holds those of all stacked runs.
+        bytes_per_run = int(sizes[0]) // n_runs
+        exchanges.append((senders_and_receivers, same_size(bytes_per_run)))
 
     network.hooks = FeatureCalls()
     network.hooks.exchanged = (note_exchange,)
@@ -182,21 +216,25 @@ def _of_one_cell(counts: Counts, cells: int) -> dict[str, int]:
 
 
 def _by_cell(state: Any, cells: int, n: int) -> tuple[list[Any], list[torch.Tensor]]:
-    """Return the state of each cell, and the tensors in them. These are copies, which no later round can change."""
+    """Split the joint state of `cells` runs of a sweep, with n nodes each, into one state for each run.
+
+    Also return the tensors that hold the rows of these states. They are copies, which no later round can change.
+    """
     cell_states = [object.__new__(type(state)) for _ in range(cells)]
-    # Both are indexed by the id of the original, so that fields that are the same tensor remain so.
+    # For the id of each original tensor: its copy `[cells, n, ...]`, and each cell's view of this copy. So fields that
+    # are the same tensor remain so.
     copies = dict[int, torch.Tensor]()
-    rows_by_cell = dict[int, Sequence[torch.Tensor]]()
+    views = dict[int, Sequence[torch.Tensor]]()
     for name, value, is_rows in states.parts_of(state):
         if isinstance(value, torch.Tensor) and is_rows:
             if id(value) not in copies:
                 copies[id(value)] = _copy_by_cell(value, cells, n)
-                rows_by_cell[id(value)] = copies[id(value)].unbind()
-            values = rows_by_cell[id(value)]
+                views[id(value)] = copies[id(value)].unbind()
+            value_by_cell = views[id(value)]
         else:
-            values = _number_of_each_cell(value, cells)
-        for cell_state, of_cell in zip(cell_states, values, strict=True):
-            object.__setattr__(cell_state, name, of_cell)
+            value_by_cell = _shared_value_by_cell(value, cells)
+        for cell_state, value_of_cell in zip(cell_states, value_by_cell, strict=True):
+            object.__setattr__(cell_state, name, value_of_cell)
     return cell_states, list(copies.values())
 
 
@@ -205,8 +243,12 @@ def _copy_by_cell(rows: torch.Tensor, cells: int, n: int) -> torch.Tensor:
     return rows.unflatten(0, (n, cells)).transpose(0, 1).clone(memory_format=torch.contiguous_format)
 
 
-def _number_of_each_cell(value: Any, cells: int) -> Sequence[Any]:
-    """Return each cell's value of a field without rows. Raise TypeError unless it is a number or None."""
+def _shared_value_by_cell(value: Any, cells: int) -> Sequence[Any]:
+    """Return the value of a state's shared field in each of `cells` stacked runs.
+
+    A `PerCell` has a separate number for each run. A plain number or None is the same in all. Anything else raises a
+    TypeError.
+    """
     if isinstance(value, PerCell):
         return value.values
     if value is None or isinstance(value, int | float):

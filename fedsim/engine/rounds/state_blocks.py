@@ -30,21 +30,25 @@ def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Ke
 
 
 def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
-    """Yield ranges of all clients with their state. The clients of a range have all taken part, or none of them.
+    """Yield consecutive ranges of clients with their state, so that a caller never needs all models at once.
+
+    The clients of a range have all taken part, or none of them. The first range is the first client alone.
 
     Args:
         row_bytes: the size of a model.
-        copies: whether the caller may write to the rows, so that it must not get those of the state.
+        copies: whether to copy the rows, because the caller may write to them. The first range is a lazy view of the
+            state in either case.
     """
     # The first client often shows that all have the server's model, and the caller then needs no others.
     yield slice(0, 1), states.View(state, np.arange(1))
     of_clients = {name: value for name, value, _ in states.parts_of(state) if isinstance(value, ClientRows)}
     fields = {name: RowBlocks(value.blocks()) for name, value in of_clients.items()}
-    # A range ends at the size of a piece, and wherever a block of one of the fields ends.
-    ends = {rows, *range(1, rows, rows_of_piece(row_bytes))}
+    # The other ranges begin at row 1. They have a limited length, and also end wherever a stored block of a field ends.
+    most_rows = rows_of_piece(row_bytes)
+    borders = {rows, *range(1, rows, most_rows)}
     for field in fields.values():
-        ends.update(field.ends[1:])
-    for begin, end in pairwise(sorted(ends)):
+        borders.update(field.ends[1:])  # `ends` starts with 0, but row 0 is done.
+    for begin, end in pairwise(sorted(borders)):
         values = {name: moved(field.between(begin, end), of_clients[name].device) for name, field in fields.items()}
         if copies:
             values = {name: _copy_of(value) for name, value in values.items()}
