@@ -48,7 +48,8 @@ class RunFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        # The checkpoint that the run was resumed from: an intact one, whereas a newer one may be damaged.
+        # This list is empty, or has the facts of the checkpoint that the run was resumed from. The next save keeps
+        # that checkpoint as its fallback, because the newest one on disk may have been skipped as damaged.
         self._resumed: list[dict[str, Any]] = []
         path.mkdir(parents=True, exist_ok=True)
 
@@ -95,17 +96,19 @@ class RunFolder:
         root.mkdir(exist_ok=True)
         existing = self.checkpoints()
         number = _unused_number(root, existing)
+        # At most one old checkpoint is kept: the one that the run was just resumed from, or else the newest.
         previous = (self._resumed or existing)[:1]
+        # "grown" describes the files of arrays that only grow. The new checkpoint appends to these files.
         grown_before = previous[0].get("grown", {}) if previous else {}
         file_facts = _write_arrays(root, number, arrays, grown_before)
 
-        # Both checkpoints have the same parameters, of which there may be one for each client.
+        # The manifest stores "parameters" only once. Both checkpoints have the same, and there may be one per client.
         older = [{name: fact for name, fact in checkpoint.items() if name != "parameters"} for checkpoint in previous]
         valid = [{**facts, **file_facts}, *older]
         self.write_manifest(valid)
         self._resumed = []
         # Only now that the new manifest is written can the files that it does not name be removed.
-        _remove_unnamed_files(root, valid)
+        _remove_unreferenced_files(root, valid)
 
     def write_manifest(self, checkpoints: Sequence[Mapping[str, Any]]) -> None:
         """Write the facts of the valid checkpoints, the newest first."""
@@ -210,8 +213,12 @@ def _read_arrays(state_file: Path, facts: Mapping[str, Any]) -> dict[str, np.nda
     return arrays | growing_arrays.load(state_file.parent, facts.get("grown", {}))
 
 
-def _remove_unnamed_files(root: Path, checkpoints: Sequence[Mapping[str, Any]]) -> None:
-    """Remove the files of arrays that belong to none of these checkpoints."""
+def _remove_unreferenced_files(root: Path, checkpoints: Sequence[Mapping[str, Any]]) -> None:
+    """Remove the array files in `root` that none of these checkpoints refers to.
+
+    A checkpoint has one state file. Its entry "grown" lists further files, for arrays that only grow. `patiently`
+    retries if another program has a file open.
+    """
     needed = [checkpoint["file"] for checkpoint in checkpoints]
     for file in root.glob("state-*"):
         if file.name not in needed:
@@ -284,7 +291,10 @@ def _in_words(value: Any) -> Any:
 
 
 def _as_number(key: str, value: Any) -> Any:
-    """Undo `_in_words` for the value of a key. Under the keys in `NAMES`, a text such as "nan" stays a text."""
+    """Turn the texts "inf", "-inf" and "nan" (`WORDS`) in a JSON value back into numbers.
+
+    They stay texts under keys that hold names (`NAMES`), since a variant may be called "nan".
+    """
     if isinstance(value, list):
         return [_as_number(key, inner) for inner in value]
     if isinstance(value, str) and value in WORDS and key not in NAMES:
@@ -294,12 +304,15 @@ def _as_number(key: str, value: Any) -> Any:
 
 def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
     """Write `run.json` or `study.json`. They contain the inode of the folder, so that a copy can be recognised."""
-    # Work on a copy does not make it trusted, nor the folders that are made from its scenarios.
+    # A matching inode marks a folder as the user's own, and so as trusted. While fedsim works on an untrusted copy, it
+    # writes no inode. Otherwise, the copy and the folders made from its scenarios would become trusted.
     inode = None if is_distrusting() else file.parent.stat().st_ino
     # The hash exists already if the facts were read from such a file.
     text = to_json({name: fact for name, fact in facts.items() if name != "sha256"} | {"inode": inode})
-    # The hash becomes the last entry, in place of the closing brace.
-    write_whole(file, f'{text[:-2]},\n  "sha256": "{_hash(json.loads(text))}"\n}}\n')
+    # The hash covers the facts as a reader will parse them. It is appended to the text as the last entry.
+    sha256 = _hash(json.loads(text))
+    unclosed_text = text.removesuffix("\n}")
+    write_whole(file, f'{unclosed_text},\n  "sha256": "{sha256}"\n}}\n')
 
 
 def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
@@ -323,9 +336,10 @@ def _parse_facts(text: str, needed: Sequence[str]) -> dict[str, Any]:
             raise ValueError(f"it has no {name}")
     if stored_hash not in (None, _hash(facts)):
         raise ValueError("it is not what was written")
-    # Few files contain inf or nan, and a search for them is faster than a check of each value.
-    may_have_words = any(f'"{word}"' in text for word in WORDS)
-    return from_json(json.dumps(facts)) if may_have_words else facts
+    # Non-finite numbers are stored as the texts in `WORDS`, such as "inf". `from_json` restores them while it parses,
+    # which needs a second pass. Few files contain them, and a search is faster than a check of each value.
+    may_have_non_finite = any(f'"{word}"' in text for word in WORDS)
+    return from_json(json.dumps(facts)) if may_have_non_finite else facts
 
 
 def _hash(plain: Any) -> str:

@@ -62,10 +62,12 @@ def outcomes(runs: Sequence[Result]) -> str:
 
 
 def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> tuple[NDArray[np.float64], ...] | None:
-    """Return costs up to the `_common_end` of runs, and the lower end, the median and the upper end of the metric.
+    """Return the curve of a metric over several runs as four arrays: `(costs, lower, median, upper)`.
 
-    The ends are the quartiles, or both of two runs. Straight lines join the observations of a metric, on a logarithmic
-    axis if it has one. Counts and the privacy loss are steps. The result is None if no run has a value.
+    `lower` and `upper` are the quartiles, or the minimum and the maximum if there are only two runs. Runs that were
+    observed at different costs are resampled on a common grid. If `logarithmic`, the interpolation and the quantiles
+    use logarithms. Counts and the privacy loss are not interpolated, but keep their last value. The result is None if
+    no run has a value.
     """
     runs = [run for run in runs if len(known(run, metric))]
     if not runs:
@@ -109,18 +111,18 @@ def _resampled(
 
 
 def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]) -> float:
-    """Return the cost up to which the median of runs is known.
+    """Return the cost up to which the median of the runs is known.
 
-    A run that `stop` has ended at the goal of this metric is ahead of those that continue. It therefore does not change
-    the median until half of the runs have ended. Any other run ends the line.
+    In general, that is where the first run ends. The exception is a run that stopped because it reached the goal of
+    this metric. It is known to be ahead of the others, so the median stays known until half of the runs have ended.
     """
-    at_goal = f"{metric} <= ", f"{metric} >= "
-    ends = [
+    goal_prefixes = f"{metric} <= ", f"{metric} >= "
+    ends_without_goal = [
         cost
         for run, cost in zip(runs, last_costs, strict=True)
-        if not str(run.facts.get("stopped_by")).startswith(at_goal)
+        if not str(run.facts.get("stopped_by")).startswith(goal_prefixes)
     ]
-    return min([median_low(last_costs), *ends])
+    return min([median_low(last_costs), *ends_without_goal])
 
 
 def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | None:
@@ -153,7 +155,11 @@ def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
 
 
 def final_value(runs: Sequence[Result], column: str) -> Spread:
-    """Return the last value of a column. If a run broke off, the variant has no final metric."""
+    """Return the quartiles of the last values of a column over the runs, or a text that says why there are none.
+
+    For a metric, the text gives the outcomes of the runs that diverged, failed or were killed, if there are any. It is
+    "not private" if observed runs lack the privacy loss `epsilon`, and a dash if other values are missing.
+    """
     if column_of(column).kind == "metric":
         broken = [run for run in runs if broke_off(run)]
         if broken:
@@ -174,10 +180,12 @@ def start_of(run: Result, metric: str) -> float:
 
 
 def rounding_level(run: Result, metric: str) -> float:
-    """Return the level of a metric below which differences are rounding errors; 0 if its minimum is not zero.
+    """Return the level of a metric below which differences are rounding errors.
 
-    Exact methods stall there, at a value that depends on the order of sums and not on the method.
+    Exact methods stall there, at a value that depends on the order of sums and not on the method. `LOST` and `SUMMED`
+    are the factors by which ill-conditioning and a sum over all records may amplify the machine precision `EPSILON`.
     """
+    # The power is 1 for errors, 2 for squared errors, and 0 for metrics whose minimum is not zero.
     power = column_of(metric).rounding
     if not power:
         return 0.0
@@ -210,15 +218,18 @@ def at_edges(result: Result | StudyResult) -> dict[str, list[str]]:
 
 
 def edge_notes(result: Result | StudyResult) -> list[str]:
-    """Return the notes below tables and figures: a line for every variant whose cell is at an edge of the grid.
+    """Return footnotes on the tuned variants whose best parameters may lie outside those that were tried.
 
-    If a study reports several values of an axis, each method has one line for all of them.
+    Each note begins with the dagger (`EDGE`) that marks these variants in tables and figures. If a study reports
+    several values of an axis, each method has one note for all of them.
     """
     space = "range" if result.facts.get("select", {}).get("trials") else "grid"
     notes = []
     unsettled = []
     for (method, edges), values in _reported_values_by_edge(result).items():
         label = f"{method} ({'; '.join(values)})" if any(values) else method
+        # `edges` is a text with commas. It names the axes on which the selected value is at an end of the grid, and
+        # its last item is `UNSETTLED` if a search had not settled. Such searches share one note, at the end.
         if UNSETTLED in edges:
             unsettled.append(label)
         if edges != UNSETTLED:
@@ -230,7 +241,11 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
 
 
 def _reported_values_by_edge(result: Result | StudyResult) -> dict[tuple[str, str], list[str]]:
-    """Return for each method and description of edges the reported values at which the method is at these edges."""
+    """Group the variants whose tuned parameters are at an edge of their tuning grid.
+
+    A study may tune a method separately for several values of a key, such as `topology.n`. The result maps `(method,
+    text that names the edges)` to the titles of these values. Without such a key, the title is empty.
+    """
     reported_as = {run.variant: run.facts.get("reported_as") for run in result.runs}
     values_by_edge: dict[tuple[str, str], list[str]] = {}
     for variant, edges in at_edges(result).items():

@@ -40,28 +40,37 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
             between them. None: one group, "".
 
     Returns:
-        Titles such as `n = 8`, and for each the variants. The same method has the same name in all of them. A variant
-        at the edge of its grid ends in a dagger.
+        Titles such as `n = 8`, and for each the variants. The same method has the same name in all of them. A name
+        ends in a dagger if the tuning has selected the first or last value that it tried, so that a better may exist.
 
     Raises:
         InputError: no run has the key.
     """
-    lines = []
+    variant_lines = []
     for result in results:
-        lines += [_Line(result, name, runs, name in at_edges(result)) for name, runs in variants(result).items()]
+        variant_lines += [
+            _Line(result, name, runs, name in at_edges(result)) for name, runs in variants(result).items()
+        ]
     if by is None:
-        return {"": _named(lines)}
+        return {"": _runs_by_name(variant_lines)}
     if by == FOLDER:
         titles = path_titles([result.folder for result in results])
-        groups = {titles[result.folder]: [line for line in lines if line.source is result] for result in results}
-        return _marked(groups)
-    if by == reported_axis(results) and all("reported_as" in line.runs[0].facts for line in lines):
-        return _reported(lines)
-    return _by_key(command, lines, by)
+        groups = {
+            titles[result.folder]: [line for line in variant_lines if line.source is result] for result in results
+        }
+        return _named_groups(groups)
+    # If the study itself reports its variants by this key, its runs have recorded their group and their method.
+    if by == reported_axis(results) and all("reported_as" in line.runs[0].facts for line in variant_lines):
+        return _by_reported_value(variant_lines)
+    return _by_key(command, variant_lines, by)
 
 
 def _by_key(command: str, lines: Sequence[_Line], by: str) -> dict[str, Lines]:
-    """Return the lines for each value of a key of their scenarios."""
+    """Group variants by the value of the scenario key `by`, and return `{title: {variant: runs}}`.
+
+    A `_Line` is a variant with its runs. It is split if its runs differ in the key. The key may be a section of the
+    scenario, so each run has a dictionary of settings.
+    """
     values = {run.folder: value_of(run, by) for line in lines for run in line.runs}
     if not any(values.values()):
         known = [FOLDER, *dict.fromkeys(key for line in lines for key, _ in nested(line.runs[0].settings))]
@@ -75,17 +84,22 @@ def _by_key(command: str, lines: Sequence[_Line], by: str) -> dict[str, Lines]:
         for title in dict.fromkeys(titles[run.folder] for run in line.runs):
             runs = [run for run in line.runs if titles[run.folder] == title]
             groups.setdefault(title, []).append(replace(line, runs=runs))
-    texts = {titles[folder]: [_text(value) for value in leaves.values()] for folder, leaves in values.items()}
-    return _marked(_without_titles(groups, texts))
+    # The names of the variants need not repeat the values that the title of their group shows.
+    values_by_title = {titles[folder]: [*map(_text, settings.values())] for folder, settings in values.items()}
+    return _named_groups(_shorten_names(groups, values_by_title))
 
 
-def _reported(lines: Sequence[_Line]) -> dict[str, Lines]:
-    """Return the methods of a study for each value that it reports, as `run.json` names them."""
+def _by_reported_value(lines: Sequence[_Line]) -> dict[str, Lines]:
+    """Group variants as their study reports them, and return `{title: {method: runs}}`.
+
+    A study may report each method for several values of a key. The entry `reported_as` in `run.json` then has the title
+    of the run's value and the name of its method. A tuning run also keeps the tried parameters (its cell) in its name.
+    """
     groups: dict[str, list[_Line]] = {}
     for line in lines:
         names = line.runs[0].facts["reported_as"]
         groups.setdefault(names["value"], []).append(replace(line, name=names["method"] + _cell_of(line)))
-    return _marked(groups)
+    return _named_groups(groups)
 
 
 def _cell_of(line: _Line) -> str:
@@ -94,16 +108,18 @@ def _cell_of(line: _Line) -> str:
     return line.name.removeprefix(facts.get("of") or "") if facts.get("is_tuning") and facts.get("cell") else ""
 
 
-def _marked(groups: Mapping[str, Sequence[_Line]]) -> dict[str, Lines]:
-    """Return the lines of each group by their names. A method at the edge of any grid has a dagger in all groups.
+def _named_groups(groups: Mapping[str, Sequence[_Line]]) -> dict[str, Lines]:
+    """Return `{title: {name: runs}}` for groups of variants, with the same name for a method in all groups.
 
-    It therefore has one row in a table, and one colour in a figure. The note below says where it is at an edge.
+    `at_edge` means that the tuned parameters are at an edge of those tried. The name then gets a dagger, which refers
+    to a footnote. If one group needs the dagger, all get it, so that the method has one row in a table and one colour
+    in a figure.
     """
     at_any_edge = {line.name for lines in groups.values() for line in lines if line.at_edge}
     named = {}
     for title, lines in groups.items():
         marked = [replace(line, at_edge=line.name in at_any_edge) for line in lines]
-        named[title] = _named(marked, [*groups.values()])
+        named[title] = _runs_by_name(marked, groups=[*groups.values()])
     return named
 
 
@@ -143,10 +159,12 @@ def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
     return titles
 
 
-def _named(lines: Sequence[_Line], groups: Sequence[Sequence[_Line]] = ()) -> Lines:
-    """Return lines by their names; if a name occurs in several results, each stands after its result's folder.
+def _runs_by_name(lines: Sequence[_Line], groups: Sequence[Sequence[_Line]] = ()) -> Lines:
+    """Return the runs of each variant in `lines`, by the name that tables and figures show.
 
-    If a name is repeated in one of the `groups`, the names in all of them have folders.
+    `groups` are all groups of the table or figure; by default, `lines` is the only one. If any group has a name twice,
+    every name begins with the folder of its result, as in `folder: name`. A dagger (`EDGE`) follows if the tuned
+    parameters are at an edge of their grid.
     """
     groups = groups or [lines]
     repeated = any(len({line.name for line in group}) < len(group) for group in groups)
@@ -178,16 +196,19 @@ def _titles(by: str, values: Mapping[Path, Leaves]) -> dict[Path, str]:
     return {folder: _title(leaves, shown) or f"no {by}" for folder, leaves in values.items()}
 
 
-def _title(leaves: Leaves, names: Sequence[str]) -> str:
-    """Return the named settings as a title such as `ring, n = 8`, in which texts have no name."""
+def _title(settings: Leaves, shown_keys: Sequence[str]) -> str:
+    """Return a title such as `ring, n = 8` from some of the settings, which have dotted keys such as `topology.n`.
+
+    A string stands alone. Any other value follows the last part of its key.
+    """
     parts = []
-    for name in names:
-        value = leaves.get(name)
+    for key in shown_keys:
+        value = settings.get(key)
         if isinstance(value, str):
             parts.append(value)
         elif value is not None:
-            short_name = name.rpartition(".")[2]
-            parts.append(f"{short_name} = {_text(value)}")
+            short_key = key.rpartition(".")[2]
+            parts.append(f"{short_key} = {_text(value)}")
     return ", ".join(parts)
 
 
@@ -197,13 +218,18 @@ def _text(value: Any) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def _without_titles(
-    groups: Mapping[str, Sequence[_Line]], texts: Mapping[str, Sequence[str]]
+def _shorten_names(
+    groups: Mapping[str, Sequence[_Line]], values_by_title: Mapping[str, Sequence[str]]
 ) -> dict[str, list[_Line]]:
-    """Leave out of variants' names what the title says: `EXTRA, n=8` and `EXTRA, n=16` are one method."""
+    """Remove from the names of variants the parts that only repeat the title of their group.
+
+    In the group `n = 8`, whose values are `["8"]`, the name `EXTRA, n=8` becomes `EXTRA`. It is then the same method as
+    `EXTRA, n=16` in another group.
+    """
     shorter = {}
     for title, lines in groups.items():
-        redundant = {part for part in _parts_only_in(title, groups) if _mentions(part, texts[title])}
+        parts_unique_to_group = _parts_only_in(title, groups)
+        redundant = {part for part in parts_unique_to_group if _mentions(part, values_by_title[title])}
         shorter[title] = [replace(line, name=_without(line.name, redundant)) for line in lines]
     return shorter
 

@@ -128,9 +128,10 @@ def _uncommon_character(c: str) -> str:
     if plain and form in ("<super>", "<sub>"):
         mark = "^" if form == "<super>" else "_"
         return f"${mark}{{{plain}}}$"
-    # Engines with Unicode show the character itself, and the others its plain form or its code.
-    code = rf"{{\tiny {ord(c):X}}}"
-    return f"{OTHER}{{{c}}}{{{escaped(plain) if plain.strip() else code}}}"
+    code_point = r"{\tiny " + f"{ord(c):X}" + "}"
+    fallback = escaped(plain) if plain.strip() else code_point
+    # The macro `OTHER` prints its first argument if the engine supports the character, and otherwise its second one.
+    return OTHER + "{" + c + "}{" + fallback + "}"
 
 
 def _greek(name: str, capital: bool, final: bool) -> str:
@@ -168,11 +169,13 @@ def _spanning_headings(spans: Sequence[tuple[str, int]]) -> list[str]:
 
 
 def framed(comment: str, lines: Sequence[str]) -> str:
-    """Return the lines of tables in a group with a small font, after a comment on what they show and need."""
+    """Wrap lines of LaTeX in a group with a small font, and put a LaTeX comment above the group."""
     head = [f"% {' '.join(comment.splitlines())}; needs \\usepackage{{booktabs}}"]
+    # `OTHER` is the macro that prints uncommon characters. It is only defined if a line uses it.
     if any(OTHER in line for line in lines):
-        head.append(PREAMBLE[0])
-        lines = [PREAMBLE[1], *lines]
+        macro_comment, macro_definition = PREAMBLE
+        head.append(macro_comment)
+        lines = [macro_definition, *lines]
     return "\n".join([*head, rf"{{\footnotesize\setlength{{\tabcolsep}}{{{GAP:g}pt}}%", *lines, "}"])
 
 
@@ -190,7 +193,11 @@ def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
 
 
 def fitted(section: Section) -> Section:
-    """Return a table that is no wider than a column if it can be: without words for a value, then without quartiles."""
+    """Shorten the cells of a table until it fits into the width of a text column of a paper, if possible.
+
+    First, dashes replace texts such as `not reached`. If that is not enough, the quartiles are dropped from cells such
+    as `2 [1, 3]`.
+    """
     if width_of(section) > COLUMN:
         section = without_words(section)
     if width_of(section) > COLUMN:

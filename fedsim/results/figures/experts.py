@@ -33,7 +33,11 @@ TERMS = {"gap": "D(p) - OPT", "benefit": "rise: switching benefits", "penalty": 
 
 
 def draws(result: Result | StudyResult, metric: str) -> bool:
-    """Return whether `metric` is a family of columns (`load.0.3`, ...) or the Lagrangian with its terms."""
+    """Return whether this module has a special plot for `metric` that the result has the columns for.
+
+    There are such plots for the regret, for the Lagrangian (whose terms include the column `benefit`), and for a family
+    of columns with a common prefix, such as `load.0.3` for `load`.
+    """
     columns = result.runs[0].columns
     if metric == "lagrangian":
         return "benefit" in columns
@@ -43,10 +47,20 @@ def draws(result: Result | StudyResult, metric: str) -> bool:
 
 
 def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Width | None = None) -> Drawing:
-    """Plot the metric for the first run of every variant, with one panel for each."""
+    """Plot the metric with one panel for each variant. The regret uses all runs, and other metrics the first one.
+
+    The plots of the regret and of the Lagrangian have labelled lines, so they get a legend. The panels of the
+    Lagrangian each have their own y axis.
+    """
+    # `draws` says whether a run has the columns for this plot.
     groups = {name: runs for name, runs in variants(result).items() if draws(runs[0], metric)}
     for_paper = width is not None
-    inches = 3.3 * min(3, len(groups)) + 0.5 if width is None else inches_of("plot", width)
+    if width is None:
+        panel_inches, margin_inches = 3.3, 0.5
+        panels_per_row = min(3, len(groups))
+        inches = panel_inches * panels_per_row + margin_inches
+    else:
+        inches = inches_of("plot", width)
     rows, columns, height = _arrangement(len(groups), inches)
     shares_y = metric != "lagrangian"
     with panels(rows, columns, (inches, height), for_paper, sharex=True, sharey=shares_y) as (figure, axes):
@@ -66,15 +80,20 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
 
 def _arrangement(n_panels: int, inches: float) -> tuple[int, int, float]:
     """Return the rows, the columns (at most three) and the height of a figure that is `inches` wide."""
-    room = inches - 0.4
+    side_margin, vertical_margin, least_panel_height = 0.4, 0.5, 1.3  # inches
+    height_per_width = 0.72
+    room = inches - side_margin
     columns = max(1, min(3, n_panels, int(room / NARROWEST)))
     rows = math.ceil(n_panels / columns)
-    panel_height = max(1.3, 0.72 * room / columns)
-    return rows, columns, panel_height * rows + 0.5
+    panel_height = max(least_panel_height, height_per_width * room / columns)
+    return rows, columns, panel_height * rows + vertical_margin
 
 
 def _draw_panel(axis: Axes, runs: list[Result], metric: str) -> Any:
-    """Draw the panel of a variant. Return its heat map, which only loads have, or else None."""
+    """Draw the panel of a variant. Return the heat map if the metric is `load`, and otherwise None.
+
+    A metric without a special plot is a family of columns with a common prefix, such as the bias of each expert.
+    """
     if metric == "load":
         return _draw_heat_map(axis, runs[0].metrics)
     if metric == "lagrangian":
@@ -162,7 +181,11 @@ def _draw_regret(axis: Axes, runs: list[Result]) -> None:
 
 
 def predicted(law: dict[str, Any], steps: np.ndarray, start: float) -> np.ndarray:
-    """Return the growth that `check` prints (`predicted growth per ln N`, ...), from `start` at the first step."""
+    """Return the regret that theory predicts at the step counts `steps`, beginning with the value `start`.
+
+    `law["formula"]` is the text "predicted growth per SHAPE", where N is the number of steps. For the shape `N^power`,
+    `law["value"]` is the exponent. For `ln N`, `sqrt N` and `N`, it is the factor in front of the shape.
+    """
     shape = law["formula"].removeprefix("predicted growth per ")
     if shape == "N^power":
         return start * (steps / steps[0]) ** law["value"]

@@ -87,12 +87,16 @@ class Look:
 
     @property
     def line(self) -> dict[str, Any]:
-        """Options for matplotlib's `plot`. From the ninth variant on, markers are hollow."""
+        """Options for matplotlib's `plot`.
+
+        Markers are filled in the first pass through the colours, and then alternate.
+        """
         # Each pass through the colours shifts the markers, and has another line style.
         turn = self.index // len(COLOURS)
+        marker_shift = 3  # It is coprime to the number of markers, so a colour gets another marker in each pass.
         return {
             "color": self.colour,
-            "marker": MARKERS[(self.index + 3 * turn) % len(MARKERS)],
+            "marker": MARKERS[(self.index + marker_shift * turn) % len(MARKERS)],
             "markerfacecolor": "white" if turn % 2 else self.colour,
             "linestyle": STYLES[turn % len(STYLES)],
         }

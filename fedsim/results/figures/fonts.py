@@ -12,10 +12,8 @@ from typing import Any
 
 LOG = logging.getLogger(__name__)
 EAST_ASIAN = ("CJK", "HIRAGANA", "KATAKANA", "HANGUL", "BOPOMOFO", "IDEOGRAPHIC", "FULLWIDTH")
-PACKAGES = {  # Debian and Ubuntu, Fedora
-    True: "fonts-noto-cjk (Debian, Ubuntu) or google-noto-sans-cjk-fonts (Fedora)",
-    False: "fonts-noto-core (Debian, Ubuntu) or google-noto-sans-fonts (Fedora)",
-}
+EAST_ASIAN_PACKAGES = "fonts-noto-cjk (Debian, Ubuntu) or google-noto-sans-cjk-fonts (Fedora)"
+GENERAL_PACKAGES = "fonts-noto-core (Debian, Ubuntu) or google-noto-sans-fonts (Fedora)"
 
 
 def families(texts: Iterable[str]) -> list[str]:
@@ -27,7 +25,7 @@ def families(texts: Iterable[str]) -> list[str]:
     missing = characters - _characters(_file(tuple(usual)))
     if not missing:
         return usual
-    return [*usual, *_others("".join(sorted(missing)))]
+    return [*usual, *_fallback_families("".join(sorted(missing)))]
 
 
 def use_fonts(figure: Any) -> None:
@@ -50,24 +48,25 @@ def without_glyph_warnings() -> Iterator[None]:
 
 
 @cache
-def _others(missing: str) -> tuple[str, ...]:
+def _fallback_families(missing: str) -> tuple[str, ...]:
     """Return font families that together contain these characters. If some are missing, suggest a package."""
     from matplotlib import font_manager
 
     names = []
     uncovered = set(missing)
+    # The system is searched again, because matplotlib's list of fonts may be outdated. Regular styles come first.
     files = sorted(font_manager.findSystemFonts(), key=lambda file: ("Regular" not in file, file))
-    if uncovered:
-        for file in files:  # matplotlib's list of fonts may be outdated.
-            covered = uncovered & _characters(file)
-            if covered:
-                font_manager.fontManager.addfont(file)
-                names.append(font_manager.get_font(file).family_name)
-                uncovered -= covered
+    for file in files:
+        covered = uncovered & _characters(file)
+        if covered:
+            font_manager.fontManager.addfont(file)
+            names.append(font_manager.get_font(file).family_name)
+            uncovered -= covered
     if uncovered:
         shown = "".join(sorted(uncovered)[:10])
         is_east_asian = any(unicodedata.name(c, "").startswith(EAST_ASIAN) for c in uncovered)
-        LOG.warning("No installed font has the characters %s. Install %s.", shown, PACKAGES[is_east_asian])
+        packages = EAST_ASIAN_PACKAGES if is_east_asian else GENERAL_PACKAGES
+        LOG.warning("No installed font has the characters %s. Install %s.", shown, packages)
     return tuple(dict.fromkeys(names))
 
 

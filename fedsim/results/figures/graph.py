@@ -20,7 +20,7 @@ from fedsim.results.result import Folder, several
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-MOST = 4  # variants in a figure by default
+MAX_DEFAULT_VARIANTS = 4  # variants in a figure by default
 COLOURS = "RdYlBu_r"
 
 
@@ -43,7 +43,7 @@ def plot_graph(
             row of panels, with the end of each run.
         variants: names of the variants to draw (default: the first four).
         out: a `.png`, `.svg` or `.pdf` file, or a `.gif` file for an animation of all frames. A name without suffix
-            gives all four. The default is `plots/graph` in the folder of the first result.
+            gives each of these formats. The default is `plots/graph` in the folder of the first result.
         width: width for a paper, as in `plot`.
 
     Raises:
@@ -51,36 +51,46 @@ def plot_graph(
     """
     results = several(result)
     if out is None:
+        # The folder may come from someone else, so check that it is safe to write into.
         refuse_traps(results[0].folder)
     file = Path(out) if out else results[0].folder / "plots" / "graph"
     graphs = _graphs(results, variants)
     if at and not all(0 <= clock < np.inf for clock in at):
         raise InputError(f"plot: at: got {list(at)}. Give rounds or times of at least 0")
     drawings = []
-    if file.suffix != ".gif":
+    wants_picture = file.suffix != ".gif"
+    wants_film = file.suffix not in FORMATS
+    # `_draw` passes the open figure to a function that writes the files. An infinite time selects the end of a run.
+    if wants_picture:
         drawings.append(_draw(graphs, at or [np.inf], width, lambda figure, _: save(figure, file, FORMATS)))
-    if file.suffix not in FORMATS:
+    if wants_film:
         film = file if file.suffix == ".gif" else file.with_name(f"{file.name}.gif")
         drawings.append(_draw(graphs, [np.inf], width, lambda figure, show: _animate(figure, show, graphs, film)))
     return Drawing([path for drawing in drawings for path in drawing], drawings[0].figure)
 
 
 def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, tuple[Frames, str]]:
-    """Return the frames of the variants to draw, each with the name of its clock."""
-    lines = {name.removesuffix(EDGE): runs for name, runs in grouped("plot", results)[""].items()}
-    for name in variants or ():
+    """Return for each variant to draw its frames and its unit of time, "round" or "time".
+
+    All requested `variants` must have frames. Without a request, the first few variants that have frames are used.
+    """
+    requested = variants or ()
+    # Without a key to group by, there is a single group. Its names may end in a dagger (`EDGE`) for a footnote.
+    (only_group,) = grouped("plot", results).values()
+    lines = {name.removesuffix(EDGE): runs for name, runs in only_group.items()}
+    for name in requested:
         if name not in lines:
             raise InputError(
                 f"plot: there is no variant {name!r}{did_you_mean(name, lines)}. Use one of {', '.join(lines)}"
             )
     graphs: dict[str, tuple[Frames, str]] = {}
-    for name in variants or lines:
-        if not variants and len(graphs) >= MOST:
+    for name in requested or lines:
+        if not requested and len(graphs) >= MAX_DEFAULT_VARIANTS:
             break
         run = lines[name][0]
         if frames := read_frames(run.folder):
             graphs[name] = frames, "round" if run.has("round") else "time"
-    if not graphs or len(graphs) < len(variants or ()):
+    if not graphs or len(graphs) < len(requested):
         raise InputError(
             f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
             " they have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
@@ -91,15 +101,26 @@ def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str,
 def _draw(
     graphs: dict[str, tuple[Frames, str]], at: Sequence[float], width: Width | None, use: Callable[..., Drawing]
 ) -> Drawing:
-    """Draw the panels, and pass the figure to `use`, with a function that shows other rounds in it."""
+    """Draw a panel for each variant and moment, and return `use(figure, show)`.
+
+    Args:
+        graphs: the frames of each variant, and its unit of time, "round" or "time".
+        at: the moments to show, in this unit. Code that reads frames calls a moment a clock.
+        width: the width for a paper, or None for the screen.
+        use: writes the figure. It can call `show` to redraw the panels at other moments.
+    """
     is_one_row = len(at) == 1
     rows, columns = (1, len(graphs)) if is_one_row else (len(graphs), len(at))
-    inches = min(3.2 * columns + 0.9, 11.0) if width is None else inches_of("plot", width)
-    panel_inches = (inches - 0.9) / columns
+    usual_panel_inches, colour_bar_inches, title_inches, most_inches = 3.2, 0.9, 0.4, 11.0
+    screen_inches = min(usual_panel_inches * columns + colour_bar_inches, most_inches)
+    inches = screen_inches if width is None else inches_of("plot", width)
+    panel_inches = (inches - colour_bar_inches) / columns
+    height = rows * (panel_inches + title_inches)
     all_frames = [frames for frames, _ in graphs.values()]
     scale = _colour_scale(all_frames)
-    with panels(rows, columns, (inches, rows * (panel_inches + 0.4)), paper=width is not None) as (figure, axes):
+    with panels(rows, columns, (inches, height), paper=width is not None) as (figure, axes):
         axes_by_variant = axes.T if is_one_row else axes
+        # `_panel` returns a function that updates the panel. Each variant has one such function for each moment.
         updates_by_variant = [
             [_panel(axis, name, *graphs[name], scale, panel_inches) for axis in its_axes]
             for name, its_axes in zip(graphs, axes_by_variant, strict=True)
@@ -146,7 +167,11 @@ def _add_colour_bar(figure: Any, axes: Any, scale: Any, all_frames: Sequence[Fra
 def _panel(
     axis: Axes, name: str, frames: Frames, unit: str, scale: Any, inches: float
 ) -> Callable[[float, float], None]:
-    """Draw a graph, and return a function that shows a round in it, given the bytes of the widest edge."""
+    """Draw a graph, and return a function `show(clock, widest_bytes)` that updates it to a round or time.
+
+    `unit` is "round" or "time", for the title. `scale` maps errors to colours. `inches` is the width of the panel.
+    Nodes are smaller if there are many, and the widths of all lines follow their size.
+    """
     from matplotlib.collections import LineCollection
     from matplotlib.ticker import EngFormatter
 
@@ -160,11 +185,15 @@ def _panel(
     axis.set_aspect("equal", adjustable="datalim")
     axis.axis("off")
 
-    def show(clock: float, most: float) -> None:
+    def show(clock: float, widest_bytes: float) -> None:
+        """Show the frame at a round or time. An edge that has carried `widest_bytes` gets the largest width."""
         k = frames.at(clock)
-        errors = np.nan_to_num(frames.log_error[k].astype(float), nan=np.inf)
-        dots.set_array(10 ** np.clip(errors, np.log10(scale.vmin), np.log10(scale.vmax)))
-        lines.set_linewidth(list(0.08 + 0.45 * size * frames.bytes[k] / max(most, 1)))
+        # A node whose error is NaN gets the colour of the largest error.
+        log_errors = np.nan_to_num(frames.log_error[k].astype(float), nan=np.inf)
+        dots.set_array(10 ** np.clip(log_errors, np.log10(scale.vmin), np.log10(scale.vmax)))
+        idle_width = 0.08  # points, for an edge without traffic
+        largest_extra_width = 0.45 * size  # almost half the diameter of a node
+        lines.set_linewidth(list(idle_width + largest_extra_width * frames.bytes[k] / max(widest_bytes, 1)))
         sent = EngFormatter("B", places=1)(float(frames.bytes[k].sum(dtype=float)))
         axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[k]:g}, {sent} on edges")
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from matplotlib.ticker import EngFormatter, Formatter, LogLocator, MaxNLocator, NullFormatter
 
-RAISED = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
+TO_SUPERSCRIPT = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
 class FewDecades(LogLocator):
@@ -36,12 +36,16 @@ class Numbers(Formatter):
     """Writes numbers such as `2.5` on less than two decades, and otherwise powers of ten."""
 
     def __call__(self, x: float, pos: int | None = None) -> str:
+        """Return the label of the tick at `x`, such as `2.5`, `10³` or `2×10³`."""
         if self.axis:
             low, high = sorted(self.axis.get_view_interval())
         else:
             low, high = x, x
-        if low >= 0.01 and high < min(100 * low, 1e5):
+        spans_under_two_decades = high < 100 * low
+        has_short_decimals = low >= 0.01 and high < 1e5
+        if spans_under_two_decades and has_short_decimals:
             return f"{x:g}"
+        # The small addend keeps a power of ten from being rounded down to the decade below.
         exponent = math.floor(math.log10(x) + 1e-9)
         factor = f"{x / 10.0**exponent:g}"
         power = f"10{str(exponent).translate(RAISED)}"

@@ -160,16 +160,19 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
     """
     for run in filter(broke_off, runs):
         _draw_broken_off(axis, run, metric, cost, look)
+    # Counts and the privacy loss have other kinds than "metric".
     has_steps = column_of(metric).kind != "metric"
     logarithmic = is_positive(runs, metric)
     complete = [run for run in runs if not broke_off(run)]
-    line = band(complete, metric, cost, logarithmic)
-    if line is None:
+    median_band = band(complete, metric, cost, logarithmic)
+    if median_band is None:
         axis.plot([], [], label=label, **look.line)
         return
-    grid, low, middle, high = line
+    grid, low, middle, high = median_band
     if logarithmic:
-        visible_points = int((middle >= max(rounding_level(run, metric) for run in runs)).sum())
+        # The axis hides values that are only rounding errors, so the markers are spaced for the points above them.
+        lowest_visible = max(rounding_level(run, metric) for run in runs)
+        visible_points = int((middle >= lowest_visible).sum())
     else:
         visible_points = len(grid)
     marks = _marked_points(visible_points, look)
