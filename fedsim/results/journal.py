@@ -53,13 +53,15 @@ class Journal:
         self._scaling_hint = ". If the features have different scales, set problem.data.normalise" if is_raw else ""
         # Default checkpoints are removed at the end, since a sweep may have thousands of runs.
         self._drops_checkpoints = scenario.checkpoint is None
-        self._held = _held(root)
-        if not again:  # The folder can now be read and resumed, even if the process is killed.
+        self._folder_lock = _lock_folder(root)
+        is_new_run = not again  # An interrupted run that is started again already has its files.
+        if is_new_run:
+            # Write the first files at once, so that the run can be read and resumed even if this process is killed.
             try:
                 with self._reporting_write_errors():
                     self._files.write_pending(scenario)
             except BaseException:
-                self._held.close()
+                self._folder_lock.close()
                 raise
 
     def read_checkpoint(self) -> dict[str, NDArray] | None:
@@ -84,7 +86,11 @@ class Journal:
         return max((value for value in values if value is not None), default=0.0)
 
     def begin(self, facts: dict[str, Any], rows: int) -> None:
-        """Mark the run as running, and keep the first `rows` of its metrics."""
+        """Start recording: keep the first `rows` rows of the metrics, and write `facts` to `run.json`.
+
+        The caller has set the status in `facts` to "running".
+        """
+        # Every checkpoint will store the version and the parameters of the run.
         self._parameters = {"version": facts["versions"]["fedsim"], "parameters": facts["parameters"]}
         with self._reporting_write_errors():
             self._recorder = Recorder(self._files.path, keep=rows)
@@ -93,11 +99,13 @@ class Journal:
     def observe(self, row: dict[str, Any], is_last: bool = True) -> None:
         """Write one row of metrics, unless it repeats the last one because a budget allowed no further step.
 
-        Readers see the rows of a group as soon as one of them `is_last`.
+        A caller that writes several rows at once sets `is_last` only for the last of them. All are then flushed to the
+        file together, where readers see them.
         """
         assert self._recorder is not None
         try:
-            if self._recorder.lacks(row):
+            has_new_columns = self._recorder.lacks(row)
+            if has_new_columns:
                 # Checkpoints are only valid together with the table that they belong to.
                 self._files.remove_checkpoints()
                 self._recorder.add_columns(row)
@@ -112,8 +120,10 @@ class Journal:
         """Save the whole state together with the length of the metrics."""
         assert self._recorder is not None
         with self._reporting_write_errors():
-            rows = {"rows": len(self._recorder), "metrics": self._recorder.seal}
-            self._files.save_checkpoint(arrays, {**rows, "wall_seconds": wall, **self._inputs, **self._parameters})
+            # With the number of rows and their hash, a resumed run can check that the recorded metrics are intact.
+            hash_of_rows = self._recorder.seal
+            progress = {"rows": len(self._recorder), "metrics": hash_of_rows, "wall_seconds": wall}
+            self._files.save_checkpoint(arrays, {**progress, **self._inputs, **self._parameters})
 
     def divergence_note(self) -> list[str]:
         """Return a note if the final distance or loss of a finished run is much larger than at the start."""
@@ -156,7 +166,7 @@ class Journal:
                 if facts["status"] == "finished" and self._drops_checkpoints:
                     self._files.remove_checkpoints()
             finally:
-                self._held.close()  # Another process may now resume the run.
+                self._folder_lock.close()  # Another process may now resume the run.
 
     @contextmanager
     def _reporting_write_errors(self) -> Iterator[None]:
@@ -184,7 +194,7 @@ def _create_folder(root: Path) -> RunFolder:
         raise InputError(f"{root}: this folder cannot be created ({error.strerror}). Choose another one") from error
 
 
-def _held(root: Path) -> ExitStack:
+def _lock_folder(root: Path) -> ExitStack:
     """Lock the folder of an active run. The operating system releases the lock when this process ends.
 
     Raises:

@@ -54,7 +54,7 @@ def guarded(folder: str | Path, allowed: Iterable[Code] = (), is_trusted: bool |
 
 def named_by_user(sections: Any, base: Path) -> list[Code]:
     """Return the code that the user's own sections or overrides may refer to."""
-    return [(name, base) for name in _named(sections)]
+    return [(name, base) for name in _code_references(sections)]
 
 
 def refuse_traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> None:
@@ -71,37 +71,40 @@ def refuse_traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code
 def traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> str:
     """Return the reason why a copied or foreign folder is not safe to use, or an empty text if it is safe.
 
-    It may contain links to other places, to which fedsim would write, or refer to code that fedsim would run.
+    There are two kinds of traps: links to other places, to which fedsim would write, and code that fedsim would run.
 
     Args:
         folder: the folder of a run or a study.
-        plays: whether the caller will run the code that the scenarios refer to.
-        allowed: code that the user has named.
+        plays: whether the caller will simulate the folder's scenarios, and so run the code that they refer to.
+        allowed: code that the user has named, and that may therefore run.
     """
     results = load(folder)
     if is_own(results):
         return ""
     links = list(_links(results.folder))
     if plays:
-        named = sorted(set(_code(results)) - {name for name, _ in allowed})
+        unapproved_code = sorted(set(_code(results)) - {name for name, _ in allowed})
     else:
-        named = []
+        unapproved_code = []
     if links:
         return reason(folder, f"its link {links[0]} points outside of it")
-    if not named:
+    if not unapproved_code:
         return ""
-    return reason(folder, f"its scenario would run this code: {', '.join(named)}")
+    return reason(folder, f"its scenario would run this code: {', '.join(unapproved_code)}")
 
 
 def saved_scenario(run: Result) -> Scenario:
     """Return the scenario that is saved in a run's folder.
 
     Raises:
-        InputError: it refers to code in a folder that is not trusted, or Python objects replaced sections.
+        InputError: the scenario refers to code in a folder that is not trusted. Or the run was given some sections as
+            Python objects, which the folder does not contain.
     """
     from fedsim.scenario.load import load_study
 
     refuse_objects(run.folder, run.facts)
+    # Loading a scenario may import its code. For an untrusted folder, the first line refuses code that is visible in
+    # the scenario, and the context blocks any that this check has missed.
     refuse_traps(run.folder, plays=True)
     with guarded(run.folder):
         return load_study(run.folder / SCENARIO, base=run.base).runs[0]
@@ -125,33 +128,49 @@ def objects_of(found: Result | StudyResult) -> dict[str | None, tuple[str, ...]]
 def needed_again(
     found: Result | StudyResult, given: Mapping[str, Any], variants: Mapping[str, Mapping[str, Any]]
 ) -> dict[str | None, dict[str, Any]]:
-    """Return the Python objects that a resumed run or study needs, by variant.
+    """Return the Python objects that a resumed run or study needs, as `{variant: {section: object}}`.
+
+    The variant is None for a run that has no variant.
+
+    Args:
+        found: the run or the study to resume.
+        given: the objects that the user passes for all variants, by section.
+        variants: the objects that the user passes for single variants.
 
     Raises:
         InputError: an object is missing, or is not needed. The message contains the correct call.
     """
     from fedsim.scenario.provided_objects import objects_in
 
-    needed = objects_of(found)
-    passed = {name: {**given, **variants.get(str(name), {})} for name in needed}
-    has_missing = any(set(names) - set(objects_in(passed[name], found.folder).names) for name, names in needed.items())
-    object_keys = dict.fromkeys(name for names in needed.values() for name in names)
-    of_variants = [key for sections in variants.values() for key in sections]
-    unneeded = {*given, *of_variants} - object_keys.keys()
-    unknown_variants = variants.keys() - set(map(str, needed))
-    if has_missing or unneeded or unknown_variants:
-        if object_keys:
-            what = f"{_objects([*object_keys])}, which the folder does not contain"
+    needed_keys = objects_of(found)
+    passed_objects = {variant: {**given, **variants.get(str(variant), {})} for variant in needed_keys}
+
+    def lacks_object(variant: str | None) -> bool:
+        passed_keys = objects_in(passed_objects[variant], found.folder).names
+        return not set(needed_keys[variant]) <= set(passed_keys)
+
+    has_missing = any(map(lacks_object, needed_keys))
+    all_needed_keys = dict.fromkeys(key for keys in needed_keys.values() for key in keys)
+    all_passed_keys = {*given, *(key for sections in variants.values() for key in sections)}
+    unneeded_keys = all_passed_keys - all_needed_keys.keys()
+    unknown_variants = variants.keys() - set(map(str, needed_keys))
+    if has_missing or unneeded_keys or unknown_variants:
+        if all_needed_keys:
+            what = f"{_objects([*all_needed_keys])}, which the folder does not contain"
         else:
             what = "no section was an object"
-        if unneeded and not has_missing:
-            what = f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
-        raise InputError(f"{found.folder}: {what}. To resume, call {resuming(repr(str(found.folder)), needed)}")
-    return {name: {key: passed[name][key] for key in names} for name, names in needed.items()}
+        if unneeded_keys and not has_missing:
+            what = f"{' and '.join(sorted(unneeded_keys))} was not an object. Remove it"
+        raise InputError(f"{found.folder}: {what}. To resume, call {resuming(repr(str(found.folder)), needed_keys)}")
+    return {variant: {key: passed_objects[variant][key] for key in keys} for variant, keys in needed_keys.items()}
 
 
 def resuming(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
-    """Return the Python call that resumes runs with these objects, which are listed by variant."""
+    """Return the text of the Python call that resumes a run or a study, such as `fedsim.resume('run', problem=...)`.
+
+    `objects` has for each variant the names of the sections that were Python objects. Its key is None for a run that
+    has no variant.
+    """
     if objects.get(None):
         arguments = [f"{key}=..." for key in objects[None]]
         return f"fedsim.resume({', '.join([folder, *arguments])})"
@@ -159,10 +178,11 @@ def resuming(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
     for name, keys in objects.items():
         if keys:
             sections = ", ".join(f"{key!r}: ..." for key in keys)
-            variants.append(f"{name!r}: {{{sections}}}")
+            variants.append(repr(name) + ": {" + sections + "}")
     if not variants:
         return f"fedsim.resume({folder})"
-    return f"fedsim.resume({folder}, variants={{{', '.join(variants)}}})"
+    dictionary = "{" + ", ".join(variants) + "}"
+    return f"fedsim.resume({folder}, variants={dictionary})"
 
 
 def _objects(names: Sequence[str]) -> str:
@@ -196,17 +216,21 @@ def _code(found: Result | StudyResult) -> Iterator[str]:
 
 def _in_sections(sections: Any) -> Iterator[str]:
     if isinstance(sections, Mapping):
-        yield from _named({key: value for key, value in sections.items() if key not in ("name", "claim")})
+        yield from _code_references({key: value for key, value in sections.items() if key not in ("name", "claim")})
 
 
-def _named(value: Any, key: str = "") -> Iterator[str]:
-    """Yield the texts in a nested value that may refer to code. `key` is the last part of the value's key."""
+def _code_references(value: Any, key: str = "") -> Iterator[str]:
+    """Yield the texts in a nested value that may refer to code. `key` is the last part of the value's key.
+
+    These are texts with a colon, as in `file.py:name`, and the values of the keys `command` and `app`, which name
+    programs. A text under the key `name` is only a label, even if it has a colon.
+    """
     if isinstance(value, Mapping):
         for name, inner in value.items():
             if name != "name" or not isinstance(inner, str):
-                yield from _named(inner, str(name).rpartition(".")[2])
+                yield from _code_references(inner, str(name).rpartition(".")[2])
     elif isinstance(value, list | tuple):
         for inner in value:
-            yield from _named(inner, key)
+            yield from _code_references(inner, key)
     elif isinstance(value, str) and (":" in value or key in ("command", "app")):
         yield value

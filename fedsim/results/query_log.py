@@ -22,10 +22,11 @@ UNITS = "units"  # key in the file's metadata. Earlier versions lack it, and wro
 
 
 def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> None:
-    """Write the log of all ranks, sorted by node and number. All ranks call this function, and rank 0 writes.
+    """Write the function evaluations of all ranks to one file. All ranks call this function, and rank 0 writes.
 
-    Columns: node, number (from 0, per node), round (-1: before round 0), value, and x (a list) for short points, in the
-    user's units.
+    The columns are `node`, `number` (which counts the evaluations of a node from 0), `round` (-1: before round 0) and
+    `value`. Rows are sorted by the first two. In low dimensions, the column `x` has the evaluated point as a list, in
+    the coordinates of the user's function.
     """
     parts = layout.transport.gather_objects(columns)
     if layout.rank > 0:
@@ -40,6 +41,7 @@ def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> 
         in_order = values[order]
         table[name] = pa.array(list(in_order) if in_order.ndim > 1 else in_order)
     with whole(folder / FILE) as file:
+        # This mark tells readers that `x` needs no conversion. Files of earlier versions lack it.
         pq.write_table(pa.table(table, metadata={UNITS: "of the user"}), file)
 
 

@@ -85,8 +85,9 @@ class Result(_Folder):
     def metrics(self) -> pd.DataFrame:
         """A data frame with one row per observation. Its columns are the metrics and the cumulative counts."""
         frame = self._table.to_pandas(use_threads=False)
-        # The further arrays are the derived columns that `has` has added.
-        for name in list(self._arrays)[self._table.num_columns :]:
+        # Columns such as `gradients_per_node` are not in the file. Those that were already computed are in `_arrays`.
+        derived_names = [name for name in self._arrays if name not in frame]
+        for name in derived_names:
             frame[name] = self._arrays[name]
         return frame
 
@@ -125,14 +126,19 @@ class Result(_Folder):
         return float(self.column(name)[-1])
 
     def has(self, column: str) -> bool:
-        """Return whether `metrics` has a column. `tokens`, and columns such as `gradients_per_node`, are added here."""
+        """Return whether `metrics` has a column, and add the column first if it can be derived from others.
+
+        Derived columns are `tokens`, and counts per node such as `gradients_per_node`.
+        """
         columns = self._columns
         if column not in columns:
-            count = count_of(str(column))
-            if count in columns:
-                columns[column] = columns[count] / self.facts["topology"]["n"]
-        if column == "tokens" and column not in columns and column in self.facts.get("problem", ()):
-            columns[column] = columns["samples"] * self.facts["problem"][column]
+            total_name = count_of(str(column))  # `gradients` for `gradients_per_node`, or None
+            if total_name in columns:
+                columns[column] = columns[total_name] / self.facts["topology"]["n"]
+        lacks_tokens = column == "tokens" and "tokens" not in columns
+        if lacks_tokens and "tokens" in self.facts.get("problem", ()):
+            tokens_per_sample = self.facts["problem"]["tokens"]
+            columns["tokens"] = columns["samples"] * tokens_per_sample
         return column in columns
 
     @property
@@ -145,7 +151,8 @@ class Result(_Folder):
         status = self.facts["status"]
         is_here = status == "running" and self.facts.get("machine", {}).get("host") == platform.node()
         if is_here and is_abandoned(self.folder):
-            # The run may also have ended since its facts were read.
+            # The run may also have ended normally since its facts were cached. It is then not interrupted. The result
+            # stays "running" in that case, in agreement with the cached `facts`, which lack the final entries.
             latest = RunFolder(self.folder).read_run()["status"]
             return "interrupted" if latest == "running" else status
         return status
@@ -187,10 +194,11 @@ class Result(_Folder):
         return read_clients(self.folder, self.facts)
 
     def held_out(self, client: int | str, split: str = "test") -> NDArray[np.int64]:
-        """Return the numbers of the rows of your data that a client has held out, as `test` or `validation` records.
+        """Return the row numbers of the records in your data that a client has held out for `test` or `validation`.
 
-        With `Network(clients=...)`, the numbers count through the training records of all clients, and then through
-        their own splits `test` and `validation`. Records of Hugging Face without a label do not count.
+        `client` is a number or a name. With `Network(clients=...)`, the rows are numbered as if all data were
+        concatenated: first the training records of all clients, then their own `test` and `validation` records. Records
+        of Hugging Face without a label have no number.
 
         Raises:
             InputError: the run has no such client or records.
@@ -198,8 +206,8 @@ class Result(_Folder):
         from fedsim.results.client_metrics import read_held_out
         from fedsim.results.models import numbered
 
-        node: Any = numbered(self.folder, client)
-        return read_held_out(self.folder, node, split)
+        client_number: Any = numbered(self.folder, client)
+        return read_held_out(self.folder, client_number, split)
 
     @property
     def constants(self) -> list[dict[str, Any]]:
@@ -312,14 +320,20 @@ class StudyResult(_Folder):
 
     @property
     def status(self) -> str:
-        """`"finished"` if all runs are, and else the first other status. During tuning, it is that of the tuning."""
+        """`"finished"` if all runs have finished or were pruned by a search, and otherwise the first other status.
+
+        During tuning, it is the status of the first tuning run that has not ended, or else `"waiting"`.
+        """
+        # The choices of a study with `select` are only written when its tuning is complete.
         is_tuning = "select" in self.facts and not self.facts["select"]["choices"]
-        if not is_tuning:
-            states = [run.status for run in self.runs]
+        if is_tuning:
+            tuning_runs = self.tuning.runs if self.tuning else []
+            unfinished = [run.status for run in tuning_runs if run.status not in ENDED]
+            # Even if all tuning runs have ended, the reported runs still wait for their start.
+            statuses = [*unfinished, "waiting"]
         else:
-            tuning = self.tuning.runs if self.tuning else []
-            states = [*(run.status for run in tuning if run.status not in ENDED), "waiting"]
-        return next((s for s in states if s not in ("finished", "pruned")), "finished")
+            statuses = [run.status for run in self.runs]
+        return next((status for status in statuses if status not in ("finished", "pruned")), "finished")
 
     @property
     def digest(self) -> str | None:
@@ -366,13 +380,15 @@ class Subset(StudyResult):
 def with_runs(
     result: Result | StudyResult, choose: Callable[[Result], Result] = lambda run: run
 ) -> Result | StudyResult:
-    """Return a result that keeps its tuning runs once they are read. `choose` may replace runs by known ones."""
+    """Return a view of a result that holds on to its runs and its tuning runs, so that their files are read only once.
+
+    `choose` is applied to every run. It may return another `Result` of the same run that has already read its files.
+    """
     if isinstance(result, Result):
         return choose(result)
     tuning = result.tuning
-    if tuning:
-        tuning = Subset(tuning.folder, tuple(map(choose, tuning.runs)), tuning)
-    return Subset(result.folder, tuple(map(choose, result.runs)), result, tuning)
+    kept_tuning = Subset(tuning.folder, chosen=tuple(map(choose, tuning.runs)), whole=tuning) if tuning else None
+    return Subset(result.folder, chosen=tuple(map(choose, result.runs)), whole=result, tuned_by=kept_tuning)
 
 
 Folder = str | os.PathLike[str]

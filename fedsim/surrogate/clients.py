@@ -50,10 +50,11 @@ class Clients:
         memory: int | None,
         make: Callable[[torch.Tensor, torch.Tensor, int], History],
     ) -> None:
-        """Copy the queries `points [rows, capacity, dim]` and `values [rows, capacity]`, with room for `asks` more.
+        """Copy the queries `points [rows, capacity, dim]` and `values [rows, capacity]`, with room for `asks` new ones.
 
-        `counts [n]` has the number of queries of every client, also of those in other processes. A client keeps at most
-        `memory` queries.
+        Rows belong to the clients of this process, `f.nodes`. Counts are indexed by node, and cover all processes:
+        `counts` has the stored queries before this round, `n_kept` those that stay within `memory`, and `self.counts`
+        those after the round. `make(points, values, count)` creates the history of one client.
         """
         self._f = f
         n_kept, self.counts = _counts_before_and_after(f, counts, asks, memory)
@@ -88,7 +89,11 @@ class Clients:
         """
 
         def best(row: int, history: History) -> torch.Tensor:
-            order = history.trace(x[row], candidates[row]).sort(descending=True, stable=True).indices
-            return candidates[row, order[:keep].sort().values]
+            # The uncertainty of a gradient is the trace of its covariance.
+            uncertainties = history.trace(x[row], candidates[row])
+            chosen = uncertainties.sort(descending=True, stable=True).indices[:keep]
+            in_original_order = chosen.sort().values
+            return candidates[row, in_original_order]
 
-        return self.per_row(best, candidates[:, :keep])
+        shape_template = candidates[:, :keep]
+        return self.per_row(best, like=shape_template)

@@ -47,11 +47,14 @@ class Features:
     """
 
     def __init__(self, name: Name, count: int, dim: int, seed: int) -> None:
+        """Draw `count` random Fourier features on `dim` coordinates, for the kernel called `name`."""
         rng = np.random.Generator(np.random.Philox(key=np.array([seed, 0], dtype=np.uint64)))
         self.directions = torch.from_numpy(Kernel(name, 1.0).frequencies(count, dim, rng))
         self.phases = torch.from_numpy(rng.uniform(0.0, 2.0 * math.pi, count))
         self.amplitude = math.sqrt(2.0 / count)
-        self._part = max(1, PART // (8 * dim))
+        # `gradients` processes as many directions at once as fit into `PART` bytes, and so into the CPU's cache.
+        bytes_per_direction = 8 * dim
+        self._features_per_step = max(1, PART // bytes_per_direction)
 
     def __call__(self, points: torch.Tensor, scale: float) -> torch.Tensor:
         """Return `phi` of `points [n, dim]` for a length scale, `[n, M]`."""
@@ -61,18 +64,20 @@ class Features:
         return torch.addmm(self.phases, points / scale, self.directions.T).cos_()
 
     def gradients(self, x: torch.Tensor, scales: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-        """Return `grad (phi(x_i)' w_i)` `[k, dim]` at `x [k, dim]`, with scales `[k]` and weights `[k, M]`.
+        """Return the gradient of each row's surrogate, `[k, dim]`, for points `x [k, dim]`, scales `[k]`, weights `[k, M]`.
 
-        The function reads the directions from memory only once for all rows, part by part. The result of a row is
-        identical bit for bit for any other rows.
+        A surrogate is `amplitude * sum_j w_j cos(v_j . x / scale + phase_j)`, with the directions v_j. They are read
+        from memory only once for all rows, part by part. The result of a row does not depend on the other rows, bit for
+        bit.
         """
         sums = torch.zeros_like(x)
         scaled = x / scales[:, None]
-        for begin in range(0, len(self.phases), self._part):
-            part = slice(begin, begin + self._part)
+        for begin in range(0, len(self.phases), self._features_per_step):
+            part = slice(begin, begin + self._features_per_step)
             v = self.directions[part]
             phases = self.phases[part]
             for total, point, w in zip(sums, scaled, weights, strict=True):
+                # In place: total += sum_j w_j sin(v_j . point + phase_j) v_j.
                 total.addmv_(v.T, torch.addmv(phases, v, point).sin_().mul_(w[part]))
         return sums.mul_(-self.amplitude / scales[:, None])
 

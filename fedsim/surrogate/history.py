@@ -40,15 +40,15 @@ class History:
         self.points = points
         self.values = values
         self.count = count
-        self.kernel = Kernel("se", 1.0)
-        self.raised = 0
+        self.kernel = Kernel("se", 1.0)  # squared exponential, until the caller sets another kernel
+        self.raised = 0  # how often a failed factorisation has multiplied the noise by ten
         self._window = window
-        self._noise = noise
-        self._noise_level = noise_level
-        self._has_gaps = bool((values[:count] == GAP).any())
+        self._noise = noise  # a variance, for values that are scaled to [0, 1]
+        self._noise_level = noise_level  # a standard deviation, in the units of the function
+        self._has_gaps = bool((values[:count] == GAP).any())  # `GAP` stands for a missing value.
         self._posterior: Posterior | None = None
         self._last_window = torch.empty(0, dtype=torch.int64)
-        self.spread = 0.0
+        self.spread = 0.0  # the range of the values that the last surrogate was fitted to
 
     @property
     def noise(self) -> float:
@@ -63,6 +63,7 @@ class History:
         end = self.count + len(values)
         missing = values.isnan()
         self.points[self.count : end] = points
+        # The buffer is part of the algorithm's state, which must be finite. So a huge number, `GAP`, replaces nan.
         self.values[self.count : end] = torch.where(missing, GAP, values)
         self._has_gaps = self._has_gaps or bool(missing.any())
         self.count = end
@@ -85,19 +86,23 @@ class History:
         return usable[closest.sort().values]
 
     def gradient(self, x: torch.Tensor) -> torch.Tensor:
-        """Return the gradient of the posterior mean at `x [dim]`, in the values' units. It is 0 if all are equal."""
-        chosen, values, spread = self._scaled(x, self._window)
-        if spread == 0.0:
+        """Return the gradient of the posterior mean at `x [dim]`, in the units of the function.
+
+        The surrogate is fitted to the queries nearest to x, with their values scaled to [0, 1]. If all these values are
+        equal, the gradient is 0.
+        """
+        indices, scaled_values, value_range = self._nearest_with_scaled_values(x, self._window)
+        if value_range == 0.0:
             return torch.zeros_like(x)
-        posterior = self._conditioned(chosen, x, spread)
-        return posterior.gradient(posterior.weights(values)) * spread
+        posterior = self._conditioned(indices, x, value_range)
+        return posterior.gradient(posterior.weights(scaled_values)) * value_range
 
     def trace(self, x: torch.Tensor, candidates: torch.Tensor) -> torch.Tensor:
         """Return the uncertainty of the gradient at `candidates [m, dim]`, for the surrogate around x, `[m]`.
 
         It is in the units of the normalised values, because only candidates of the same window are compared.
         """
-        chosen, _, spread = self._scaled(x, self._window)
+        chosen, _, spread = self._nearest_with_scaled_values(x, self._window)
         return self._conditioned(chosen, x, spread or 1.0).trace(candidates - x)
 
     def mean_square_distance(self, x: torch.Tensor) -> float:
@@ -106,13 +111,15 @@ class History:
         return float((difference * difference).sum() / max(1, len(difference)))
 
     def likelihoods(self, name: Name, x: torch.Tensor) -> torch.Tensor:
-        """Return the likelihood of every length scale of the grid for the window around x.
+        """Return the log likelihood of the queries near x for each of the `STEPS` candidate length scales.
 
-        If all values are equal, the likelihoods are 0.
+        `name` is that of the kernel. If all function values are equal, no length scale is preferred, and the result is
+        zeros.
         """
         points, values, spread, noise = self.normalised(x, self._window)
         if not spread:
             return torch.zeros(STEPS, dtype=torch.float64)
+        # This is the function of the module `length_scale`.
         return likelihoods(name, points, values, noise)
 
     def fit(self, name: Name, x: torch.Tensor) -> None:
@@ -121,10 +128,12 @@ class History:
 
     def normalised(self, x: torch.Tensor, count: int | None) -> tuple[torch.Tensor, torch.Tensor, float, float]:
         """Return points, values in [0, 1], their spread and their noise for the `count` queries nearest to x."""
-        chosen, values, spread = self._scaled(x, count)
+        chosen, values, spread = self._nearest_with_scaled_values(x, count)
         return self.points[chosen], values, spread, self._noise_of(spread)
 
-    def _scaled(self, x: torch.Tensor, count: int | None) -> tuple[torch.Tensor, torch.Tensor, float]:
+    def _nearest_with_scaled_values(
+        self, x: torch.Tensor, count: int | None
+    ) -> tuple[torch.Tensor, torch.Tensor, float]:
         """Return the indices of the `count` queries nearest to x, their values scaled to [0, 1], and their spread."""
         chosen = self.nearest(x, count)
         values = self.values[chosen]
@@ -136,13 +145,18 @@ class History:
         return chosen, (values - low) / divisor, spread
 
     def _conditioned(self, chosen: torch.Tensor, x: torch.Tensor, spread: float) -> Posterior:
-        """Return the surrogate of a window. If the window only grew, the last factorisation is extended."""
+        """Return the Gaussian process of the `chosen` queries (the window), prepared for gradients at x.
+
+        `spread` is the range of their function values, which determines the relative noise. If the window only grew
+        since the last call, the last factorisation is extended.
+        """
         n_reused = self._n_reusable_points(chosen, spread)
         if self._posterior is None or n_reused == 0:
             self._posterior = Posterior(self.kernel, self._noise_of(spread))
         uses_all_points = len(chosen) == self.count
         points = self.points[: self.count] if uses_all_points else self.points[chosen]
 
+        # `raised` counts how often the noise had to be increased for the factorisation to succeed.
         raised_before = self._posterior.raised
         self._posterior.condition(points, x, n_reused)
         self.raised += self._posterior.raised - raised_before

@@ -29,14 +29,19 @@ class Kernel:
     def value(self, squared: torch.Tensor) -> torch.Tensor:
         """Return `k` for squared distances. The function overwrites `squared`."""
         if self.name == "se":
+            # Squared exponential: exp(-r^2 / (2 scale^2)).
             return squared.mul_(-0.5 / self.scale**2).exp_()
+        # Matern-5/2: (1 + u + u^2 / 3) exp(-u) with u = sqrt(5) r / scale, computed in place.
         u = squared.sqrt_().mul_(math.sqrt(5.0) / self.scale)
         polynomial = u * (1.0 / 3.0) + 1.0
         polynomial.mul_(u).add_(1.0)
         return u.neg_().exp_().mul_(polynomial)
 
     def slope(self, squared: torch.Tensor) -> torch.Tensor:
-        """Return q such that `grad_x k(x, x') = -q (x - x')`."""
+        """Return q such that `grad_x k(x, x') = -q (x - x')`, given the squared distances `||x - x'||^2`.
+
+        The kernel is the squared exponential ("se"), or else Matern-5/2.
+        """
         if self.name == "se":
             return torch.exp(squared * (-0.5 / self.scale**2)) / self.scale**2
         u = squared.sqrt() * (math.sqrt(5.0) / self.scale)
@@ -50,6 +55,7 @@ class Kernel:
     def frequencies(self, count: int, dim: int, rng: np.random.Generator) -> NDArray[np.float64]:
         """Return samples `[count, dim]` from the kernel's spectral density at length scale 1."""
         z = rng.standard_normal((count, dim))
+        # The density is normal for the squared exponential, and Student's t with 5 degrees of freedom for Matern-5/2.
         if self.name == "se":
             return z
         return z * np.sqrt(5.0 / rng.chisquare(5.0, size=(count, 1)))

@@ -29,23 +29,30 @@ class Posterior:
     def __init__(self, kernel: Kernel, noise: float) -> None:
         self.kernel = kernel
         self.noise = noise
-        self.raised = 0
-        self.factor: torch.Tensor | None = None
-        self._z = torch.empty(0)
+        self.raised = 0  # how often a failed factorisation has multiplied the noise by ten
+        self.factor: torch.Tensor | None = None  # the lower Cholesky factor of `K + noise I`
+        self._relative_points = torch.empty(0)  # the data points minus the point x of `condition`
 
     def condition(self, points: torch.Tensor, x: torch.Tensor, known: int = 0) -> None:
         """Use `points [n, dim]` as the data, relative to `x [dim]`.
 
         The first `known` points must be the same as in the last call.
         """
-        self._z = points - x
-        self._norms = (self._z * self._z).sum(dim=1)
-        if known and self.factor is not None and self._extended(known):
-            return
-        self.factor = self.factored(lower_squares(self._z, self._norms))
+        self._relative_points = points - x
+        self._squared_norms = (self._relative_points * self._relative_points).sum(dim=1)
+        if known and self.factor is not None:
+            was_extended = self._try_to_extend_factor(known)
+            if was_extended:
+                return
+        # Compute a new Cholesky factor from the lower triangle of the squared distances between the points.
+        self.factor = self.factored(lower_squares(self._relative_points, self._squared_norms))
 
     def factored(self, squares: torch.Tensor) -> torch.Tensor:
-        """Return the factor of `K + noise I` for points with these `lower_squares`, which are overwritten."""
+        """Return the Cholesky factor of `K + noise I`, given the squared distances between the points.
+
+        Only the lower triangle of `squares` is used, and it is overwritten. While the factorisation fails, the noise
+        grows tenfold until it reaches `LARGEST_NOISE`. `self.raised` counts these increases.
+        """
         k = self.kernel.value(squares)
         while True:
             k.fill_diagonal_(1.0 + self.noise)
@@ -55,11 +62,11 @@ class Posterior:
             self.noise *= 10.0
             self.raised += 1
 
-    def _extended(self, known: int) -> bool:
+    def _try_to_extend_factor(self, known: int) -> bool:
         """Append rows to the factor in O(n^2). Return False if this fails and a new factorisation is necessary."""
         assert self.factor is not None
-        old = self._z[:known]
-        new = self._z[known:]
+        old = self._relative_points[:known]
+        new = self._relative_points[known:]
         if not len(new):
             return True
         # With the old factor L, the new one is [[L, 0], [below^T, corner]].
@@ -69,8 +76,8 @@ class Posterior:
         corner, info = torch.linalg.cholesky_ex(among_new - below.T @ below)
         if int(info):
             return False
-        n = len(self._z)
-        factor = torch.zeros((n, n), dtype=self._z.dtype)
+        n = len(self._relative_points)
+        factor = torch.zeros((n, n), dtype=self._relative_points.dtype)
         factor[:known, :known] = self.factor
         factor[known:, :known] = below.T
         factor[known:, known:] = corner
@@ -84,25 +91,27 @@ class Posterior:
 
     def gradient(self, alpha: torch.Tensor) -> torch.Tensor:
         """Return the gradient of the posterior mean at x, `[dim]`: `sum_t alpha_t q(|x - x_t|) (x_t - x)`."""
-        return (self.kernel.slope(self._norms) * alpha) @ self._z
+        return (self.kernel.slope(self._squared_norms) * alpha) @ self._relative_points
 
     def trace(self, offsets: torch.Tensor) -> torch.Tensor:
-        """Return the trace of the gradient's covariance at `x + offsets [m, dim]`, `[m]`, in O(m n (dim + n)).
+        """Return how uncertain the gradient is at each of m candidates: the trace of its covariance, `[m]`.
 
-        It lies in `[0, kappa dim]`. The largest eigenvalue could not distinguish candidates, because it is always kappa
-        if there are fewer points than dimensions.
+        `offsets [m, dim]` are the candidates relative to the point x of `condition`. The result is the prior trace
+        minus the variance that the n data points explain, and takes O(m n (dim + n)). The trace is used because the
+        largest eigenvalue of the covariance equals the prior variance for all candidates if n < dim.
         """
         assert self.factor is not None
         inverse = torch.cholesky_inverse(self.factor)
-        w = self.kernel.slope(squared_distances(offsets, self._z))
-        products = offsets @ self._z.T
-        wb = w @ inverse
-        # The explained variance is `sum_jk w_j inverse_jk w_k (o - z_j) . (o - z_k)` for an offset o, in three terms.
-        of_offsets = (offsets * offsets).sum(dim=1) * (wb * w).sum(dim=1)
-        mixed = (((w * products) @ inverse) * w).sum(dim=1)
-        pairs = ((w @ (inverse * (self._z @ self._z.T))) * w).sum(dim=1)
+        w = self.kernel.slope(squared_distances(offsets, self._relative_points))
+        products = offsets @ self._relative_points.T
+        w_times_inverse = w @ inverse
+        # For an offset o, with the relative points z_j and the kernel's slopes w_j, the explained variance is
+        # `sum_jk w_j inverse_jk w_k (o - z_j) . (o - z_k)`. Its three terms have `o . o`, `o . z_j` and `z_j . z_k`.
+        offset_term = (offsets * offsets).sum(dim=1) * (w_times_inverse * w).sum(dim=1)
+        mixed_term = (((w * products) @ inverse) * w).sum(dim=1)
+        point_term = ((w @ (inverse * (self._relative_points @ self._relative_points.T))) * w).sum(dim=1)
         prior_trace = self.kernel.curvature * offsets.shape[1]
-        return (prior_trace - (of_offsets - 2.0 * mixed + pairs)).clamp(0.0, prior_trace)
+        return (prior_trace - (offset_term - 2.0 * mixed_term + point_term)).clamp(0.0, prior_trace)
 
 
 def log_likelihood(kernel: Kernel, squares: torch.Tensor, values: torch.Tensor, noise: float) -> float:

@@ -49,12 +49,18 @@ class Attributes:
     """
 
     def __init__(self, roots: dict[str, Any], largest_array: float = math.inf) -> None:
+        """Find all objects that the `roots` reach, and take snapshots of them.
+
+        Arrays are only watched if they have fewer than `largest_array` bytes. For the root called "model", the numbers
+        in its parameters and buffers are not watched.
+        """
         self._largest_array = largest_array
-        self.objects: dict[str, Any] = {}
-        self._by_id: dict[int, Any] = {}
-        self._tables: dict[str, dict[Any, Any]] = {}  # attributes by name
-        self._containers: dict[str, Any] = {}
-        self._values: dict[str, Any] = {}  # arrays and generators
+        self.objects: dict[str, Any] = {}  # all objects that were found, by a path such as `model.layer.cache`
+        self._by_id: dict[int, Any] = {}  # the same objects by their `id`
+        # Three kinds of objects can change. Each kind is stored by path.
+        self._tables: dict[str, dict[Any, Any]] = {}  # dictionaries of attributes, such as `vars(module)`
+        self._containers: dict[str, Any] = {}  # other dictionaries, lists, deques and sets
+        self._compared_by_value: dict[str, Any] = {}  # arrays, generators, and attributes that are in no dictionary
         model = roots.get("model")
         if isinstance(model, torch.nn.Module):
             self._register_tensors(model)
@@ -66,18 +72,20 @@ class Attributes:
         """Register parameters and buffers before the search, which then skips their values. Watch which are frozen."""
         for path, tensor in chain(model.named_parameters("model"), model.named_buffers("model")):
             self._register_if_new(tensor, path)
-        self._values["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
+        self._compared_by_value["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
 
     def _remember_contents(self) -> None:
         """Take the snapshots with which `changed` compares the watched objects."""
-        self._holders = self._tables | self._containers | self._values
+        # A holder is any watched object that can change in place.
+        self._holders = self._tables | self._containers | self._compared_by_value
         self._initial = {path: _content(holder) for path, holder in self._holders.items()}
-        # With these lengths and items, `changed` sees at once that no table or container has changed.
-        self._sized = [*self._tables.values(), *self._containers.values()]
-        self._lengths = list(map(len, self._sized))
-        filled = filter(len, self._sized)
-        self._views = [holder.values() if isinstance(holder, dict) else holder for holder in filled]
-        self._items = list(chain.from_iterable(self._views))
+        # The rest serves a quick test that no dictionary, list or set has changed. The views always show the current
+        # items, so `changed` can compare them with one flat list of the initial items.
+        self._collections = [*self._tables.values(), *self._containers.values()]
+        self._initial_lengths = list(map(len, self._collections))
+        non_empty = filter(len, self._collections)
+        self._live_views = [holder.values() if isinstance(holder, dict) else holder for holder in non_empty]
+        self._initial_items = list(chain.from_iterable(self._live_views))
 
     def _register_if_new(self, value: Any, path: str) -> bool:
         """Register an object under its path. Return False for plain values, and for objects that are known."""
@@ -95,9 +103,9 @@ class Attributes:
             self._find_in_module(value, path)
         elif isinstance(value, torch.Tensor | np.ndarray):
             if _is_writable(value) and value.nbytes < self._largest_array:
-                self._values[path] = value
+                self._compared_by_value[path] = value
         elif isinstance(value, GENERATORS):
-            self._values[path] = value
+            self._compared_by_value[path] = value
         elif isinstance(value, dict | list | deque | set | tuple):
             self._find_in_container(value, path)
         else:
@@ -116,7 +124,7 @@ class Attributes:
     def _find_in_attributes(self, owner: Any, path: str) -> None:
         """Register the slots or the dictionary of an object's attributes, and everything in them."""
         if slots := _slots_of(owner):
-            self._values[path] = _Fields([(owner, name) for name in slots])
+            self._compared_by_value[path] = _Fields([(owner, name) for name in slots])
             for name in slots:
                 self._find(getattr(owner, name, None), f"{path}.{name}")
         elif has_attributes(owner):
@@ -138,26 +146,35 @@ class Attributes:
 
     def changed(self) -> list[str]:
         """Return the paths of the objects that differ from the start."""
-        paths = [path for path, value in self._values.items() if not _has_content(value, self._initial[path])]
-        # This is the usual case after a step, and needs no loop in Python.
-        has_lengths = list(map(len, self._sized)) == self._lengths
-        if has_lengths and all(map(is_, chain.from_iterable(self._views), self._items)):
+        paths = [
+            path for path, value in self._compared_by_value.items() if not _matches_snapshot(value, self._initial[path])
+        ]
+        # Usually, all dictionaries, lists and sets still have their lengths and the very same items. This quick test
+        # needs no loop in Python. Only if it fails are they compared one by one.
+        has_same_lengths = list(map(len, self._collections)) == self._initial_lengths
+        if has_same_lengths and all(map(is_, chain.from_iterable(self._live_views), self._initial_items)):
             return paths
-        sized = chain(self._tables.items(), self._containers.items())
-        return paths + [path for path, holder in sized if not _has_content(holder, self._initial[path])]
+        collections_by_path = chain(self._tables.items(), self._containers.items())
+        return paths + [
+            path for path, holder in collections_by_path if not _matches_snapshot(holder, self._initial[path])
+        ]
 
     def take(self) -> State:
-        """Return all changes since the start, and undo them."""
+        """Return all changes since the start, and undo them.
+
+        A change to a dictionary of attributes (a table) has the key `(path, attribute name)`. Any other changed object,
+        such as a list or an array, is stored as a whole under `(path, "")`.
+        """
         state: State = {}
         for path in self.changed():
             holder = self._holders[path]
             initial = self._initial[path]
-            # The changes of a table are stored by attribute, and any other holder as a whole, under the name "".
             if path in self._tables:
                 state |= _changed_attributes(path, holder, initial)
             else:
                 state[path, ""] = _content(holder)
             _write(holder, initial)
+        # The state may refer to new objects that later steps could still modify, so these are copied.
         return self._copy(state)
 
     def restore(self) -> None:
@@ -166,7 +183,11 @@ class Attributes:
             _write(self._holders[path], self._initial[path])
 
     def put(self, state: State) -> None:
-        """Apply the changes that `take` has returned. Later changes do not affect `state`."""
+        """Apply the changes that `take` has returned. Later changes do not affect `state`.
+
+        An entry with a name sets or deletes one attribute, in the dictionary of attributes (table) at its path. An
+        entry with an empty name has the whole content of the watched object at its path, such as a list or an array.
+        """
         for (path, name), value in self._copy(state).items():
             if not name:
                 _write(self._holders[path], value)
@@ -229,9 +250,9 @@ def _is_writable(array: Any) -> bool:
 def _content(holder: Any) -> Any:
     """Return a snapshot of what a container, an array or a generator holds now."""
     if isinstance(holder, _Fields):
-        return list(starmap(getattr, holder.pairs))
+        return [getattr(owner, name) for owner, name in holder.pairs]
     if isinstance(holder, torch.Tensor):
-        return on_write(holder)
+        return on_write(holder)  # a lazy copy, which shares the memory until one of the two is written
     if isinstance(holder, np.ndarray):
         return holder.copy()
     if isinstance(holder, np.random.Generator):
@@ -243,11 +264,13 @@ def _content(holder: Any) -> Any:
     return dict(holder) if isinstance(holder, dict) else list(holder)
 
 
-def _has_content(holder: Any, content: Any) -> bool:
+def _matches_snapshot(holder: Any, content: Any) -> bool:
     """Return whether an object still equals its snapshot. The items of containers are compared by identity."""
     if isinstance(holder, _Fields):
-        return all(map(is_, starmap(getattr, holder.pairs), content))
+        current_values = starmap(getattr, holder.pairs)  # Each pair is an object and the name of its attribute.
+        return all(map(is_, current_values, content))
     if isinstance(holder, torch.Tensor):
+        # A tensor that still shares its memory with its lazy snapshot needs no comparison of the numbers.
         is_same = is_unwritten(holder) and holder.shape == content.shape
         return is_same or torch.equal(holder, content)
     if isinstance(holder, np.ndarray):

@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 
 def follow(seed: int, *, with_torch: bool = True) -> None:
-    """Seed the global generators, including those of GPUs. Only `seeded` restores their states.
+    """Make the global generators of Python, NumPy and torch follow a seed, including those of GPUs.
+
+    Their earlier states are lost. To get them back afterwards, call this function inside the context `seeded`.
 
     Args:
         seed: a non-negative integer.
@@ -50,11 +52,15 @@ def seeded(seed: int | None = None, *, with_torch: bool = True) -> Iterator[None
 
 
 def repeater() -> Callable[[], AbstractContextManager[None]]:
-    """Return a function for contexts in which the global generators repeat the numbers that they give from now on."""
+    """Remember the current states of the global generators, and return a context manager that replays them.
+
+    Each `with` block of that manager starts from the remembered states, and so draws the same random numbers.
+    """
     rewind = _restorer(with_torch=True)
 
     @contextmanager
     def repeating() -> Iterator[None]:
+        # Without a seed, `seeded` only restores the caller's states at the end.
         with seeded():
             rewind()
             yield

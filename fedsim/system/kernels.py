@@ -59,13 +59,17 @@ def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
         return njit(cache=cache, **options)(target)
 
     def compiled(function: Callable[..., Any]) -> Any:
-        if not cache or config.DISABLE_JIT or not _cache_is_known():  # pyright: ignore[reportAttributeAccessIssue]
-            return numba.njit(target, **options)(function)
+        """Compile the function, with fedsim's cache if it is wanted and this version of numba allows it."""
+        signature = target  # It may be None.
+        wants_cache = cache and not config.DISABLE_JIT  # pyright: ignore[reportAttributeAccessIssue]
+        can_replace_cache = wants_cache and _cache_is_known()
+        if not can_replace_cache:
+            return numba.njit(signature, **options)(function)
         dispatcher: Any = numba.njit(**options)(function)
         dispatcher._cache = _Cache(function)
         # With a signature, numba compiles at once, so the signature is only given after the cache is replaced.
-        if target is not None:
-            dispatcher.compile(target)
+        if signature is not None:
+            dispatcher.compile(signature)
             dispatcher.disable_compile()
         return dispatcher
 
@@ -115,7 +119,7 @@ class _Cache(caching.FunctionCache):
         self._cache_file = _LockedFiles(self._cache_file)
 
     def _index_key(self, sig: Any, codegen: Any) -> Any:
-        return *super()._index_key(sig, codegen), *_origins(self._py_func)
+        return *super()._index_key(sig, codegen), *_dependency_key(self._py_func)
 
     def save_overload(self, sig: Any, data: Any) -> None:
         try:
@@ -139,8 +143,12 @@ def is_saved(function: Any) -> bool:
     return False
 
 
-def _origins(function: Callable[..., Any]) -> tuple[str, ...]:
-    """Return a hash of everything outside a function's file that its machine code contains. Empty: there is nothing."""
+def _dependency_key(function: Callable[..., Any]) -> tuple[str, ...]:
+    """Return the items to append to a function's cache key, so that changes in its dependencies invalidate the cache.
+
+    The only item is a hash of the global constants and of the other source files that are compiled into the function.
+    The tuple is empty if there are none.
+    """
     files, constants = _dependencies(function)
     files.discard(function.__code__.co_filename)
     if not files and not constants:

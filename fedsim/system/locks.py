@@ -34,11 +34,11 @@ _offered: set[tuple[Path, int, int]] = set()  # folder, process and thread of th
 
 
 def can_lock(folder: Path) -> bool:
-    """Return whether locks work in a writable folder. If they do not, say so once."""
+    """Return whether file locks in a writable folder work, also between hosts. If they do not, say so once."""
     device = folder.stat().st_dev
     if device not in _can_lock:
-        has_local_locks = bool(ONLY_LOCAL & _mount_options(device))
-        _can_lock[device] = not has_local_locks and _locks_new_file(folder)
+        other_hosts_ignore_locks = bool(ONLY_LOCAL & _mount_options(device))
+        _can_lock[device] = not other_hosts_ignore_locks and _locks_new_file(folder)
         if not _can_lock[device]:
             print(f"fedsim: {folder}: this file system cannot lock files, so commands share no runs", file=sys.stderr)
     return _can_lock[device]
@@ -78,14 +78,16 @@ def holding(folder: Path, seconds: float = 0.0, lends: bool = False) -> Iterator
 
     Args:
         seconds: how long to wait for another process. A negative number means without a limit.
-        lends: whether one context at a time inside of this one gets the same lock.
+        lends: whether a nested call for the same folder, in this thread, may borrow the lock instead of waiting for it.
+            Only one call can borrow it at a time.
 
     Raises:
-        RunError: the file system cannot lock, and another process has left its marker.
+        RunError: the file system cannot lock, and another process has left the marker file that stands in for a lock.
     """
     folder = folder.resolve()
     key = folder, os.getpid(), threading.get_ident()
-    if key in _offered:
+    is_lent_by_outer_call = key in _offered
+    if is_lent_by_outer_call:
         with _borrowing(key):
             yield True
         return
@@ -113,7 +115,14 @@ def _borrowing(key: tuple[Path, int, int]) -> Iterator[None]:
 
 
 def _acquired(folder: Path, seconds: float) -> BaseFileLock | None:
-    """Return the acquired lock of a folder, or None after the timeout. Without real locks, a file marks the folder."""
+    """Return the acquired lock of a folder, or None if it is still taken after `seconds`. Negative: wait without limit.
+
+    If the file system cannot lock, a marker file stands in for the lock. A killed process leaves its marker behind, so
+    the wait is then always limited, and ends in an error.
+
+    Raises:
+        RunError: another marker file is still there after the wait.
+    """
     if can_lock(folder):
         lock = FileLock(folder / LOCK, thread_local=False)
         with suppress(Timeout):

@@ -18,17 +18,19 @@ LARGE_STATE = 128 << 20  # the same for the models of all nodes together
 
 
 def fit_memory_to(model_bytes: int, nodes: int = 1) -> None:
-    """Return the freed memory of large models to the system, but keep that of small ones in the process.
+    """Configure glibc's `malloc` to return the freed memory of large models to the system, but keep that of small ones.
 
-    Large blocks leave gaps that are too small for the next ones. A process would otherwise take several times the
-    memory that it uses. The time for new pages is short compared with a gradient of a large model.
+    On the heap, freed large blocks leave holes that later blocks do not fit into. A process would then take several
+    times the memory that it uses. The time for new pages is short compared with a gradient of a large model.
 
     Args:
         nodes: the number of models that every round replaces.
     """
     if model_bytes < LARGE_MODEL and nodes * model_bytes < LARGE_STATE:
+        # No block gets a memory mapping of its own, so all stay on the heap and are reused.
         set_allocator({M_MMAP_MAX: 0})
     else:
+        # Large blocks get mappings of their own, which are returned when freed. 2^16 is glibc's default limit.
         set_allocator({M_MMAP_MAX: 1 << 16, M_MMAP_THRESHOLD: LARGE_MODEL})
         with suppress(OSError, AttributeError):
             ctypes.CDLL("libc.so.6").malloc_trim(0)

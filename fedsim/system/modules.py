@@ -21,21 +21,23 @@ FOREIGN = "torch.nn", "torch.jit", "torch.fx", "torch._", "logging", "threading"
 
 
 def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = False) -> tuple[torch.nn.Module, Any]:
-    """Return copies of a module and of its loss. Functions and objects that refer to the module refer to the new one.
+    """Return copies of a module and of its loss.
 
-    Unlike `deepcopy`, this keeps the hooks of parameters, and supports weights that are computed from others, as with
-    pruning.
+    Functions and objects that refer to the module are copied with it, and then refer to the copy. Other objects that
+    these functions use stay shared. Unlike `deepcopy`, this keeps the hooks of parameters, and supports weights that
+    are computed from others, as with pruning.
 
     Args:
         share_frozen: whether the frozen parameters of both modules use the same memory until one of them is written.
     """
     # `deepcopy` takes an object from its memo instead of copying it. So the memo decides what is shared.
     memo = _lazy_copies_of_frozen(model, share_frozen)
+    # Each parameter has hooks that run on its gradient, and hooks that run after the gradient is accumulated.
     hooks = [(p._backward_hooks or {}, p._post_accumulate_grad_hooks or {}) for p in model.parameters()]
-    owners = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
-    referring, unrelated = _references(owners, [loss, hooks])
-    memo |= {id(value): value for value in unrelated}
-    twin, twin_loss, twin_hooks = _deepcopy_with_functions((model, loss, hooks), referring, memo)
+    modules = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
+    to_copy, to_share = _references(modules, [loss, hooks])
+    memo |= {id(value): value for value in to_share}
+    twin, twin_loss, twin_hooks = _deepcopy_with_functions((model, loss, hooks), to_copy, memo)
     for parameter, (gradient_hooks, accumulation_hooks) in zip(twin.parameters(), twin_hooks, strict=True):
         _finish_parameter(parameter, gradient_hooks, accumulation_hooks)
     return twin, twin_loss
@@ -53,11 +55,16 @@ def _lazy_copies_of_frozen(model: torch.nn.Module, include_dense: bool) -> dict[
 
 
 def _deepcopy_with_functions(original: Any, referring: list[Any], memo: dict[int, Any]) -> Any:
-    """Return a deep copy in which the functions among the objects `referring` are copied, too."""
+    """Return a deep copy of `original` that also copies some functions, with the variables that they use.
+
+    `referring` are the objects that belong to the module being copied, or lead to it. Each function among them first
+    gets a copy (twin) without values, which is filled afterwards, since functions and objects may refer to each other.
+    """
     # `deepcopy` returns functions as they are, unless it has a copy already.
     functions = [value for value in referring if isinstance(value, FunctionType)]
     referring_ids = {id(value) for value in referring}
     memo |= {id(function): _empty_twin(function, referring_ids) for function in functions}
+    # This context lets `deepcopy` handle tensors that are results of operations.
     with DetachedCopies():
         twin = deepcopy(original, memo)
         for function in functions:
@@ -101,8 +108,12 @@ def from_row(entries: torch.Tensor, shape: Sequence[int], dtype: torch.dtype) ->
 
 
 def on_write(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a copy that shares the memory of a tensor until one of them is written, or else an ordinary copy."""
-    # Memory that NumPy or a file knows must not move.
+    """Return a copy-on-write clone of a tensor, or an ordinary clone if that is not possible.
+
+    A copy-on-write clone shares the memory of the tensor until one of the two is written.
+    """
+    # A write may move the tensor to new memory. That is not allowed if it shares its memory with a NumPy array or a
+    # mapped file. Such storage is not `resizable`.
     if type(tensor) is torch.Tensor and tensor.layout == torch.strided and tensor.untyped_storage().resizable():
         with suppress(RuntimeError):
             return torch._lazy_clone(tensor)  # pyright: ignore[reportPrivateImportUsage]
@@ -130,14 +141,18 @@ def has_attributes(value: Any) -> bool:
     return type(getattr(value, "__dict__", None)) is dict and not type(value).__module__.startswith(FOREIGN)
 
 
-def _references(owners: list[Any], further: list[Any]) -> tuple[list[Any], list[Any]]:
-    """Return the objects that belong to the modules `owners` or lead to them, and the other ones that these reach."""
-    owned, _ = _reached(owners, through_functions=False)
-    reached, users = _reached([*owners, *further], through_functions=True)
-    owned_ids = [key for key, value in owned.items() if not isinstance(value, FunctionType | MethodType | tuple)]
-    referring = _with_all_users(owned_ids, users)
-    unrelated = [value for key, value in reached.items() if key not in referring]
-    return [reached[key] for key in referring], unrelated
+def _references(modules: list[Any], extra_roots: list[Any]) -> tuple[list[Any], list[Any]]:
+    """Split all objects that the modules and the extra roots reach into those to copy and those to share.
+
+    An object must be copied if it is a part of a module, or if it refers to such a part, directly or through others.
+    """
+    parts, _ = _reached(modules, through_functions=False)
+    all_objects, referrers = _reached([*modules, *extra_roots], through_functions=True)
+    # Functions, methods and tuples have no state of their own. They are only copied if they lead to another part.
+    part_ids = [key for key, value in parts.items() if not isinstance(value, FunctionType | MethodType | tuple)]
+    ids_to_copy = _with_all_users(part_ids, referrers)
+    to_share = [value for key, value in all_objects.items() if key not in ids_to_copy]
+    return [all_objects[key] for key in ids_to_copy], to_share
 
 
 def _with_all_users(ids: list[int], users: dict[int, set[int]]) -> set[int]:
@@ -189,7 +204,10 @@ def _parts(value: Any) -> Iterator[Any]:
 
 
 def globals_of(function: FunctionType) -> dict[str, Any]:
-    """Return the global variables that a function names. Installed libraries keep no model in theirs."""
+    """Return the global variables that a function names, or none if the function belongs to an installed library.
+
+    Callers search these variables for the user's model and state, which a library's globals do not hold.
+    """
     if "site-packages" in function.__code__.co_filename or (function.__module__ or "").startswith("torch."):
         return {}
 
@@ -201,7 +219,11 @@ def globals_of(function: FunctionType) -> dict[str, Any]:
 
 
 def _empty_twin(function: FunctionType, referring: set[int]) -> FunctionType:
-    """Return a function with the same code, and with new variables in place of those that lead to the module."""
+    """Return a copy of a function whose variables `_fill_twin` can set without affecting the original.
+
+    `referring` has the ids of the objects that will be replaced by copies. A closure variable that holds such an object
+    gets a new, empty cell. If a global variable holds one, the copy gets its own dictionary of globals.
+    """
     cells = tuple(CellType() if id(content_of(cell)) in referring else cell for cell in function.__closure__ or ())
     scope = function.__globals__
     if any(id(value) in referring for value in globals_of(function).values()):
@@ -212,7 +234,11 @@ def _empty_twin(function: FunctionType, referring: set[int]) -> FunctionType:
 
 
 def _fill_twin(twin: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
-    """Give the result of `_empty_twin` the copies of its variables."""
+    """Set the closure variables, the globals and the defaults of `twin` to deep copies of those of `function`.
+
+    `twin` has the same code. Cells and globals that it still shares with `function` need no copy and must not change,
+    so only its own ones are written.
+    """
     for new, cell in zip(twin.__closure__ or (), function.__closure__ or (), strict=True):
         if new is not cell:
             new.cell_contents = deepcopy(cell.cell_contents, memo)

@@ -28,10 +28,13 @@ def end(process: subprocess.Popen[Any]) -> None:
 
 
 def answers_alone() -> IO[bytes]:
-    """Return the standard output for messages to the parent process. Other output is redirected to standard error."""
+    """Reserve the standard output for answers to the parent process, and return it as a binary pipe.
+
+    Anything that this process prints afterwards goes to standard error, so that it cannot corrupt the answers.
+    """
     sys.stdout.flush()
     answers = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)
+    os.dup2(2, 1)  # Standard output (1) now leads to standard error (2).
     return answers
 
 

@@ -37,14 +37,18 @@ class Recycler:
         return torch.from_numpy(self.block(size)).view(dtype).view(shape)
 
     def block(self, size: int) -> NDArray[np.uint8]:
-        """Return this number of bytes."""
+        """Return an uninitialised array of `size` bytes, with the memory of a spare block if the last one has this size.
+
+        The memory becomes a spare block again when the array and all its views have been freed.
+        """
         block = self._spare.pop() if self._spare else None
         if block is None or len(block) != size:
             block = np.empty(size, np.uint8)
         # NumPy lets views refer directly to the owner of the memory. A buffer in between makes them refer to `lent`,
         # so that its finaliser runs only after the last view is freed.
         lent = np.frombuffer(block.data, np.uint8)
-        weakref.finalize(lent, _take_back, weakref.ref(self), block).atexit = False
+        finaliser = weakref.finalize(lent, _take_back, weakref.ref(self), block)
+        finaliser.atexit = False  # Nothing needs recycling when the process ends.
         return lent
 
     @contextmanager

@@ -36,16 +36,24 @@ class SharedState:
     """
 
     def __init__(self, own: Mapping[str, Any], functions: Iterable[Any], datasets: Iterable[Any]) -> None:
-        self.of_trials: list[str] = []
+        """Take snapshots of the variables outside the model. `own` are the objects in the model, by their paths."""
+        self.of_trials: list[str] = []  # notes on what the trial steps before the run have changed
         self._iterators = [path for path, value in own.items() if isinstance(value, Iterator)]
+        # Only the generators of data sets matter, so none of their arrays is watched.
         self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
-        # Remember the global and enclosed variables that the model, the functions and the data can reach.
+
+        # Remember the global and enclosed variables that the model, the functions and the data can reach, each with its
+        # initial value.
         reached = [*own.values(), *functions, *self._datasets.objects.values()]
         self._variables = [((name, scope, key), _value(scope, key)) for name, scope, key in _variables_of(reached)]
-        # Also remember the contents of the variables whose values do not belong to the model.
-        known = set(map(id, own.values()))
-        outer = [(name, value) for (name, *_), value in self._variables if id(value) not in known]
-        self._outer = [(name, value) for name, value in outer if not isinstance(value, (*ATOMS, FunctionType))]
+
+        # Also remember the contents of the values that can change in place and do not belong to the model.
+        ids_in_model = set(map(id, own.values()))
+        self._outer: list[tuple[str, Any]] = []
+        for (name, _scope, _key), value in self._variables:
+            if id(value) not in ids_in_model and not isinstance(value, (*ATOMS, FunctionType)):
+                self._outer.append((name, value))
+        # Each root is named after its index in `_outer`, so that the path of a change leads back to its variable.
         roots = {str(number): _with_parameters(value) for number, (_, value) in enumerate(self._outer)}
         self._contents = Attributes(roots, largest_array=LARGEST)
 
@@ -58,8 +66,17 @@ class SharedState:
         self.of_trials = self._notes()
 
     def _notes(self) -> list[str]:
-        """Return a note for each outer variable and generator that has changed since the start."""
-        reassigned = [name for (name, scope, key), value in self._variables if _value(scope, key) is not value]
+        """Return warnings about state that all nodes share: variables outside the model, and random generators.
+
+        A variable counts if it was reassigned or modified since the start, and a generator if it was used. Iterators in
+        the model always count, because nodes cannot have copies of them.
+        """
+        reassigned = []
+        for variable, initial_value in self._variables:
+            name, scope, key = variable
+            if _value(scope, key) is not initial_value:
+                reassigned.append(name)
+        # The generators in data sets have no names of their own. Repeated notes are removed at the end.
         of_datasets = ["a Dataset" for path in self._datasets.changed() if _is_generator(self._datasets, path)]
         modified, used_generators = self._changed_contents()
         notes = [
@@ -111,7 +128,11 @@ def _is_custom(code: type | FunctionType) -> bool:
 
 
 def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:
-    """Yield the outer variables of the user's functions and classes among some values, and of those that they name."""
+    """Yield the global, enclosing and class variables that the user's code in `values` can reach.
+
+    The search continues through the values of these variables. Each variable is a triple `(name for the user, scope,
+    key)`, where the scope is a mapping that has the value under `key`, or the cell of a closure.
+    """
     pending = list(values)
     seen: dict[int, Any] = {}  # It keeps the values alive, so that their ids stay unique.
     while pending:
@@ -126,7 +147,11 @@ def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:
 
 
 def _direct_variables(value: Any) -> list[Variable]:
-    """Return the keywords of a `partial`, or the variables of a user's class or function. Other values have none."""
+    """Return the variables that one value holds or names itself, without following them any further.
+
+    These are the keywords of a `partial`, or the variables of a user's class or function. Each is a triple `(name for
+    the user, scope, key)`, where the scope holds the value under `key`.
+    """
     if isinstance(value, partial):
         return [(name, value.keywords, name) for name in value.keywords]
     if not isinstance(value, type | FunctionType) or not _is_custom(value):

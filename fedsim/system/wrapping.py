@@ -11,9 +11,10 @@ LABEL = 9  # characters before the text of a labelled line
 
 
 def wrapped(text: str, stream: TextIO, indent: int | None = None) -> str:
-    """Return a text that fits the width of a terminal, or the text itself for another stream.
+    """Break the lines of a text to the width of the terminal. If `stream` is no terminal, return the text unchanged.
 
-    Further parts of a line are indented by `indent`, by default to its second column if it has one.
+    Continuation lines are indented by `indent` spaces. By default, they align with the text after the first gap of two
+    or more spaces, as in a table, or else with the start of the line's text.
     """
     if not stream.isatty():
         return text

@@ -73,25 +73,29 @@ def check(
         AssertionError: an invariant is violated. The message names it, the place, and the size of the difference.
         InputError: the candidate is neither an algorithm nor a problem, or does not support this problem.
     """
-    prepare()
+    prepare()  # This sets up the process as for a run.
     arguments = {"problem": problem, "topology": topology, "seed": seed, **sections}
-    sections = {name: value for name, value in arguments.items() if value is not None}
-    candidate = candidate() if isinstance(candidate, type) else candidate
-    role = _role(candidate)
-    # Only a scenario file remains the `candidate`. Anything else becomes a part of the sections.
-    if role == "scenario" and isinstance(candidate, Mapping | None):
-        sections = {**(candidate or {}), **sections}
-        candidate = None
-    elif role != "scenario":
-        sections[role] = candidate
-        candidate = None
+    given_sections = {name: value for name, value in arguments.items() if value is not None}
+    subject = candidate() if isinstance(candidate, type) else candidate
+    role = _role(subject)
+    file, all_sections = _file_and_sections(subject, role, given_sections)
     with unseen():
         if role == "problem":
-            return check_problem(_problem(sections), seed or 0)
-        has_start = candidate is not None or "start" in sections
-        if candidate is None:
-            sections = _completed(sections, length)
-        return _check_variants(candidate, sections, parsed(overrides), short, length, has_start)
+            return check_problem(_problem(all_sections), seed or 0)
+        # If the user has not chosen the initial models, the check tries several kinds.
+        has_start = file is not None or "start" in all_sections
+        if file is None:
+            all_sections = _with_default_sections(all_sections, length)
+        return _check_variants(file, all_sections, parsed(overrides), short, length, has_start)
+
+
+def _file_and_sections(candidate: Any, role: str, sections: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Return the scenario file or None, and the sections. A candidate that is no file is added to the sections."""
+    if role != "scenario":
+        return None, {**sections, role: candidate}
+    if isinstance(candidate, Mapping | None):
+        return None, {**(candidate or {}), **sections}
+    return candidate, sections
 
 
 def _role(candidate: Any) -> str:
@@ -110,16 +114,19 @@ def _role(candidate: Any) -> str:
 
 
 def _problem(sections: dict[str, Any]) -> Problem:
-    """Return the problem of the sections."""
+    """Return the problem to check, and build it first if `sections["problem"]` only describes it.
+
+    A problem is built from a whole scenario. Any algorithm and one round complete that scenario, which is never run.
+    """
     if isinstance(sections["problem"], Problem):
         return sections["problem"]
-    sections = _completed({"algorithm": {"kind": "decentralized_sgd", "eta": 0.1}, **sections}, length=1)
+    sections = _with_default_sections({"algorithm": {"kind": "decentralized_sgd", "eta": 0.1}, **sections}, length=1)
     scenario = study_of(None, sections, overrides=(), short=False).runs[0]
-    _, _, problem = build.prepare_problem(scenario, {})
+    problem = build.prepare_problem(scenario, {})[-1]
     return problem
 
 
-def _completed(sections: dict[str, Any], length: int | None) -> dict[str, Any]:
+def _with_default_sections(sections: dict[str, Any], length: int | None) -> dict[str, Any]:
     """Return the sections with defaults for those that are missing."""
     algorithm = sections.get("algorithm")
     if isinstance(algorithm, Mapping):
@@ -150,10 +157,14 @@ def _overrides_for_repetition(run: Scenario) -> dict[str, Any]:
 
 
 def _is_kind_of_problem(kind: Any) -> bool:
-    """Return whether a kind is that of a built-in problem, or is or names a class derived from `Problem`."""
+    """Return whether the `kind` of a section describes a problem, and not an algorithm.
+
+    It may be the name of a built-in kind, a custom class, or a reference to one such as `file.py:Name`.
+    """
     is_custom = isinstance(kind, type) or ":" in str(kind)
     if not is_custom:
         return kind in registry.kinds("problem")
+    # The registry loads a custom class under any section, and the class itself then shows what it is.
     cls = registry.find("algorithm", kind, Path.cwd())
     return isinstance(cls, type) and issubclass(cls, Problem)
 
@@ -166,10 +177,15 @@ def _check_variants(
     length: int | None,
     has_start: bool,
 ) -> Report:
-    """Check the first run of every variant, and return one report."""
+    """Check the first run of every variant. Return the report of the first variant, with the rest in its `others`.
+
+    `length` is the length of the runs, by default their horizon up to `LONGEST`. `has_start` says whether the user has
+    chosen the initial models.
+    """
     study = study_of(file, sections, overrides, short)
     first_runs = {}
     for place, run in enumerate(study.runs):
+        # The cells of a sweep count as one variant, which `run.of` names.
         first_runs.setdefault(run.of or run.variant, place)
     reports = []
     for place in sorted(first_runs.values()):
@@ -179,6 +195,7 @@ def _check_variants(
         def load(changes: dict[str, Any], place: int = place, repeatable: dict[str, Any] = repeatable) -> Scenario:
             return study_of(file, sections, repeatable | changes, short).runs[place]
 
+        # None keeps the scenario's start. The others are random models: one for each node, or a common one.
         starts = (None,) if has_start else ("normal", "common_normal", None)
         default_length = min(math.ceil(run.schedule["horizon"]), LONGEST)
         reports.append(check_algorithm(load, length or default_length, starts))

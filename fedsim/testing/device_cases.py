@@ -72,7 +72,10 @@ class Counting(nn.Linear):
     last: Any = 0.0
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
-        """Return outputs that depend on the earlier steps."""
+        """Return outputs that depend on the layer's Python attributes, so that a test notices if they are lost.
+
+        `calls` counts the training steps, and `last` is the mean output of the previous one. The formula is arbitrary.
+        """
         outputs = super().forward(input) + self.last / (1 + self.calls)
         if self.training:
             self.calls += 1

@@ -26,7 +26,9 @@ ABSOLUTE = 1e-20  # A consensus error of equal models consists of rounding error
 
 
 def compare_devices(show: Callable[[str], None], cases: Mapping[str, Case] = CASES) -> dict[str, Any]:
-    """Return the names of the compared cases, and a problem for each one that fails or differs.
+    """Run each case on the GPU and on the CPU, and return a report.
+
+    Its `problems` describe those that fail or differ.
 
     Args:
         show: called with each line of the report as soon as it is known.
@@ -39,25 +41,29 @@ def compare_devices(show: Callable[[str], None], cases: Mapping[str, Case] = CAS
         raise InputError(f"--gpu: got {job.size} processes, but the cases have {NODES} nodes. Use at most {NODES}")
     device = machine.usable("cuda", job).name
     show(f"comparing {len(cases)} small runs on {device} with the CPU, in {job.size} process(es)")
-    folder = Path(compute_on_root(lambda: {"name": tempfile.mkdtemp(prefix="fedsim-gpu-")}, job)["name"])
-    problems = []
+    # Rank 0 creates the folder, and sends its name to all ranks in a dictionary.
+    created = compute_on_root(lambda: {"name": tempfile.mkdtemp(prefix="fedsim-gpu-")}, job)
+    folder = Path(created["name"])
+    failures = []
     try:
         for name, case in cases.items():
-            problem = _problem_of_case(name, case, folder)
-            show(f"  {name:<24} {problem or 'agrees'}")
-            if problem:
-                problems.append(f"{name}: {problem}")
-        job.gather_objects(None)  # The others may still read their results.
+            failure = _failure_of_case(name, case, folder)
+            show(f"  {name:<24} {failure or 'agrees'}")
+            if failure:
+                failures.append(f"{name}: {failure}")
+        # Rank 0 waits here for the other ranks, which may still read their results, before it removes the folder.
+        job.gather_objects(None)
     finally:
         if job.rank == 0:
             shutil.rmtree(folder, ignore_errors=True)
-    show(f"{len(problems)} of {len(cases)} cases fail or differ" if problems else "no problems found")
-    return {"device": device, "processes": job.size, "cases": list(cases), "problems": problems}
+    show(f"{len(failures)} of {len(cases)} cases fail or differ" if failures else "no problems found")
+    return {"device": device, "processes": job.size, "cases": list(cases), "problems": failures}
 
 
-def _problem_of_case(name: str, case: Case, root: Path) -> str:
+def _failure_of_case(name: str, case: Case, root: Path) -> str:
     """Return how the runs of a case differ or fail, or an empty text if they agree."""
     try:
+        # A GPU has other random numbers for dropout, so only the counts of such cases can agree.
         return differences(case, root / name, only_counts=name in WITH_DROPOUT)
     # A report of all cases is worth more than the first traceback.
     except Exception as error:
@@ -68,16 +74,18 @@ def differences(case: Case, folder: Path, only_counts: bool = False, relative: f
     """Return the columns in which the runs of a case on the CPU and on the GPU differ, or an empty text."""
     on_cpu = _result(case, "cpu", folder / "cpu")
     on_gpu = _result(case, "cuda", folder / "cuda")
+    # In a job of several processes, only rank 0 gets the results and compares them.
     if on_cpu is None or on_gpu is None:
         return ""
     if on_gpu.facts["problem"]["device"] == "cpu":
         return "the problem has stayed on the CPU"
     expected = on_cpu.metrics.select_dtypes("integer" if only_counts else "number")
     is_measured = case.get("cluster", {}).get("compute", {}).get("gradient_seconds") == "measured"
-    real_times = "seconds" if is_measured else "wall_seconds"
+    # Real times differ between runs. If the cluster's speeds are measured, all columns in seconds depend on them.
+    skipped_name_part = "seconds" if is_measured else "wall_seconds"
     lines = []
     for name, values in expected.items():
-        if real_times in str(name):
+        if skipped_name_part in str(name):
             continue
         actual = on_gpu.metrics[name]
         if not np.allclose(actual, values, rtol=relative, atol=ABSOLUTE, equal_nan=True):
@@ -98,7 +106,11 @@ def _result(case: Case, device: str, folder: Path) -> Any:
 
 
 def _objects(case: Case) -> dict[str, Any]:
-    """Return the Python objects of a case. A problem stays on its device, so every run gets a new one."""
+    """Return the sections of a case that are Python objects, which `resume` cannot read from the run's folder.
+
+    A callable problem is a factory: a problem stays on its device, so every run gets a new one. An algorithm's section
+    counts as an object if it contains a function, such as a custom client.
+    """
     objects = {"problem": case["problem"]()} if callable(case["problem"]) else {}
     if any(map(callable, case["algorithm"].values())):
         objects["algorithm"] = case["algorithm"]

@@ -41,28 +41,31 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
 
     prepare_machine()
     transport = connected()
-    p = prepare(load_study(scenario, overrides=overrides).runs[0])
-    if transport.size < 2 or p.topology.n != transport.size:
+    prepared = prepare(load_study(scenario, overrides=overrides).runs[0])
+    if transport.size < 2 or prepared.topology.n != transport.size:
         raise InputError(
-            f"calibrate: got {transport.size} processes for {p.topology.n} nodes. Start one process "
+            f"calibrate: got {transport.size} processes for {prepared.topology.n} nodes. Start one process "
             "for each node, with mpirun or torchrun"
         )
-    own_seconds = np.array([gradient_seconds(p.scenario, p.problem, p.algorithm, p.layout)])
-    by_row = np.concatenate([part.view(np.float64) for part in transport.all_gather(as_bytes(own_seconds))])
-    seconds = by_row[p.topology.position]
-    # `rates` is by sending and receiving rank. Each rank has one row, so `place` puts it into the order of the nodes.
-    rates = _pairwise_speeds(transport)
-    place = p.topology.position
-    upload = rates.max(axis=1)[place]
-    download = rates.max(axis=0)[place]
-    message_bytes = max(LARGE, p.problem.dim * p.problem.dtype.itemsize)
-    share_of_speed = _share_under_load(transport, p.layout, upload, download, message_bytes)
+    own_seconds = np.array([gradient_seconds(prepared.scenario, prepared.problem, prepared.algorithm, prepared.layout)])
+    seconds_by_rank = np.concatenate([part.view(np.float64) for part in transport.all_gather(as_bytes(own_seconds))])
+    # Measurements are by rank, but the section lists nodes. Each rank has one row, so a node's position is its rank.
+    rank_of_node = prepared.topology.position
+    seconds = seconds_by_rank[rank_of_node]
+    speeds = _pairwise_speeds(transport)  # by sending and receiving rank
+    upload = speeds.max(axis=1)[rank_of_node]
+    download = speeds.max(axis=0)[rank_of_node]
+    # A message is at least `LARGE` bytes, so that its time shows the bandwidth and not the latency.
+    message_bytes = max(LARGE, prepared.problem.dim * prepared.problem.dtype.itemsize)
+    share_of_speed = _share_under_load(transport, prepared.layout, upload, download, message_bytes)
+    exchange_small_messages = _ring(transport, SMALL)
+    latency = _seconds(transport, exchange_small_messages, times=20)
     return {
         "compute": {"gradient_seconds": float(seconds.min()), "speed": (seconds.min() / seconds).round(4).tolist()},
         "links": {
             "upload": (upload * share_of_speed / MEGABIT).round(3).tolist(),
             "download": (download * share_of_speed / MEGABIT).round(3).tolist(),
-            "latency": round(_seconds(transport, _ring(transport, SMALL), 20), 7),
+            "latency": round(latency, 7),
         },
     }
 
@@ -96,8 +99,12 @@ def _predicted_seconds(
     """Return how long a cluster with these speeds `[n]` takes if each source sends `size` bytes to its target."""
     zeros = np.zeros(len(upload))
     wiring = Wiring(Platform(gradient=zeros, record=zeros, upload=upload, download=download, latency=zeros))
-    ends = wiring.send(wiring.between(source, target), np.full(len(source), size), zeros.copy(), wiring.idle())
-    return float(ends.max())
+    links = wiring.between(source, target)
+    message_bytes = np.full(len(source), size)
+    # All nodes are ready at time 0, and no link is busy.
+    ready_times = zeros.copy()
+    finish_times = wiring.send(links, message_bytes, ready_times, wiring.idle())
+    return float(finish_times.max())
 
 
 def _pairwise_speeds(transport: Transport) -> Reals:

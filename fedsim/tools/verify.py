@@ -77,13 +77,16 @@ def verify(
     short: bool = False,
     progress: Callable[[Outcome], None] | None = None,
 ) -> list[Outcome]:
-    """Start one job per entry, and compare each with the first.
+    """Run a scenario once with each launcher, and compare every result with the first.
+
+    The `difference` of an outcome says how its result differs, or why its job has failed.
 
     Args:
+        on: the launchers (entries) with their numbers of processes, such as `local,mpi:2,torch:2`.
         progress: function that receives every outcome as soon as it is known.
 
     Raises:
-        InputError: the list is wrong, the schedule is live, the device is not the CPU, a launcher is missing, or this
+        InputError: `on` is wrong, the schedule is live, the device is not the CPU, a launcher is missing, or this
             process itself belongs to a job.
     """
     entries = parse(on)
@@ -96,7 +99,8 @@ def verify(
             outcomes.append(outcome)
             if progress:
                 progress(outcome)
-            if number == 0 and outcome.difference:
+            has_reference_failed = number == 0 and outcome.difference
+            if has_reference_failed:
                 # Without a result of the first entry, the others cannot be compared.
                 break
     return outcomes
@@ -105,7 +109,7 @@ def verify(
 def _run_entry(entry: Entry, arguments: Sequence[str], folder: Path, reference: Path) -> Outcome:
     """Run the scenario into `folder`, and compare it with the results in `reference` unless it is that folder."""
     start_time = time.perf_counter()
-    failure = _start(entry, arguments, folder)
+    failure = _run_job(entry, arguments, folder)
     seconds = time.perf_counter() - start_time
     if failure:
         return Outcome(entry, seconds, digests={}, difference=failure)
@@ -143,16 +147,19 @@ def _refuse_unverifiable(scenario: Path, overrides: Sequence[str], short: bool) 
             )
 
 
-def _start(entry: Entry, arguments: Sequence[str], folder: Path) -> str | None:
+def _run_job(entry: Entry, arguments: Sequence[str], folder: Path) -> str | None:
     """Run the scenario into a folder. Return the reason if it fails, or None."""
     start = [*command(entry.kind, entry.size), "-m", "fedsim", "run", *arguments]
     with stopped_on_sigterm("stopped by a signal, together with the active job"):
         done = finished([*start, "--folder", str(folder), "--json"])
     if done.returncode == 0:
         return None
-    # fedsim's messages continue on indented lines. If there is none, the last lines of the output are shown.
-    messages = re.findall(r"^\0?(fedsim: .*(?:\n  \S.*)*)", done.stderr, re.MULTILINE) or done.stderr.splitlines()[-3:]
-    return f"the job ended with {done.returncode}: {' / '.join(' '.join(part.split()) for part in messages)}"
+    # A message begins with "fedsim: ", possibly after a stray NUL character, and continues on indented lines.
+    messages = re.findall(r"^\0?(fedsim: .*(?:\n  \S.*)*)", done.stderr, re.MULTILINE)
+    if not messages:
+        messages = done.stderr.splitlines()[-3:]
+    single_lines = [" ".join(message.split()) for message in messages]
+    return f"the job ended with {done.returncode}: {' / '.join(single_lines)}"
 
 
 def _digests(folder: Path) -> dict[str, str]:

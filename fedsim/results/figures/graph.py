@@ -20,7 +20,7 @@ from fedsim.results.result import Folder, several
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-MAX_DEFAULT_VARIANTS = 4  # variants in a figure by default
+MOST = 4  # variants in a figure by default
 COLOURS = "RdYlBu_r"
 
 
@@ -85,7 +85,7 @@ def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str,
             )
     graphs: dict[str, tuple[Frames, str]] = {}
     for name in requested or lines:
-        if not requested and len(graphs) >= MAX_DEFAULT_VARIANTS:
+        if not requested and len(graphs) >= MOST:  # the most variants that a figure shows by default
             break
         run = lines[name][0]
         if frames := read_frames(run.folder):

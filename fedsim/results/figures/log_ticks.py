@@ -48,7 +48,7 @@ class Numbers(Formatter):
         # The small addend keeps a power of ten from being rounded down to the decade below.
         exponent = math.floor(math.log10(x) + 1e-9)
         factor = f"{x / 10.0**exponent:g}"
-        power = f"10{str(exponent).translate(RAISED)}"
+        power = f"10{str(exponent).translate(TO_SUPERSCRIPT)}"
         return power if factor == "1" else f"{factor}×{power}"
 
 

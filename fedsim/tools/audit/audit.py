@@ -157,25 +157,33 @@ def _plan(p: Prepared) -> tuple[Planned, ...]:
 def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None = None) -> Verdict:
     """Attack the mechanism of a prepared run with about `trials` canaries, over `rounds` (default: its schedule).
 
+    A canary is a planted record with the worst possible gradient, or a whole worker if the guarantee protects users.
     The first and the last records of every worker are attacked separately, because code that works in chunks may treat
-    them differently. The worse result counts.
+    them differently. The worse result counts. If records are protected, the influence of real records is measured, too.
     """
     privacy = p.setting.privacy
     rounds = p.setting.rounds if rounds is None else rounds
     if privacy is None or not rounds:
         raise InputError("audit: the run released nothing under a privacy section, so there is no guarantee to test")
-    z = multipliers(privacy, _plan(p))
+    noise_multipliers = multipliers(privacy, _plan(p))
     protects_workers = privacy.unit == "user"
     groups = ("all",) if protects_workers else ("first", "last")
-    attacks = [_attack(p, z, group, trials // len(groups), seed, rounds) for group in groups]
-    own_reach = {} if protects_workers else reach_of_own_records(p, z, rounds, seed)
-    return _verdict(attacks, own_reach, privacy, seed)
+    attacks = [_attack(p, noise_multipliers, group, trials // len(groups), seed, rounds) for group in groups]
+    influence_of_real_records = {} if protects_workers else reach_of_own_records(p, noise_multipliers, rounds, seed)
+    return _verdict(attacks, influence_of_real_records, privacy, seed)
 
 
 def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
-    """Return the worst measurements of the attacks, with everything in them that contradicts the claim."""
+    """Return the worst measurements of the attacks, with everything in them that contradicts the claim.
+
+    A reach is the largest change of a release by one record, relative to the sensitivity that the noise covers. `reach`
+    is that of the planted records (canaries), and `own_reach` that of real records of the data. `mu` and `shift` are
+    the distances between the two neighbouring cases, in releases without sampling ("plain") and with it.
+    """
     claimed = attacks[0].ledger.epsilon()
+    # The attacks share the probability `ERROR` that the certified bound is wrong.
     error = ERROR / len(attacks)
+    # An attack's statistic guesses which case each canary is in, and `upper` has the truth.
     certified = max(certified_epsilon(attack.statistic, attack.upper, privacy.delta, error) for attack in attacks)
     mu = _largest_distance(attacks, "plain")
     shift = _largest_distance(attacks, "sampled")
@@ -230,16 +238,20 @@ def _accounting_findings(ledger: Ledger, privacy: Privacy, seed: int) -> list[st
     if privacy.epsilon is not None and ledger.epsilon() > privacy.epsilon * (1 + 1e-6):
         return [f"the schedule uses epsilon {ledger.epsilon():.4g}, but privacy.epsilon is {privacy.epsilon:g}"]
     releases = _releases_of_most_exposed(ledger)
+    # The run's own delta is too small to be estimated by sampling. So the same releases are accounted at the larger
+    # `DELTA`, and a simulation checks the resulting epsilon.
     at_large_delta = Ledger(DELTA, ledger.relation, ledger.exposure.tolist())
     at_large_delta.write(ledger.entries)
-    accounted = at_large_delta.epsilon()
+    epsilon = at_large_delta.epsilon()
     draws = int(min(1e6, DRAWS / max(1, len(releases))))
     replaced = ledger.relation == "replace_one"
-    delta, error = simulated_delta(releases, accounted, draws, np.random.default_rng(seed), replaced)
-    # The simulation may exceed delta by five standard errors and 2 %.
-    if delta - 5 * error <= 1.02 * DELTA:
+    simulated, error = simulated_delta(releases, epsilon, draws, np.random.default_rng(seed), replaced)
+    # The simulated delta may exceed `DELTA` by five standard errors and 2 %.
+    if simulated - 5 * error <= 1.02 * DELTA:
         return []
-    return [f"the accountant is wrong: for epsilon {accounted:.4g} it claims delta {DELTA:g}, but delta is {delta:.3g}"]
+    return [
+        f"the accountant is wrong: for epsilon {epsilon:.4g} it claims delta {DELTA:g}, but delta is {simulated:.3g}"
+    ]
 
 
 def _releases_of_most_exposed(ledger: Ledger) -> list[tuple[float, float]]:
@@ -285,30 +297,42 @@ class _Distance:
     error: float
 
 
-def _distance(found: _Attack, kind: str) -> _Distance:
-    """Measure how far apart canaries of the two sides are, in releases without sampling (`plain`) or with it."""
-    tally = found.tallies[kind]
-    upper = found.upper
+def _distance(attack: _Attack, kind: str) -> _Distance:
+    """Measure how well an observer can tell the two neighbouring cases apart, in standard deviations of the noise.
+
+    Each planted record (canary) is either present (`upper`), or else left out or replaced. `kind` selects the releases
+    without sampling (`plain`) or with it (`sampled`).
+    """
+    tally = attack.tallies[kind]
+    # For each canary, `tally.sum` is a weighted sum of the observed values, and `tally.square` has the squared weights.
     is_released = tally.square > 0
     if not is_released.any():
-        return _Distance(math.nan, math.nan, math.nan)
+        return _Distance(claimed=math.nan, measured=math.nan, error=math.nan)
     statistic = tally.sum[is_released] / np.sqrt(tally.square[is_released])
     mu = np.sqrt(tally.square[is_released])
-    upper = upper[is_released]
+    upper = attack.upper[is_released]
     if kind == "plain":
-        return _Distance(float(mu.mean()), separation(statistic, upper), 2 / math.sqrt(len(upper)))
+        # This is the standard error of the difference between the means of two halves, each with variance 1.
+        standard_error = 2 / math.sqrt(len(upper))
+        return _Distance(claimed=float(mu.mean()), measured=separation(statistic, upper), error=standard_error)
     return _sampled_distance(statistic, mu, upper)
 
 
 def _sampled_distance(statistic: NDArray[np.float64], mu: NDArray[np.float64], upper: NDArray[np.bool_]) -> _Distance:
-    """Return the distance in sampled releases, given each canary's statistic, its claimed shift `mu` and its side."""
-    # Each canary was heard in another number of releases, so all are scaled to the mean one.
-    moved = statistic / mu * mu.mean()
-    # With sampling, the statistics of the lower side give the size of the noise.
+    """Return how far a planted record (canary) shifts the sampled releases, in standard deviations of their noise.
+
+    Each array has one entry per canary: its observed statistic, the shift `mu` that the accountant claims, and whether
+    the canary is present (`upper`) rather than left out or replaced.
+    """
+    # Canaries occur in different numbers of releases, so their statistics are scaled to the mean claimed shift.
+    scaled = statistic / mu * mu.mean()
+    # The canaries that are not present show the size of the noise. It is the same for all before the scaling.
     noise = float(statistic[~upper].std(ddof=1))
-    shift = (moved[upper].mean() - moved[~upper].mean()) / noise
-    error = math.sqrt(moved[upper].var() / upper.sum() + moved[~upper].var() / (~upper).sum()) / noise
-    return _Distance(float(mu.mean()), float(shift), error + shift / math.sqrt(2 * (~upper).sum()))
+    shift = (scaled[upper].mean() - scaled[~upper].mean()) / noise
+    error_of_means = math.sqrt(scaled[upper].var() / upper.sum() + scaled[~upper].var() / (~upper).sum()) / noise
+    # A standard deviation from n samples has the relative error 1 / sqrt(2 n).
+    error_of_noise = shift / math.sqrt(2 * (~upper).sum())
+    return _Distance(claimed=float(mu.mean()), measured=float(shift), error=error_of_means + error_of_noise)
 
 
 def _distance_findings(name: str, distance: _Distance) -> list[str]:
@@ -333,7 +357,12 @@ class _Attack:
 
 
 def _attack(p: Prepared, z: dict[str, float], group: str, trials: int, seed: int, rounds: int) -> _Attack:
-    """Attack with about `trials` canaries of one group, and measure how far they change releases without noise."""
+    """Run the mechanism on about `trials` planted records (canaries), and collect what an observer learns about them.
+
+    `z` has the noise multiplier of each kind of release. `group` makes the canaries the `first` or `last` records of
+    their workers, or whole workers (`all`). A play is one run, and its `upper` says for each canary which of the two
+    neighbouring cases holds.
+    """
     plays: list[Play] = []
     noises = Noises()
     while sum(len(play.upper) for play in plays) < trials or not plays:
@@ -347,5 +376,6 @@ def _attack(p: Prepared, z: dict[str, float], group: str, trials: int, seed: int
     weighted = sum((tally.sum for tally in tallies.values()), np.zeros(1))
     total = weighted / np.sqrt(np.where(square > 0, square, 1.0))
     upper = np.concatenate([play.upper for play in plays])
+    # A run without noise shows exactly how far one canary changes each kind of release.
     reach = Play(p, z, group, seed, rounds, silent=True).reach
-    return _Attack(total, tallies, upper, plays[0].ledger, reach, noises)
+    return _Attack(statistic=total, tallies=tallies, upper=upper, ledger=plays[0].ledger, reach=reach, noises=noises)

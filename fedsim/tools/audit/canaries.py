@@ -42,6 +42,15 @@ class Canaries(Problem):
         owners: NDArray[np.int64],
         at_end: bool = False,
     ) -> None:
+        """Plant one test record (canary) in each coordinate, so that the dimension is the number of canaries.
+
+        Args:
+            records: the number of records of each worker.
+            shares: the weight of each worker in the objective.
+            side: the factor of each canary's gradient: +1, -1, or 0 if the record is left out.
+            owners: the worker of each canary.
+            at_end: whether canaries are the last records of their worker, and not the first.
+        """
         self.n = len(records)
         self.dim = len(side)
         self.records = records
@@ -49,6 +58,7 @@ class Canaries(Problem):
         self.side = torch.from_numpy(side)
         self.owners = owners
         self.at_end = at_end
+        # The direction of the latest clipped term of each canary, if its side is +1. The observer knows it.
         self.sign = torch.ones(self.dim, dtype=torch.float64)
 
     def raw(self, x: torch.Tensor) -> torch.Tensor:
@@ -83,15 +93,18 @@ class CanaryRecords:
         coordinates = self._coordinates[node]
         first_canary = int(self._problem.records[node]) - len(coordinates) if self._problem.at_end else 0
         canary_number = records - first_canary
-        inside = (canary_number >= 0) & (canary_number < len(coordinates))
+        in_canary_range = (canary_number >= 0) & (canary_number < len(coordinates))
         # The coordinate of each record, or -1 if it is no canary. Such a record gets the value 0 at coordinate 0.
-        places = np.full(len(records), -1)
-        places[inside] = coordinates[canary_number[inside]]
-        is_canary = torch.from_numpy(places >= 0)
-        chosen = torch.from_numpy(np.maximum(places, 0))
-        values = torch.where(is_canary, (self._problem.side * self._problem.raw(x))[chosen], 0.0)
+        coordinate_or_missing = np.full(len(records), -1)
+        coordinate_or_missing[in_canary_range] = coordinates[canary_number[in_canary_range]]
+        is_canary = torch.from_numpy(coordinate_or_missing >= 0)
+        valid_coordinates = torch.from_numpy(np.maximum(coordinate_or_missing, 0))
+        # A canary's gradient is a huge number times its side: +1, -1, or 0 if the record is left out.
+        canary_gradients = self._problem.side * self._problem.raw(x)
+        values = torch.where(is_canary, canary_gradients[valid_coordinates], 0.0)
+        # The observer reads the direction of the latest terms from `sign`. It is positive for plain gradients.
         self._problem.sign = torch.ones_like(x)
-        return OneCoordinateEach(values, chosen, self._problem, x)
+        return OneCoordinateEach(values, valid_coordinates, self._problem, x)
 
 
 class OneCoordinateEach(Gradients):

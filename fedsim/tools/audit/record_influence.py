@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from copy import copy
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -35,19 +35,22 @@ class Magnified:
 
     def __init__(self, records: RecordGradients, worker: int, record: int, times: float) -> None:
         self.chunk = records.chunk
-        self._records = records
+        self._source = records
         self._worker = worker
-        self._record = record
+        self._magnified_record = record
         self._times = times
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Gradients:
-        """Return the gradients of these records."""
-        signals = self._records.at(node, records, x)
-        if node != self._worker or self._record not in records:
-            return signals
-        factors = torch.ones_like(signals.squared_norms(), dtype=torch.float64)
-        factors[torch.from_numpy(records == self._record)] = self._times
-        return signals.scaled(factors)
+        """Return the gradients of these records of a node.
+
+        That of the one magnified record is multiplied by its factor.
+        """
+        gradients = self._source.at(node, records, x)
+        if node != self._worker or self._magnified_record not in records:
+            return gradients
+        factors = torch.ones_like(gradients.squared_norms(), dtype=torch.float64)
+        factors[torch.from_numpy(records == self._magnified_record)] = self._times
+        return gradients.scaled(factors)
 
 
 class EverybodySilent(Silent):
@@ -65,22 +68,36 @@ class Repeating(Guard):
     answers: list[list[Any]]
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        answers = super().answer(requests, pass_on)
+        """Answer requests like a guard, and log the answers to releases in `self.answers`.
+
+        If `self.given` has the log of an earlier run, the k-th release gets that run's k-th answer instead.
+        """
+        computed = super().answer(requests, pass_on)
         if not isinstance(requests[0], Release | Perturb):
-            return answers
-        self.answers.append(answers)
+            return computed
+        release_number = len(self.answers)
+        self.answers.append(computed)
         if not self.given:
-            return answers
-        return self.given[len(self.answers) - 1]
+            return computed
+        return self.given[release_number]
 
 
 Heard = list[tuple[Release | Perturb, NDArray[np.float64], NDArray[np.float64]]]
 
 
-def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: int) -> dict[str, float]:
-    """Return the largest change by one record, by kind of release, relative to the sensitivity that the noise covers.
+class _Magnification(NamedTuple):
+    """A record of a worker, and the factor by which its gradient is multiplied."""
 
-    It should be at most 1. The first and the last record of the worker whose records have the largest weight are
+    worker: int
+    record: int
+    factor: float
+
+
+def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: int) -> dict[str, float]:
+    """Return by kind of release how far one real record of the prepared run `p` can change the release.
+
+    The change is relative to the sensitivity that the noise covers, so it should be at most 1. `z` has the noise
+    multiplier of each kind. The first and the last record of the worker whose records have the largest weight are
     tested. Kinds of releases that do not occur in the first rounds are left out.
     """
     privacy = p.setting.privacy
@@ -92,10 +109,11 @@ def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: in
     worker = int(np.argmax(weights / p.problem.records))
     reach: dict[str, float] = {}
     for record in sorted({0, int(p.problem.records[worker]) - 1}):
-        first, answers = _played(p, z, (worker, record, ENORMOUS), min(rounds, ROUNDS), seed)
-        neighbour = -ENORMOUS if privacy.relation == "replace_one" else 0.0
+        first, answers = _played(p, z, _Magnification(worker, record, factor=ENORMOUS), min(rounds, ROUNDS), seed)
+        # In the neighbouring data set, the record has the opposite gradient, or none.
+        neighbour = _Magnification(worker, record, factor=-ENORMOUS if privacy.relation == "replace_one" else 0.0)
         # The second run gets the answers of the first, so that only the record differs in each of its releases.
-        second, _ = _played(p, z, (worker, record, neighbour), min(rounds, ROUNDS), seed, answers)
+        second, _ = _played(p, z, neighbour, min(rounds, ROUNDS), seed, given=answers)
         for kind, change in _relative_changes(first, second, worker):
             reach[kind] = max(reach.get(kind, 0.0), change)
     return reach
@@ -114,12 +132,19 @@ def _relative_changes(first: Heard, second: Heard, worker: int) -> Iterator[tupl
 def _played(
     p: Prepared,
     z: dict[str, float],
-    magnified: tuple[int, int, float],
+    magnified: _Magnification,
     rounds: int,
     seed: int,
     given: Sequence[list[Any]] = (),
 ) -> tuple[Heard, list[list[Any]]]:
-    """Return all releases with the sensitivity of each row for which the noise is computed, and all answers."""
+    """Run the algorithm of `p` without noise, with the gradient of one record magnified.
+
+    `z` has the noise multiplier of each kind of release. If the answers of an earlier run are `given`, the algorithm
+    receives them in place of its own.
+
+    Returns:
+        For each release, `(request, released values, sensitivity of each row)`; and the answers that this run computed.
+    """
     from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.layout import Layout
     from fedsim.runtime.start import start_rows
@@ -129,6 +154,7 @@ def _played(
     heard = []
     records = p.problem.per_record()
     assert records is not None
+    # Only this copy of the problem hands out the magnified gradients.
     problem.per_record = lambda: Magnified(records, *magnified)  # type: ignore[method-assign]
     guard = Repeating(p.setting.privacy, z, problem, layout, seed)
     guard.noise = EverybodySilent(layout, seed)
