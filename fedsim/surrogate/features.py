@@ -64,7 +64,7 @@ class Features:
         return torch.addmm(self.phases, points / scale, self.directions.T).cos_()
 
     def gradients(self, x: torch.Tensor, scales: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-        """Return the gradient of each row's surrogate, `[k, dim]`, for points `x [k, dim]`, scales `[k]`, weights `[k, M]`.
+        """Return the gradient of each row's surrogate at `x [k, dim]`, given scales `[k]` and weights `[k, M]`.
 
         A surrogate is `amplitude * sum_j w_j cos(v_j . x / scale + phase_j)`, with the directions v_j. They are read
         from memory only once for all rows, part by part. The result of a row does not depend on the other rows, bit for

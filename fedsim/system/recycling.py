@@ -37,7 +37,7 @@ class Recycler:
         return torch.from_numpy(self.block(size)).view(dtype).view(shape)
 
     def block(self, size: int) -> NDArray[np.uint8]:
-        """Return an uninitialised array of `size` bytes, with the memory of a spare block if the last one has this size.
+        """Return an uninitialised array of `size` bytes, which reuses the last spare block if that has this size.
 
         The memory becomes a spare block again when the array and all its views have been freed.
         """

@@ -79,6 +79,7 @@ def check(
     subject = candidate() if isinstance(candidate, type) else candidate
     role = _role(subject)
     file, all_sections = _file_and_sections(subject, role, given_sections)
+    # The prints, logs and warnings of the trial runs are hidden.
     with unseen():
         if role == "problem":
             return check_problem(_problem(all_sections), seed or 0)

@@ -70,7 +70,7 @@ class Noises:
         sum_of_squares = float(np.square(heard).sum())
         self.power[kind] = _plus(self.power.get(kind, (0.0, 0)), (sum_of_squares, heard.size))
 
-        # Correlated coordinates change the variance of a row's sum. Its standard error needs the squared number of terms.
+        # Correlated coordinates change the variance of a row's sum. The standard error needs its squared length.
         n_rows, n_coordinates = heard.shape
         row_sums = heard.sum(axis=1)
         self.coordinates = _plus(self.coordinates, (float(row_sums @ row_sums), n_rows * n_coordinates**2))
@@ -194,7 +194,7 @@ class Play:
         self.noises.rounds = squared_sums, squared_lengths
 
     def _canary_problem(self, p: Prepared, privacy: Privacy, group: str) -> Canaries:
-        """Return a problem with one coordinate for each planted record (canary), and `UNUSED` further ones for pure noise.
+        """Return a problem with a coordinate for each planted record (canary), and `UNUSED` more for pure noise.
 
         A canary's side is the factor of its gradient, which is +1 for those in `self.upper`. The further coordinates
         belong to no worker (-1). In the group "last", the canaries are the last records of their workers.
@@ -293,7 +293,7 @@ def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:
     # With local trust, each worker releases separately, so its weight in the mean does not matter.
     record_weights = np.ones(problem.n) if privacy.trust == "local" else problem.shares / problem.records
     workers = _heaviest(record_weights)
-    # With at most half of the records, canaries at the start and at the end of a worker's data do not overlap.
+    # Canaries take the first or the last half of a worker's records, but at least one and at most `PER_WORKER`.
     canaries_each = np.clip(problem.records[workers] // 2, 1, PER_WORKER)
     return np.repeat(workers, canaries_each)
 
