@@ -30,7 +30,7 @@ class FedsimError(Exception):
 
     def _render_traceback_(self) -> list[str]:
         """Show only the message and the lines of user code in IPython, without the internal traceback."""
-        return [*format_list(_own_calls(self)), f"{type(self).__name__}: {self}"]
+        return [*format_list(_calls_in_user_code(self)), f"{type(self).__name__}: {self}"]
 
 
 class InputError(FedsimError, ValueError):
@@ -133,7 +133,7 @@ def printable(text: str) -> str:
 
 def own_line(error: BaseException) -> str:
     """Return file and line at which the user code failed. This is the innermost call outside of all libraries."""
-    last = (_own_calls(error) or extract_tb(error.__traceback__))[-1]
+    last = (_calls_in_user_code(error) or extract_tb(error.__traceback__))[-1]
     return f"{last.filename}, line {last.lineno}"
 
 
@@ -143,14 +143,16 @@ def with_user_traceback() -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        calls = _own_calls(error)
-        if calls and not isinstance(error, FedsimError):
-            # Unlike a function of its own, this one can be pickled with the error.
-            vars(error)["_render_traceback_"] = partial(list, [*format_list(calls), *format_exception_only(error)])
+        user_calls = _calls_in_user_code(error)
+        if user_calls and not isinstance(error, FedsimError):
+            lines = [*format_list(user_calls), *format_exception_only(error)]
+            # IPython shows the lines that `error._render_traceback_()` returns.
+            # `partial(list, lines)` acts like `lambda: list(lines)`, but it can be pickled with the error.
+            vars(error)["_render_traceback_"] = partial(list, lines)
         raise
 
 
-def _own_calls(error: BaseException) -> list[FrameSummary]:
+def _calls_in_user_code(error: BaseException) -> list[FrameSummary]:
     """Return the calls in a traceback that are outside of all libraries, with the innermost one last."""
     return [call for call in extract_tb(error.__traceback__) if not _is_library_file(call.filename)]
 

@@ -145,17 +145,22 @@ def usable(place: Path) -> bool:
 
 
 def keep_kernels() -> None:
-    """Set a cache folder for numba, which does not start if neither the package nor the home folder is writable.
+    """Point environment variables to writable folders where libraries would not start without them.
 
-    Open MPI does not start without a home folder, either. If there is none, it gets the cache folder.
+    Open MPI needs a home folder. numba needs a folder for its compiled kernels, in the package or in the home folder.
+    If neither is writable, the caches of numba and matplotlib move to a temporary folder.
     """
-    if os.path.expanduser("~").startswith("~"):
+    # `expanduser` leaves the tilde if there is no home folder.
+    lacks_home = os.path.expanduser("~").startswith("~")
+    if lacks_home:
         os.environ["HOME"] = str(cache_folder())
     if "NUMBA_CACHE_DIR" in os.environ or os.access(Path(__file__).parent, os.W_OK):
         return
-    place = cache_folder()
-    if place.is_relative_to(tempfile.gettempdir()):
-        os.environ["NUMBA_CACHE_DIR"] = str(place / "kernels")
-        os.environ.setdefault("MPLCONFIGDIR", str(place / "matplotlib"))
-        if all(os.environ.get(name, "0") == "0" for name in RANKS):
-            print(f"fedsim: neither its folder nor a home can be written to; caches are in {place}", file=sys.stderr)
+    cache = cache_folder()
+    # `cache_folder` falls back to a temporary folder if the home folder is not writable.
+    if cache.is_relative_to(tempfile.gettempdir()):
+        os.environ["NUMBA_CACHE_DIR"] = str(cache / "kernels")
+        os.environ.setdefault("MPLCONFIGDIR", str(cache / "matplotlib"))
+        is_rank_zero = all(os.environ.get(rank_variable, "0") == "0" for rank_variable in RANKS)
+        if is_rank_zero:
+            print(f"fedsim: neither its folder nor a home can be written to; caches are in {cache}", file=sys.stderr)

@@ -14,7 +14,7 @@ from fedsim.components.code_folder import PROJECT, python_files, sha256_of_code
 from fedsim.errors import InputError, did_you_mean, few, quoted
 
 COMPONENTS = ("serverapp", "clientapp")
-WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
+ALLOWED_TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
             f"problem.app: {file} does not define {' and '.join(missing)} in [tool.flwr.app.components]. Give the "
             "folder of a Flower app. Scripts that call start_simulation must be converted to an app first"
         )
-    config = _changed(flat(app.get("config", {})), flat(changes))
+    config = _with_changes(flat(app.get("config", {})), flat(changes))
     name = content.get("project", {}).get("name", path.resolve().name)
     return AppFolder(path.resolve(), name, components, config, _default_clients(flower.get("federations", {})))
 
@@ -107,8 +107,12 @@ def read_toml(file: Path, key: str) -> dict[str, Any]:
         raise InputError(f"{key}: {file} cannot be read ({error.strerror}). Give an existing file") from error
 
 
-def _changed(config: dict[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the configuration with changes. Like Flower, it accepts values of other types than the defaults."""
+def _with_changes(defaults: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of the default configuration with changed values. Refuse a key that the defaults lack.
+
+    As in Flower, a value may have another type than its default. An unexpected type only causes a warning.
+    """
+    config = dict(defaults)
     for key, value in changes.items():
         if key not in config:
             known = f"It has {few(sorted(config))}" if config else "It has no configuration"
@@ -123,8 +127,8 @@ def _checked_value(key: str, value: Any, default_type: type) -> Any:
         return float(value)
     if type(value) is default_type or (default_type is int and type(value) is float):
         return value
-    expected = WORDS.get(default_type, default_type.__name__)
-    if type(value) not in WORDS:
+    expected = ALLOWED_TYPE_DESCRIPTIONS.get(default_type, default_type.__name__)
+    if type(value) not in ALLOWED_TYPE_DESCRIPTIONS:
         raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {expected}")
     warnings.warn(f"problem.config.{key}: got {quoted(value)}, but the default is {expected}", stacklevel=3)
     return value

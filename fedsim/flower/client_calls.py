@@ -107,36 +107,55 @@ class FirstCalls:
         self._made: set[tuple[int, str]] = set()
 
     def missing(self, call: Call, openers: Sequence[Call], silent: Container[tuple[int, str]] = ()) -> list[Call]:
-        """Return the calls that this process must repeat before a call, and assume that it makes all of them.
+        """Return the past calls that this process must repeat before `call`, and record them as made.
+
+        Repeating them lets the app load its data into global variables, in the same way in every process.
 
         Args:
             call: the next call.
-            openers: see `Caller.replies`.
-            silent: clients and kinds of messages that have no reply.
+            openers: the run's first call of each kind of message, followed by substitutes in case it gets no reply.
+            silent: the pairs (client, kind) whose calls get no reply. They are not repeated.
         """
         answering = [opener for opener in openers if (opener.client, opener.kind) not in silent]
-        first_of_kind = {opener.kind: opener for opener in reversed(answering)}
-        to_repeat = self._take_openers(list(reversed(first_of_kind.values())), call)
-        to_repeat += self._take_rehearsals(call, first_of_kind, silent)
+        # In reverse order, the earliest opener of a kind overwrites the later ones.
+        opener_by_kind = {opener.kind: opener for opener in reversed(answering)}
+        chosen_openers = list(reversed(opener_by_kind.values()))
+        to_repeat = self._take_openers(chosen_openers, call)
+        # A rehearsal repeats a first call of this client, but only up to the first step of an optimiser.
+        to_repeat += self._take_rehearsals(call, opener_by_kind, silent)
         return [past_call._replace(repeated=True) for past_call in to_repeat]
 
-    def _take_openers(self, openers: Sequence[Call], call: Call) -> list[Call]:
-        """Return the openers that this process has not made, except for the next `call` itself. Mark all as made."""
+    def _take_openers(self, openers: Sequence[Call], next_call: Call) -> list[Call]:
+        """Return the openers that this process must still repeat, and record all openers as made.
+
+        An opener is the run's first call with a kind of message. If `next_call` is an opener, it needs no repetition.
+        """
         unmade = [opener for opener in openers if (opener.client, opener.kind) not in self._made]
         self._made |= {(opener.client, opener.kind) for opener in openers}
-        next_call = (call.client, call.kind, call.earlier)
-        return [opener for opener in unmade if (opener.client, opener.kind, opener.earlier) != next_call]
+        # To identify one call, add `earlier`: the number of messages that its client has received before it.
+        next_identity = (next_call.client, next_call.kind, next_call.earlier)
+        return [opener for opener in unmade if (opener.client, opener.kind, opener.earlier) != next_identity]
 
     def _take_rehearsals(
-        self, call: Call, first_of_kind: Mapping[str, Call], silent: Container[tuple[int, str]]
+        self, call: Call, opener_by_kind: Mapping[str, Call], silent: Container[tuple[int, str]]
     ) -> list[Call]:
-        """Return rehearsals of the client's first calls of each kind that this process missed. Mark all as made."""
+        """Return a rehearsal for each first call of this client that the process has missed. Record all as made.
+
+        A rehearsal repeats a call up to the first step of an optimiser, so that the client loads its data.
+
+        Args:
+            call: the next call of the client.
+            opener_by_kind: the whole run's first call of each kind. Rehearsals reuse its message.
+            silent: the pairs (client, kind) whose calls get no reply. They are not rehearsed.
+        """
         rehearsals = []
-        for kind, earlier in call.firsts.items():
+        # A position counts the messages that this client had received before.
+        current_position = call.earlier
+        for kind, first_position in call.firsts.items():
             is_new = (call.client, kind) not in self._made and (call.client, kind) not in silent
-            is_past = earlier < call.earlier
-            if is_new and is_past and kind in first_of_kind:
-                rehearsals.append(_rehearsal(first_of_kind[kind], call, earlier))
+            is_past = first_position < current_position
+            if is_new and is_past and kind in opener_by_kind:
+                rehearsals.append(_rehearsal(opener_by_kind[kind], call, first_position))
             self._made.add((call.client, kind))
         return rehearsals
 
@@ -172,20 +191,25 @@ class ClientCalls(Caller):
         self._app = app
         self._seed = seed
         self._steps = 0
-        self._rehearses = False
-        self._depth = 0  # number of steps of optimisers that have begun inside each other
+        self._stops_at_first_step = False
+        self._n_open_steps = 0  # above 1 while the step of one optimiser calls that of another
         self._hooks = (
             register_optimizer_step_pre_hook(self._begin_step),
             register_optimizer_step_post_hook(self._count_step),
         )
-        self._trace = ""
-        self._first = FirstCalls()
+        self._failure_traceback = ""
+        self._first_calls = FirstCalls()
 
     def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
+        """Return for each call its reply, and the traceback if the client has failed.
+
+        `openers` are the run's first calls of each kind. The process repeats the first calls that it has missed, only
+        so that the app loads its data as in every other process. Their replies are not needed.
+        """
         replies = []
         for call in calls:
-            for repeated in self._first.missing(call, openers):
-                self.reply(repeated)
+            for missed_call in self._first_calls.missing(call, openers):
+                self.reply(missed_call)
             replies.append(self.reply(call))
         return replies
 
@@ -195,19 +219,24 @@ class ClientCalls(Caller):
         with self._component.active(), file_protection:
             start_time = time.perf_counter()
             reply = self._reply(call)
-            return reply._replace(seconds=time.perf_counter() - start_time), self._trace
+            return reply._replace(seconds=time.perf_counter() - start_time), self._failure_traceback
 
     def _reply(self, call: Call) -> Reply:
-        """Run the ClientApp on one message. If it fails, the reply contains the error."""
+        """Run the ClientApp on one message. If it fails, the reply contains the error.
+
+        The random numbers depend on the client and on `call.earlier`, the number of messages that it has received
+        before. A rehearsal is a call that only lets the client load its data.
+        """
         message = internals.decoded(call.message)
-        node = FIRST + call.client
+        node = FIRST + call.client  # Flower's node ids start at `FIRST`.
         context = self._context_of(call)
         self._steps = 0
-        self._trace = ""
+        self._failure_traceback = ""
         state = call.state
         error = ""
-        self._rehearses = call.rehearsal
-        self._depth = 0
+        self._stops_at_first_step = call.rehearsal
+        self._n_open_steps = 0
+        # Flower must know which node creates the reply.
         internals.act_as(node)
         try:
             with seeded(seed_of(self._seed, "client", call.client, call.earlier)):
@@ -219,7 +248,7 @@ class ClientCalls(Caller):
         # Flower reports it to the strategy, which continues without this client.
         except (Exception, SystemExit) as failure:
             error = f"{type(failure).__name__}: {failure}"
-            self._trace = traceback.format_exc()
+            self._failure_traceback = traceback.format_exc()
             reply = internals.decoded(internals.failure(message, error))
         finally:
             internals.act_as(internals.SERVER)
@@ -243,14 +272,14 @@ class ClientCalls(Caller):
             hook.remove()
 
     def _begin_step(self, *_: Any) -> None:
-        self._depth += 1
+        self._n_open_steps += 1
 
     def _count_step(self, *_: Any) -> None:
         # An optimiser may call the step of its base class, or of another optimiser. That is one step.
-        self._depth -= 1
-        if self._depth == 0:
+        self._n_open_steps -= 1
+        if self._n_open_steps == 0:
             self._steps += 1
-        if self._rehearses:
+        if self._stops_at_first_step:
             raise _Rehearsed
 
 

@@ -29,10 +29,11 @@ class AppClock:
 
     def __init__(self, platform: Platform, seed: int) -> None:
         self._clocks = NodeClocks(platform, seed)
-        self._by_samples = bool(platform.record.any())
-        self.late = 0
-        self.idle = False
-        self.has_waited = False
+        seconds_per_sample = platform.record  # `[n]`
+        self._charges_per_sample = bool(seconds_per_sample.any())
+        self.late = 0  # number of replies that came after the app's timeout
+        self.idle = False  # whether clients have trained without taking any simulated time
+        self.has_waited = False  # whether an early reply was held back from an app that polls
         self._begun = 0.0  # when the server has sent its last messages
 
     @property
@@ -41,22 +42,27 @@ class AppClock:
         return self._clocks.server
 
     def late_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.bool_]:
-        """Return which replies come after the timeout, `[messages]`. The app continues without them."""
+        """Advance the clocks through an exchange, and return which replies miss its timeout, `[messages]`.
+
+        The app continues without the late replies.
+        """
         server_time_before = self._clocks.server
-        # An exchange that follows another one of the same request begins at the same time as that one.
+        # Messages that the app has sent together may form several exchanges. All of them begin at the same time, so
+        # the server's clock is rewound for those that follow the first.
         if not exchange.follows:
             self._begun = server_time_before
         self._clocks.server = self._begun
         arrivals = self._simulate(exchange, replies)
 
-        # If a reply is late, the server stops waiting at the timeout. Its clock never runs backwards.
-        limit = math.inf if exchange.timeout is None else exchange.timeout
-        is_late = arrivals - self._begun > limit
-        if is_late.any():
-            self._clocks.server = self._begun + limit
-            self.late += int(is_late.sum())
-        self._clocks.server = max(self._clocks.server, server_time_before)
-        self.has_waited |= exchange.is_polled and bool(np.ptp(arrivals))
+        timeout = math.inf if exchange.timeout is None else exchange.timeout
+        is_late = arrivals - self._begun > timeout
+        self.late += int(is_late.sum())
+        end_of_wait = self._begun + timeout if is_late.any() else self._clocks.server
+        self._clocks.server = max(end_of_wait, server_time_before)
+
+        # An app that polls could use an early reply at once, but it gets all replies together. A note reports this.
+        spread_of_arrivals = np.ptp(arrivals) if exchange.is_polled else 0.0
+        self.has_waited |= bool(spread_of_arrivals)
         return is_late
 
     def _simulate(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.float64]:
@@ -68,13 +74,17 @@ class AppClock:
         download_bytes = np.array(exchange.sizes, np.int64)[order]
         costs = np.array([(reply.steps, reply.samples, reply.size) for reply in replies], np.int64)
         steps, samples, upload_bytes = costs[order].T.copy()
-        has_work = samples > 0 if self._by_samples else steps > 0
-        self.idle |= exchange.trains and not has_work.any()
+        has_work = samples > 0 if self._charges_per_sample else steps > 0
+        if exchange.trains and not has_work.any():
+            self.idle = True  # A note tells the user that the training took no simulated time.
 
-        empty = np.zeros(0, np.int64)
-        self._clocks.play(Step(ROUND, empty, empty, empty))
-        self._clocks.play(Step(DOWN, ascending, empty, download_bytes))
+        unused = np.zeros(0, np.int64)
+        self._clocks.play(Step(ROUND, who=unused, count=unused, size=unused))
+        self._clocks.play(Step(DOWN, who=ascending, count=unused, size=download_bytes))
         if has_work.any():
-            self._clocks.play(Step(COMPUTE, ascending[has_work], np.maximum(steps, 1)[has_work], samples[has_work]))
-        self._clocks.play(Step(UP, ascending, empty, upload_bytes))
+            n_gradients = np.maximum(steps, 1)
+            self._clocks.play(
+                Step(COMPUTE, who=ascending[has_work], count=n_gradients[has_work], size=samples[has_work])
+            )
+        self._clocks.play(Step(UP, who=ascending, count=unused, size=upload_bytes))
         return self._clocks.now[clients]

@@ -58,8 +58,12 @@ class Component:
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Let imports find the modules of this component."""
-        hidden_modules = self._removed()
+        """Let imports find the modules of this component.
+
+        Within the context, its own copies replace the imported modules of the same names, such as those of the other
+        component. Afterwards, it stores its copies and puts the hidden modules back.
+        """
+        hidden_modules = self._pop_app_modules()
         sys.modules.update(self._modules)
         sys.path.insert(0, self._path)
         try:
@@ -67,10 +71,10 @@ class Component:
         finally:
             if self._path in sys.path:
                 sys.path.remove(self._path)
-            self._modules = self._removed()
+            self._modules = self._pop_app_modules()
             sys.modules.update(hidden_modules)
 
-    def _removed(self) -> dict[str, ModuleType]:
+    def _pop_app_modules(self) -> dict[str, ModuleType]:
         """Remove all modules with names of the app from the imported ones, and return them."""
         names = [name for name in sys.modules if name.partition(".")[0] in self._packages]
         return {name: sys.modules.pop(name) for name in names}

@@ -14,8 +14,8 @@ from fedsim.flower import internals
 from fedsim.flower.client_calls import FIRST, Call, Reply
 
 # An app that asks this often for its clients, with pauses and without sending a message, waits for more of them.
-PATIENCE = 3
-PAUSE = 0.5  # seconds between two questions of an app that waits
+MAX_NODE_QUERIES = 3
+PAUSE_SECONDS = 0.5  # seconds between two questions of an app that waits
 
 
 class Abandoned(BaseException):
@@ -51,6 +51,13 @@ class Exchange:
     is_polled: bool = False
 
 
+def _round_label(message: Any) -> str:
+    """Return the app's number of the round: a message's group id, or else its `server-round`, or an empty text."""
+    configs = message.content.config_records.values()
+    numbers = (config["server-round"] for config in configs if "server-round" in config)
+    return str(message.metadata.group_id or next(numbers, ""))
+
+
 def _waves(messages: Sequence[Any]) -> list[list[Any]]:
     """Return a list with the first message of each client, one with the second message of each, and so on.
 
@@ -81,28 +88,38 @@ class SimulatedGrid(internals.Grid):
     """
 
     def __init__(self, clients: int, answer: Callable[[Exchange], Sequence[Reply]], results: Sequence[Any]) -> None:
-        self._results = results
-        self._strategies = 0
         self._answer = answer
+        self._results = results  # one for each start of a strategy
+        self._n_started_strategies = 0
+
+        # The clients. Flower's node ids start at `FIRST`.
         self._nodes = {FIRST + client: client for client in range(clients)}
         self._states = [internals.packed(internals.RecordDict())] * clients
         self._n_received = [0] * clients
-        self._firsts: list[dict[str, int]] = [{} for _ in range(clients)]
-        self._hash = hashlib.sha256()
+        # For each client and kind of message: the number of messages that came before the first of this kind.
+        self._first_position_by_kind: list[dict[str, int]] = [{} for _ in range(clients)]
+
         self._n_exchanges = 0
         self._round = 0
-        self._label = ""
-        self._replies: dict[str, Any] = {}
+        self._app_round_label = ""  # the app's own number of the round, if it gives one
+        self._replies: dict[str, Any] = {}  # those that the app has not pulled yet, by the id of the message
+
+        # To detect an app that waits for more clients.
         self._server = threading.current_thread()
         self._n_node_queries = 0
         self._last_query_time = 0.0
+
+        # Messages of several threads that are sent as one exchange.
         self._batch_condition = threading.Condition()
         self._batch_size = 0
         self._batch = []
         self._batch_replies = {}
+
+        # Hashes of all messages and replies. The public one omits the random keys of secure aggregation.
+        self._full_hash = hashlib.sha256()
         self.public = hashlib.sha256()
-        self.averages: dict[str, float] = {}
-        self.answered: dict[str, bool] = {}
+        self.averages: dict[str, float] = {}  # the latest metrics of the clients, by column name
+        self.answered: dict[str, bool] = {}  # by type of message: whether any client has returned a result
 
     def set_run(self, run: Any) -> None:
         """Do nothing; there is a single run."""
@@ -117,17 +134,26 @@ class SimulatedGrid(internals.Grid):
         return internals.Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> list[int]:
-        """Return the nodes. An app that keeps asking without sending a message waits for more, which is an error."""
+        """Return the ids of all nodes.
+
+        If the app asks again and again, with pauses and without sending a message, it is waiting for more clients.
+        No more will come, so this raises an InputError.
+        """
         now = time.monotonic()
         # The older strategies also ask regularly from a thread of their own.
-        if threading.current_thread() is self._server and now - self._last_query_time > PAUSE:
+        if threading.current_thread() is self._server and now - self._last_query_time > PAUSE_SECONDS:
             self._n_node_queries = self._n_node_queries + 1
             self._last_query_time = now
-        if self._n_node_queries > PATIENCE:
-            internals.refuse_too_few(None, len(self._nodes))
+        if self._n_node_queries > MAX_NODE_QUERIES:
+            # The app does not tell how many clients it needs.
+            internals.refuse_too_few(needed=None, clients=len(self._nodes))
         return list(self._nodes)
 
     def push_messages(self, messages: Iterable[Any]) -> list[str]:
+        """Send messages, and return their ids. The app polls for the replies later, with `pull_messages`.
+
+        The messages share one timeout, which is the time to live (`ttl`) of the first one.
+        """
         sent = list(messages)
         replies = self._exchange(sent, sent[0].metadata.ttl if sent else None, is_polled=True)
         self._replies |= {reply.metadata.reply_to_message_id: reply for reply in replies}
@@ -137,9 +163,14 @@ class SimulatedGrid(internals.Grid):
         return [self._replies.pop(name) for name in message_ids if name in self._replies]
 
     def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> list[Any]:
+        """Send messages, and return the replies that come in time.
+
+        The strategies of Flower's older API send each message from a separate thread. Such messages are collected
+        into a batch, whose timeout is the time to live of its first message instead of `timeout`.
+        """
         sent = list(messages)
-        # `gather` sets `_batch_size` if several threads of an older strategy each send one message.
-        if self._batch_size:
+        is_collecting_batch = bool(self._batch_size)
+        if is_collecting_batch:
             return self._send_in_batch(sent)
         return self._exchange(sent, timeout)
 
@@ -172,10 +203,14 @@ class SimulatedGrid(internals.Grid):
             self._batch_condition.notify_all()
 
     def _exchange(self, messages: list[Any], timeout: float | None, is_polled: bool = False) -> list[Any]:
-        """Send messages to clients, and return their replies in the same order."""
+        """Send messages to clients, and return their replies in the same order, without those that come too late.
+
+        The messages go out in waves, each with at most one message for each client. `is_polled` says that the app
+        fetches the replies later instead of waiting for them.
+        """
         if not messages:
             return []
-        self._n_node_queries = 0
+        self._n_node_queries = 0  # An app that sends messages is not waiting for more clients.
         self._count_round(messages[0])
         replies = {}
         for number, wave in enumerate(_waves(messages)):
@@ -184,18 +219,25 @@ class SimulatedGrid(internals.Grid):
         return [replies[identifier] for identifier in identifiers if identifier in replies]
 
     def _send_wave(self, messages: list[Any], timeout: float | None, follows: bool, is_polled: bool) -> dict[str, Any]:
-        """Send messages to different clients, and return the replies that come in time, by the id of the message."""
+        """Send messages to different clients, and return the replies that come in time, by the id of the message.
+
+        Args:
+            follows: whether the app has sent these messages together with those of the previous wave.
+            is_polled: whether the app fetches the replies later instead of waiting for them.
+        """
         calls, sizes = self._prepare_calls(messages)
         message_type = messages[0].metadata.message_type
+        # The app files its metrics under its own number of the round. If it gives none, fedsim's number is used.
+        app_round = int(self._app_round_label) if self._app_round_label.isdigit() else self._round
         exchange = Exchange(
             round=self._round,
-            label=int(self._label) if self._label.isdigit() else self._round,
+            label=app_round,
             calls=calls,
             sizes=sizes,
             trains=message_type.startswith("train"),
             timeout=timeout,
-            asked=self._hash.hexdigest(),
-            strategies=self._strategies,
+            asked=self._full_hash.hexdigest(),  # A resumed run recognises the messages by this hash.
+            strategies=self._n_started_strategies,
             follows=follows,
             is_polled=is_polled,
         )
@@ -212,18 +254,32 @@ class SimulatedGrid(internals.Grid):
             internals.address(message, f"{self._n_exchanges}.{number}")
             client = self._client(message)
             kind = message.metadata.message_type
-            content = internals.packed(message.content)
-            self._add_to_hashes(f"{client} {kind}", message, content)
-            earlier = self._n_received[client]
-            firsts = self._firsts[client]
-            firsts.setdefault(kind, earlier)
-            calls.append(Call(client, kind, earlier, firsts, internals.encoded(message), self._states[client]))
-            sizes.append(len(content))
+            content_bytes = internals.packed(message.content)
+            self._add_to_hashes(f"{client} {kind}", message, content_bytes)
+
+            # The position of a message is the number of messages that its client has received before.
+            position = self._n_received[client]
+            first_position_by_kind = self._first_position_by_kind[client]
+            first_position_by_kind.setdefault(kind, position)
+            call = Call(
+                client=client,
+                kind=kind,
+                earlier=position,
+                firsts=first_position_by_kind,
+                message=internals.encoded(message),  # the content with its metadata
+                state=self._states[client],
+            )
+            calls.append(call)
+            sizes.append(len(content_bytes))
             self._n_received[client] += 1
         return calls, sizes
 
     def _accept_replies(self, messages: list[Any], calls: Sequence[Call], replies: Sequence[Reply]) -> dict[str, Any]:
-        """Store each client's new state and hash its reply. Return the punctual replies by the id of their message."""
+        """Store each client's new state and hash its reply. Return the punctual replies by the id of their message.
+
+        `answered` records for each kind of message whether any client has returned a result. The hash of a reply
+        includes its outcome: "late", the text of its error, or an empty text after a success.
+        """
         punctual = {}
         for call, message, reply in zip(calls, messages, replies, strict=True):
             self._states[call.client] = reply.state
@@ -253,23 +309,25 @@ class SimulatedGrid(internals.Grid):
 
     def _add_to_hashes(self, facts: str, message: Any, content: bytes) -> None:
         """Add a message, or a reply to it, to the hashes."""
-        self._hash.update(f"{facts} {len(content)} ".encode() + content)
+        self._full_hash.update(f"{facts} {len(content)} ".encode() + content)
         if internals.SECRET not in message.content.config_records:
             self.public.update(f"{facts} {len(content)} ".encode() + content)
 
     def _count_round(self, message: Any) -> None:
-        """Start a new round if the message belongs to one.
+        """Start a new round if the message is the first of one.
 
-        Strategies write the number of the round into their messages. Without it, every training starts a round. A
-        strategy that is started again counts from 1 again.
+        Strategies label their messages with the number of the round. Without a label, every training starts a round.
+        A strategy that is started again counts from 1 again.
         """
-        configs = message.content.config_records.values()
-        numbers = (config["server-round"] for config in configs if "server-round" in config)
-        label = str(message.metadata.group_id or next(numbers, ""))
-        # Every strategy creates one result, so an additional result means that a new strategy has started.
-        is_new = label != self._label or self._strategies < len(self._results)
-        self._strategies = len(self._results)
-        starts_round = is_new if label else message.metadata.message_type.startswith("train")
+        # Every start of a strategy creates one result.
+        has_new_strategy = self._n_started_strategies < len(self._results)
+        self._n_started_strategies = len(self._results)
+
+        label = _round_label(message)
+        if label:
+            starts_round = label != self._app_round_label or has_new_strategy
+        else:
+            starts_round = message.metadata.message_type.startswith("train")
         if starts_round:
             self._round = self._round + 1
-            self._label = label
+            self._app_round_label = label

@@ -143,12 +143,20 @@ def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
     wait_for = manager.wait_for
 
     def ordered(original: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap Flower's `fit_clients` or `evaluate_clients`, so that its results have a reproducible order."""
+
         @wraps(original)
         def call(client_instructions: Any, max_workers: Any = None, **options: Any) -> Any:
+            """Call the clients, and return their (client, result) pairs in the order of the instructions.
+
+            The grid holds each message back until all have been sent. Every client therefore needs its own thread,
+            and `max_workers` is ignored.
+            """
             positions = {id(client): number for number, (client, _) in enumerate(client_instructions)}
-            gather(len(positions))
-            results, failures = original(client_instructions, max_workers=max(1, len(positions)), **options)
-            return sorted(results, key=lambda result: positions[id(result[0])]), sorted(failures, key=str)
+            n_messages = len(positions)
+            gather(n_messages)  # tells the grid how many messages to wait for
+            pairs, failures = original(client_instructions, max_workers=max(1, n_messages), **options)
+            return sorted(pairs, key=lambda pair: positions[id(pair[0])]), sorted(failures, key=str)
 
         return call
 
@@ -162,7 +170,13 @@ def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
 
 
 def refuse_too_few(needed: int | None, clients: int) -> None:
-    """Raise an error if the app would wait for clients that do not exist. None: their number is unknown."""
+    """Raise an InputError if the app waits for more clients than the run has.
+
+    Args:
+        needed: number of clients that the app waits for. None means that it is known to wait for more than it has,
+            but not for how many, so the error is always raised.
+        clients: number of clients of the run.
+    """
     if needed is not None and needed <= clients:
         return
     awaited = "more clients" if needed is None else f"{needed} clients"

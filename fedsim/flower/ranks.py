@@ -17,7 +17,7 @@ from fedsim.flower.client_calls import Call, Caller, Reply
 from fedsim.parallel.transport import Transport, pickled
 
 
-class _Share(NamedTuple):
+class _CallsAnnouncement(NamedTuple):
     """Announces messages of rank 0: their length for each rank, and the first calls of the run if they have changed."""
 
     lengths: list[int]
@@ -55,18 +55,26 @@ class Ranks(Caller):
         return [next(remaining_by_rank[call.client % size]) for call in calls]
 
     def _send_calls(self, calls_by_rank: Sequence[Sequence[Call]], openers: Sequence[Call]) -> None:
-        """Announce and send their calls to the other ranks."""
+        """Send each other rank its calls, after an announcement of their lengths in bytes.
+
+        `openers` are the run's first calls of each kind, which every process repeats to load the app's data. The
+        other ranks remember them, so the announcement only includes them if they have changed.
+        """
         pickled_calls = {rank: pickled(calls_by_rank[rank]) for rank in range(1, self._transport.size)}
-        # The other ranks remember the openers, so these are only sent if they have changed.
-        have_changed = [*map(id, openers)] != [*map(id, self._openers)]
+        # Comparing identities avoids comparing the long messages.
+        have_changed = [id(opener) for opener in openers] != [id(opener) for opener in self._openers]
         self._openers = list(openers)
-        lengths = [0, *map(len, pickled_calls.values())]
-        self.tell(_Share(lengths, openers=self._openers if have_changed else None))
-        self._transport.exchange(pickled_calls, {})
+        bytes_by_rank = [0, *map(len, pickled_calls.values())]  # Rank 0 sends nothing to itself.
+        self.tell(_CallsAnnouncement(lengths=bytes_by_rank, openers=self._openers if have_changed else None))
+        self._transport.exchange(sends=pickled_calls, receives={})
 
     def _receive_answers(self) -> list[list[tuple[Reply, str]] | FedsimError]:
-        """Return the replies or the error of each other rank. The ranks first send the lengths of their answers."""
-        lengths = self._transport.gather_objects(0)
+        """Return the answer of each other rank: its error, or the reply and the traceback for each of its calls.
+
+        The ranks first send the lengths of their answers. A traceback is empty unless the client has failed.
+        """
+        own_length = 0  # Rank 0 sends no answer.
+        lengths = self._transport.gather_objects(own_length)
         buffers = {rank: np.empty(lengths[rank], np.uint8) for rank in range(1, self._transport.size)}
         self._transport.exchange({}, buffers)
         return [pickle.loads(buffer.data) for buffer in buffers.values()]
@@ -76,23 +84,31 @@ class Ranks(Caller):
         self._transport.broadcast_object(content)
 
     def follow(self) -> Any:
-        """Call clients until rank 0 sends something else than messages, and return it."""
+        """Answer the calls that rank 0 announces. Return the first other object that it broadcasts."""
         while True:
             content = self._transport.broadcast_object(None)
-            if not isinstance(content, _Share):
+            if not isinstance(content, _CallsAnnouncement):
                 return content
+
+            # The openers are the run's first calls of each kind. Rank 0 only sends them when they change.
             if content.openers is not None:
                 self._openers = content.openers
-            part = np.empty(content.lengths[self._transport.rank], np.uint8)
-            self._transport.exchange({}, {0: part})
-            replies = pickled(self._replies_or_error(pickle.loads(part.data), self._openers))
+            pickled_calls = np.empty(content.lengths[self._transport.rank], np.uint8)
+            self._transport.exchange(sends={}, receives={0: pickled_calls})
+
+            replies = pickled(self._replies_or_error(pickle.loads(pickled_calls.data), self._openers))
+            # Only rank 0 uses the gathered lengths, to allocate its buffers.
             self._transport.gather_objects(len(replies))
-            self._transport.exchange({0: replies}, {})
+            self._transport.exchange(sends={0: replies}, receives={})
 
     def _replies_or_error(
         self, calls: Sequence[Call], openers: Sequence[Call]
     ) -> list[tuple[Reply, str]] | FedsimError:
-        """Return the replies of this rank, or its error, which rank 0 raises after all ranks have answered."""
+        """Return (reply, traceback of a failed client) for each call of this rank, or the rank's error.
+
+        Rank 0 raises the error after all ranks have answered. `openers` are the run's first calls of each kind, which
+        every process repeats to load the app's data.
+        """
         try:
             return self._local.replies(calls, openers)
         except FedsimError as error:

@@ -30,16 +30,20 @@ class ReplyLog:
     """
 
     def __init__(self, folder: Path, app: str, again: bool) -> None:
+        """Open the log for appending. If the run is resumed (`again`), first read its complete entries.
+
+        `app` is the fingerprint of the app's code, which must be the same as when the run started.
+        """
         self._path = folder / REPLIES
-        self._place = 0
+        self._n_replayed = 0
         if again and self._path.exists():
             data = self._path.read_bytes()
         else:
             data = b""
-        self._known, length = _entries(data)
+        self._logged_entries, length = _entries(data)
         # The first entry has the fingerprint of the app instead of a hash of messages.
-        if self._known:
-            fingerprint, _ = self._known.pop(0)
+        if self._logged_entries:
+            fingerprint, _ = self._logged_entries.pop(0)
             if fingerprint != app:
                 raise InputError(
                     f"{folder}: the code of the app has changed since this run started. Restore it, or start a new run"
@@ -49,7 +53,8 @@ class ReplyLog:
         self._file.truncate(length)
         self._file.seek(length)
         if not length:
-            self.append(app, [])
+            # A new log starts with the entry for the fingerprint, which has no replies.
+            self.append(asked=app, replies=[])
 
     def find(self, asked: str) -> list[Reply] | None:
         """Return the replies to the next messages, or None if the run was interrupted before.
@@ -60,21 +65,25 @@ class ReplyLog:
         Raises:
             InputError: the app sends other messages than before the interruption.
         """
-        if self._place == len(self._known):
+        if self._n_replayed == len(self._logged_entries):
             return None
-        recorded_hash, replies = self._known[self._place]
+        recorded_hash, replies = self._logged_entries[self._n_replayed]
         if recorded_hash != asked:
             raise InputError(
                 f"{self._path.parent}: the app sends other messages than before the interruption, so this run cannot "
                 "continue. Start a new run. This happens if the app uses the time or random numbers without a seed"
             )
-        self._place += 1
+        self._n_replayed += 1
         return replies
 
     def append(self, asked: str, replies: Sequence[Reply]) -> None:
-        """Add the replies to new messages."""
-        sizes = [[len(r.message), len(r.state), r.size, r.steps, r.samples, r.error, r.silent] for r in replies]
-        head = json.dumps([asked, sizes]).encode()
+        """Write an entry with the replies of one exchange. `asked` is the hash of all messages up to this exchange.
+
+        An entry has the length of its head, the head as JSON, and then the message and the state of each reply.
+        """
+        # The head lists the fields of each `Reply` in their order, with lengths in place of the two byte strings.
+        fields = [[len(r.message), len(r.state), r.size, r.steps, r.samples, r.error, r.silent] for r in replies]
+        head = json.dumps([asked, fields]).encode()
         try:
             self._file.write(len(head).to_bytes(LENGTH, "little") + head)
             for reply in replies:

@@ -39,7 +39,7 @@ from fedsim.parallel.signals import interruptible
 from fedsim.system.generators import seeded
 
 ENDED = "the app has ended"
-SECONDS = 10.0  # to wait for the end of a server whose run has ended
+SERVER_EXIT_SECONDS = 10.0  # to wait for the end of a server whose run has ended
 
 
 def _clock_notes(clock: AppClock) -> list[str]:
@@ -90,17 +90,22 @@ class AppRunner(Runner):
         self._processes = processes
         self._client_timeout = client_timeout
         self._clock = clock
+        # From the server's thread: its next messages, its error, or None when the app has returned.
         self._exchanges: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
+        # To the server's thread: the replies, or None to make it stop.
         self._replies: SimpleQueue[Sequence[Reply] | None] = SimpleQueue()
         self._postponed_exchange: Exchange | None = None
-        self._round = self._label = self._strategies = self._resumed_round = 0
-        self._futility = ""  # why the run has achieved nothing so far, if this is so
+        self._round = 0
+        self._resumed_round = 0
+        self._app_round = 0  # the app's own number of the round, under which it files its metrics
+        self._n_started_strategies = 0
+        self._no_result_reason = ""  # why the run has achieved nothing so far, if this is so
         self._overdue_note = ""  # note on a client that took longer than the app's timeout
         self._results: list[Any] = []
         self._metric_names: dict[str, None] = {}
         self._metrics: dict[str, float | None] = {}
         self._openers: dict[str, Call] = {}  # the first call of the run for each kind of message
-        self._failures: Counter[tuple[int, str]] = Counter()
+        self._failures: Counter[tuple[int, str]] = Counter()  # by client and text of the error
         self._not_finite: set[str] = set()
         self._thread: threading.Thread | None = None
         self._log: ReplyLog | None = None  # only on rank 0
@@ -128,8 +133,13 @@ class AppRunner(Runner):
     def open(
         self, folder: Path, again: bool, saved: Mapping[str, np.ndarray], observed: Callable[[str], float]
     ) -> None:
-        """Start the app, and run it up to its first round, or to the round in which it was interrupted."""
-        setup = Setup(self._app, seed_of(self._data_seed, "import"), self._seed, self._layout.n, folder / LOG)
+        """Start the app, and run it up to its first round, or to the round in which it was interrupted.
+
+        `again` says that the run is resumed. It then continues from the replies that are logged in `folder`, so it
+        needs neither the checkpoint `saved` nor the `observed` metrics, which other runners use.
+        """
+        import_seed = seed_of(self._data_seed, "import")
+        setup = Setup(self._app, import_seed=import_seed, seed=self._seed, clients=self._layout.n, log=folder / LOG)
         # This is the log file, and the byte at which the messages of this start begin.
         self._log_start = setup.log, setup.log.stat().st_size if setup.log.exists() else 0
         # All ranks learn of an error on rank 0. Otherwise, they would wait for a server that could not start.
@@ -139,15 +149,20 @@ class AppRunner(Runner):
             self._thread.start()
 
         start_time = time.perf_counter()
-        self._finish_round()
+        self._run_round()  # Round 0 is everything that the app does before its first round.
         self.start_seconds = time.perf_counter() - start_time
         self.advance(self._resumed_round)
 
     def _prepare_server(self, setup: Setup, folder: Path, again: bool) -> dict[str, Any]:
-        """Open the logs, import the ServerApp and create its thread. Return no facts for the other ranks."""
+        """Open the logs, import the ServerApp and create its thread.
+
+        If the run is resumed (`again`), the logged replies are kept. The result is an empty dictionary, only because
+        `compute_on_root` needs one to broadcast.
+        """
         self._log = reply_log = ReplyLog(folder, self._app.fingerprint(), again)
         self._resources.callback(lambda: reply_log.close(self._finished))
-        self._resources.callback(log_to(setup.log))
+        stop_logging = log_to(setup.log)
+        self._resources.callback(stop_logging)
         server = Component(self._app, "serverapp", setup.import_seed)
         self._resources.enter_context(server.active())
         self._thread = threading.Thread(target=self._serve, args=(server.app,), name="ServerApp", daemon=True)
@@ -156,20 +171,23 @@ class AppRunner(Runner):
     def _prepare_clients(self, setup: Setup) -> None:
         """Prepare this rank to call its clients. Several processes or a timeout need child processes."""
         if self._layout.rank > 0:  # Rank 0 has opened the log for the server.
-            self._resources.callback(log_to(setup.log))
+            stop_logging = log_to(setup.log)
+            self._resources.callback(stop_logging)
+        # Outside the call of a client, Flower must take this process for the server.
         internals.act_as(internals.SERVER)
+
         if self._processes > 1 or self._client_timeout is not None:
-            local = Workers(setup, self._processes, self._client_timeout, share=self._layout.size)
+            local_caller = Workers(setup, self._processes, self._client_timeout, n_ranks=self._layout.size)
         else:
-            local = setup.calls()
-        self._calls = Ranks(self._layout.transport, local)
+            local_caller = setup.calls()  # imports the ClientApp into this process
+        self._calls = Ranks(self._layout.transport, local_caller)
         self._resources.callback(self._calls.close)
 
     def advance(self, until: float) -> None:
         while self._round < until and self.reason is None:
             self._round += 1
             with interruptible():
-                self._finish_round()
+                self._run_round()
 
     def outputs(self) -> torch.Tensor:
         """Return empty models, since only the app knows its model."""
@@ -188,9 +206,15 @@ class AppRunner(Runner):
         return {"messages": np.frombuffer(self._grid.public.digest(), np.uint8)}
 
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, np.ndarray]]:
-        """Return no tables. Raise a RunError if the run ends without any result of a client."""
-        if finished and self._futility:
-            error = RunError(f"problem.app: {self._futility}")
+        """Return the tables for the run's folder, of which an app has none, and note whether the run is finished.
+
+        The engine tells a runner here that the run is finished. `close` then removes the log of replies.
+
+        Raises:
+            RunError: the run has finished without any result of a client.
+        """
+        if finished and self._no_result_reason:
+            error = RunError(f"problem.app: {self._no_result_reason}")
             error.on_all_ranks = True
             raise error
         self._finished = finished
@@ -210,18 +234,27 @@ class AppRunner(Runner):
         return notes
 
     def close(self) -> None:
+        """Stop the ServerApp's thread if it still runs, and release all resources.
+
+        From now on, the thread raises `Abandoned` when it sends messages. If it is waiting for replies, None wakes it
+        with the same effect.
+        """
         self._abandoned = True
         if self._thread is not None and self._thread.is_alive():
             self._replies.put(None)
-            self._thread.join(SECONDS)
+            self._thread.join(SERVER_EXIT_SECONDS)
         self._resources.close()
 
     def _serve(self, server: Any) -> None:
-        """Run the ServerApp in its thread."""
+        """Run the ServerApp in its thread. At the end, pass None to the main thread, or the app's error."""
         try:
             self._grid = SimulatedGrid(self._layout.n, self._answer, self._results)
-            context = internals.Context(internals.RUN, 0, {}, internals.RecordDict(), dict(self._app.config))
+            node_id = 0
+            node_config: dict[str, Any] = {}
+            state = internals.RecordDict()
+            context = internals.Context(internals.RUN, node_id, node_config, state, dict(self._app.config))
             with (
+                # Flower's older strategies send from many threads, in an order that is not reproducible.
                 internals.in_order(self._grid.gather, self._layout.n),
                 internals.collected_results(self._results),
                 seeded(seed_of(self._seed, "server")),
@@ -240,22 +273,27 @@ class AppRunner(Runner):
                 return replies
         raise Abandoned
 
-    def _finish_round(self) -> None:
-        """Run the current round, whose result all ranks need."""
+    def _run_round(self) -> None:
+        """Run the current round, and store its outcome on every rank.
+
+        Rank 0 answers the server's messages, and the other ranks call their clients for it. Rank 0 then broadcasts
+        the outcome, or its error, which all ranks raise.
+        """
         if self._layout.rank > 0:
-            result = self._calls.follow()
+            outcome = self._calls.follow()
+            if isinstance(outcome, FedsimError):
+                raise outcome
         else:
             try:
                 self._answer_messages()
-                result = self.reason, self._collected_metrics(), self._why_futile()
+                outcome = self.reason, self._collected_metrics(), self._why_no_result()
             except FedsimError as error:
                 error.on_all_ranks = True
                 self._calls.tell(error)
                 raise
-            self._calls.tell(result)
-        if isinstance(result, FedsimError):
-            raise result
-        self.reason, self._metrics, self._futility = result
+            self._calls.tell(outcome)
+        # `reason` says why the run ends, and is None while it continues.
+        self.reason, self._metrics, self._no_result_reason = outcome
 
     def _answer_messages(self) -> None:
         """Answer the messages of the current round."""
@@ -271,8 +309,8 @@ class AppRunner(Runner):
             if exchange.round > self._round:
                 self._postponed_exchange = exchange
                 return
-            self._label = exchange.label
-            self._strategies = exchange.strategies
+            self._app_round = exchange.label
+            self._n_started_strategies = exchange.strategies
             self._replies.put(self._call(exchange))
 
     def _call(self, exchange: Exchange) -> list[Reply]:
@@ -302,7 +340,11 @@ class AppRunner(Runner):
         return replies
 
     def _note_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> None:
-        """Remember the first answered call of each kind, the errors of clients, and a client that took too long."""
+        """Remember the first answered call of each kind, the errors of clients, and a client that took too long.
+
+        These first calls are the openers, which every process repeats to load the app's data. A `silent` reply only
+        stands in for a client that has timed out or crashed, so its call cannot be an opener.
+        """
         for call, reply in zip(exchange.calls, replies, strict=True):
             if not reply.silent:
                 self._openers.setdefault(call.kind, call)
@@ -324,24 +366,36 @@ class AppRunner(Runner):
         self.counts.failures += sum(bool(reply.error) for reply in replies)
 
     def _possible_openers(self, calls: Sequence[Call]) -> list[Call]:
-        """Return the first call of each known kind, and all calls of new kinds, since the first may get no reply."""
+        """Return the candidates for the openers: the run's first answered call of each kind of message.
+
+        Every process repeats the openers to load the app's data, and discards their replies. For a new kind, all its
+        `calls` are candidates, because it is not yet known which client will reply.
+        """
         openers = list(self._openers.values())
         first_messages: dict[str, bytes] = {}
         for call in calls:
             if call.kind not in self._openers:
-                # The calls of a kind share the first message, so that other processes receive it only once.
+                # Only the candidates share the first message, so that other processes receive it only once.
+                # The real calls keep their own messages.
                 message = first_messages.setdefault(call.kind, call.message)
                 openers.append(call._replace(message=message))
         return openers
 
     def _collected_metrics(self) -> dict[str, float | None]:
-        """Return the app's metrics of the current round. Columns that have existed once remain."""
-        row = self._metrics_of_strategy() if self._results else self._take_client_averages()
+        """Return the app's metrics of the current round. Columns that have existed once remain.
+
+        The metrics also enter the run's hash, since the server may evaluate without sending a message. On a simulated
+        cluster, the column `late` counts the replies that have missed the app's timeout.
+        """
+        uses_strategy = bool(self._results)
+        row = self._metrics_of_strategy() if uses_strategy else self._take_client_averages()
         numbers = {name: float(value) for name, value in row.items() if isinstance(value, int | float | np.number)}
         finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
         self._not_finite |= numbers.keys() - finite.keys()
         self._metric_names |= dict.fromkeys(numbers)
-        self._grid.public.update(repr(sorted(numbers.items())).encode())
+        run_hash = self._grid.public
+        run_hash.update(repr(sorted(numbers.items())).encode())
+
         metrics = {name: finite.get(name) for name in self._metric_names}
         if self._clock is None:
             return metrics
@@ -350,12 +404,13 @@ class AppRunner(Runner):
     def _metrics_of_strategy(self) -> dict[str, Any]:
         """Return the metrics of this round from the newest strategy that has some."""
         results = self._results
-        is_between_rounds = self._round > 0 and not self.reason
-        if is_between_rounds and self._strategies:
+        has_ended = bool(self.reason)
+        is_between_rounds = self._round > 0 and not has_ended
+        if is_between_rounds and self._n_started_strategies:
             # A strategy that has started since the last messages belongs to the next round.
-            results = results[: self._strategies]
+            results = results[: self._n_started_strategies]
         for result in reversed(results):
-            if row := internals.metrics_of(result, self._label):
+            if row := internals.metrics_of(result, self._app_round):
                 return row
         return {}
 
@@ -386,16 +441,20 @@ class AppRunner(Runner):
             advice = ""
         return f". Client {client} failed with {error} (see {LOG}){self._app.advice(error) or advice}"
 
-    def _why_futile(self) -> str:
-        """Return why the run has no result if it ends now, or an empty text. Flower continues after all failures."""
-        answered = self._grid.answered
-        any_succeeded = any(answered.values())
+    def _why_no_result(self) -> str:
+        """Return why the run has no result if it ends now, or an empty text if it has one.
+
+        Flower itself raises no error, even if every client fails.
+        """
+        succeeded_by_kind = self._grid.answered
+        any_succeeded = any(succeeded_by_kind.values())
         # If the app trains, only its training counts. Otherwise, any call does.
-        has_result = answered.get("train", any_succeeded)
-        if answered and not has_result:
-            what = "training" if any_succeeded else "call"
+        has_result = succeeded_by_kind.get("train", any_succeeded)
+        if succeeded_by_kind and not has_result:
+            # If calls of another kind have succeeded, then only the training has failed.
+            what_failed = "training" if any_succeeded else "call"
             details = self._commonest_failure() or f" (see {LOG})"
-            return f"every {what} of a client has failed{details}"
+            return f"every {what_failed} of a client has failed{details}"
         if self.reason == ENDED and self._round == 0:
             return self._why_no_round()
         return ""

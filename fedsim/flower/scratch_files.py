@@ -89,7 +89,10 @@ def _needs_protection(path: Path) -> bool:
 
 
 def _reconnect(written: list[tuple[IO[Any], Path]]) -> None:
-    """Let files that stay open, such as logs, continue at the end of the real ones."""
+    """Redirect the streams that are still open, such as logs, from their temporary copies to the real files.
+
+    `written` pairs each stream with the path of its real file. Later writes are appended to that file.
+    """
     for stream, path in written:
         if not stream.closed:
             stream.flush()

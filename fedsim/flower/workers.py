@@ -57,35 +57,51 @@ class Workers(Caller):
         setup: what the processes need to call clients.
         count: number of processes.
         timeout: seconds after which a client has failed. Its process is ended and replaced.
-        share: this object only calls every `share`-th client.
+        n_ranks: number of ranks of the job. This object only calls every `n_ranks`-th client.
     """
 
-    def __init__(self, setup: Setup, count: int, timeout: float | None = None, share: int = 1) -> None:
-        self._share = share
+    def __init__(self, setup: Setup, count: int, timeout: float | None = None, n_ranks: int = 1) -> None:
+        self._n_ranks = n_ranks
         self._timeout = timeout
         self._workers = [_Worker(setup) for _ in range(count)]
         self._threads = ThreadPoolExecutor(count)
         self._silent: set[tuple[int, str]] = set()  # clients and kinds of messages without a reply in time
 
     def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
-        count = len(self._workers)
+        """Return for each call its reply, and the traceback if the client has failed. The workers run in parallel.
+
+        `openers` are the run's first calls of each kind, which every process repeats to load the app's data.
+        """
+        n_workers = len(self._workers)
+
+        def worker_number(call: Call) -> int:
+            """Return which worker makes a call. The clients are dealt in turn to the ranks, then to their workers."""
+            number_within_rank = call.client // self._n_ranks
+            return number_within_rank % n_workers
 
         def of_worker(number: int) -> dict[int, tuple[Reply, str]]:
             """Return the replies of a worker's clients, by the place of their call."""
-            # The clients of a rank are `_share` apart. They are dealt to its workers in turn.
-            places = [k for k, call in enumerate(calls) if call.client // self._share % count == number]
+            places = [k for k, call in enumerate(calls) if worker_number(call) == number]
             return {k: self._reply(self._workers[number], calls[k], openers) for k in places}
 
         replies = {}
-        for of_one_worker in self._threads.map(of_worker, range(count)):
+        for of_one_worker in self._threads.map(of_worker, range(n_workers)):
             replies |= of_one_worker
         return [replies[k] for k in range(len(calls))]
 
     def _reply(self, worker: _Worker, call: Call, openers: Sequence[Call]) -> tuple[Reply, str]:
-        """Return the reply to a call, after the worker has repeated the earlier calls that prepare it."""
-        while not self._try_to_prepare(worker, call, openers):
-            pass  # The process has been replaced, and must prepare again.
+        """Return the reply to a call and its traceback, after the worker has repeated the calls that prepare it.
+
+        These include the `openers`, the run's first calls of each kind. A call is silent if it times out or crashes.
+        """
+        # After a silent call, a new process starts the preparation again. The loop ends, because each failed attempt
+        # excludes one more call from the next ones.
+        is_prepared = False
+        while not is_prepared:
+            is_prepared = self._try_to_prepare(worker, call, openers)
+
         reply, trace = worker.reply(call, self._timeout)
+        # Both numbers are positions among the messages to this client.
         is_first_of_kind = call.firsts[call.kind] == call.earlier
         if reply.silent and is_first_of_kind:
             # No process may wait for this call again as a preparation.
@@ -93,8 +109,12 @@ class Workers(Caller):
         return reply, trace
 
     def _try_to_prepare(self, worker: _Worker, call: Call, openers: Sequence[Call]) -> bool:
-        """Repeat the calls that prepare a worker for `call`. At one without a reply, note it and return False."""
-        for past_call in worker.first.missing(call, openers, self._silent):
+        """Let a worker repeat the first calls that it has missed, so that it loads the app's data for `call`.
+
+        `openers` are the run's first calls of each kind. Return False if a repeated call is silent, which means that it
+        times out or crashes. Later attempts skip that call.
+        """
+        for past_call in worker.first_calls.missing(call, openers, self._silent):
             reply, _ = worker.reply(past_call, self._timeout)
             if reply.silent:
                 self._silent.add((past_call.client, past_call.kind))
@@ -113,20 +133,25 @@ class _Worker:
     """A process that calls clients. It is replaced if it has ended."""
 
     setup: Setup
-    first: FirstCalls = field(default_factory=FirstCalls)
+    first_calls: FirstCalls = field(default_factory=FirstCalls)
 
     def __post_init__(self) -> None:
         self._start()
 
     def _start(self) -> None:
+        """Start a new child process and send it the setup. It has made no first calls yet, so their record is reset."""
         self._child = Child(f"from {__name__} import serve; serve()")
-        self.first = FirstCalls()
+        self.first_calls = FirstCalls()
         self._is_ready = False
         self._closed = False
         self._child.send(self.setup)
 
     def reply(self, call: Call, timeout: float | None) -> tuple[Reply, str]:
-        """Return the reply to a call, and the traceback of a client that has failed."""
+        """Return the reply to a call, and the traceback if the client has raised an exception.
+
+        If the process times out or crashes, it is replaced. The result is then an error reply that is marked as
+        `silent`, with an empty traceback.
+        """
         if not self._is_ready:
             # Importing the app does not count as time of the client.
             self._receive_start()
@@ -137,8 +162,11 @@ class _Worker:
                 raise
             error = self._end_failed_process(failure, call.client, timeout)
             self._start()
-        message = internals.failure(internals.decoded(call.message), error)
-        return Reply(message, call.state, size=0, steps=0, samples=0, error=error, silent=True), ""
+
+        # The process has not answered, so write the reply in its place.
+        request = internals.decoded(call.message)
+        error_message = internals.failure(request, error)
+        return Reply(error_message, call.state, size=0, steps=0, samples=0, error=error, silent=True), ""
 
     def _end_failed_process(self, failure: Exception, client: int, timeout: float | None) -> str:
         """Clean up after a process that gave no reply, and return the reason. Raise a RunError if it was killed."""

@@ -57,14 +57,15 @@ class _Trials:
 
     def __init__(self, load: Load, is_strict: bool = True) -> None:
         self._load = load
-        self._is_strict = is_strict
-        self._shared: dict[str, Any] = {}
-        self.start: str | None = None
+        self._is_strict = is_strict  # whether changes in place are errors, too
+        self._built_sections: dict[str, Any] = {}  # lets all trials reuse equal sections of the scenario
+        self.start: str | None = None  # overrides the scenario's `start.kind`, unless it is None
         self.notes: list[str] = []
-        self.prepared = self._prepared({})
+        self.prepared = self._prepared(engine={})
         self.nodes = self.prepared.layout.nodes
 
     def _prepared(self, engine: dict[str, Any]) -> Prepared:
+        """Build the scenario for this process alone, with these `engine` options and the current starting points."""
         from fedsim.runtime.build import prepare
         from fedsim.runtime.runners import kind_of
 
@@ -72,21 +73,26 @@ class _Trials:
         overrides: dict[str, Any] = {f"engine.{key}": value for key, value in {"transport": "local", **engine}.items()}
         if self.start is not None:
             overrides["start"] = {"kind": self.start}
-        prepared = prepare(self._load(overrides), self._shared)
+        prepared = prepare(self._load(overrides), self._built_sections)
         if not prepared.algorithm.pools_records:
             return prepared
-        # The engine moves the records to one node, and only a run on all nodes shows whether rows are independent.
+        # With `pools_records`, the engine moves all records to one node. Only a run on all nodes shows whether rows
+        # are independent, so switch it off. This may change which kind of runner the algorithm needs.
         algorithm = prepared.algorithm.derived(pools_records=False)
         return replace(prepared, algorithm=algorithm, kind=kind_of(algorithm, prepared.scenario))
 
     def runner(self, **engine: Any) -> Runner:
-        """Return a new run after its start."""
+        """Create a runner with these `engine` options, start it, and return it.
+
+        `self.start` is the kind of the starting points. With "normal", each node has its own random point.
+        """
         self.prepared = self._prepared(engine)
         runner = self.prepared.runner()
         if isinstance(runner, Rounds):
             self._expose_violations(runner)
         x0: Any = vars(runner)["_x0"]
-        # Rows of different sizes reveal results that depend on other rows.
+        # Scale the runner's own starting points in place. Rows of different sizes reveal results that depend on
+        # other rows.
         if self.start == "normal":
             x0.mul_(torch.from_numpy(_row_scales(len(self.nodes))[self.nodes]).to(x0))
         before = _bits(x0)
@@ -116,13 +122,18 @@ class _Trials:
         self.notes = runner.notes()
         return states
 
-    def first_states(self, starts: Sequence[str | None], length: int) -> list[State]:
-        """Return `states` from the first of these starts that the algorithm accepts, and from which it stays finite."""
+    def states_from_best_start(self, starts: Sequence[str | None], length: int) -> list[State]:
+        """Return the states of a run from the first usable kind of starting points, which stays in `self.start`.
+
+        A start is usable if the algorithm accepts it and does not diverge. The last start is the fallback. None
+        stands for the scenario's own start.
+        """
         for start in starts[:-1]:
             self.start = start
             with suppress(InputError):
                 states = self.states(length)
-                if len(states) > length:
+                has_diverged = len(states) <= length  # A complete run has `length + 1` states.
+                if not has_diverged:
                     return states
         self.start = starts[-1]
         return self.states(length)
@@ -161,25 +172,32 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
         starts: kinds of starting points, in the order of preference. None stands for those of the scenario.
     """
     trials = _Trials(load)
-    p = trials.prepared
-    if not p.kind.has_models:
+    prepared = trials.prepared
+    algorithm = prepared.algorithm
+    if not prepared.kind.has_models:
         raise InputError("testing.check: a Flower app has no rules to check. Use fedsim.check")
+
     with generators(1):
-        reference = trials.first_states(starts, length)
-    report = Report(f"algorithm {p.algorithm.called} on {p.problem.kind}", notes=list(trials.notes))
-    unit = "rounds" if p.kind.in_rounds else "units of time"
+        reference = trials.states_from_best_start(starts, length)
+    report = Report(f"algorithm {algorithm.called} on {prepared.problem.kind}", notes=list(trials.notes))
+    unit = "rounds" if prepared.kind.in_rounds else "units of time"
     length = _finite_length(reference, length, unit, report)
     report.subject += f", {length} {unit}"
-    if isinstance(p.algorithm, SyncAlgorithm):
-        _check_blocks(trials, reference, report, length, common=starts[-1])
-    elif isinstance(p.algorithm, EventAlgorithm):
-        _check_event_functions(p.algorithm, p.problem, p.scenario.seed, report)
-    elif p.kind.gossips and p.platform is None:
-        _check_players(trials, reference, report, length, common=starts[-1])
+
+    # The last start is the scenario's own, at which the nodes usually share one point.
+    common_start = starts[-1]
+    if isinstance(algorithm, SyncAlgorithm):
+        _check_blocks(trials, reference, report, length, common_start)
+    elif isinstance(algorithm, EventAlgorithm):
+        _check_event_functions(algorithm, prepared.problem, prepared.scenario.seed, report)
+    elif prepared.kind.gossips and prepared.platform is None:
+        # Gossip without a simulated cluster has two implementations ("players"), a plain and a fast one.
+        _check_players(trials, reference, report, length, common_start)
     _check_global_generators(trials, reference, report, length)
     _check_observing_and_resuming(trials, reference[-1], report, length)
-    proved = at_once(trials.prepared)
-    report.certificate = "" if proved is None else proved.text()
+
+    quick_certificate = at_once(trials.prepared)
+    report.certificate = "" if quick_certificate is None else quick_certificate.text()
     return report
 
 
@@ -227,32 +245,50 @@ def _check_observing_and_resuming(trials: _Trials, final: State, report: Report,
     report.held.append("observing, saving and resuming do not change the result")
 
 
-def _check_blocks(trials: _Trials, whole: list[State], report: Report, length: int, common: str | None) -> None:
-    """Check that small blocks give the states `whole`, which one block of all rows has given."""
+def _check_blocks(
+    trials: _Trials, reference: list[State], report: Report, length: int, common_start: str | None
+) -> None:
+    """Check that small blocks of rows give the `reference` states, which one block of all rows has given.
+
+    Each run has `length` rounds. `common_start` is the kind of starting points for a second, short comparison. Every
+    trial run also raises an error if a round modifies its state or an answer, so the report lists that, too.
+    """
     for block in BLOCKS:
         how = f"in blocks of {block} rows than in one of all rows{HINT}"
-        _assert_same_states(trials, whole, trials.states(length, block=block), how)
-    _compare_from_start(common, trials, length, f"in blocks of 1 row{HINT}", block=1)
+        _assert_same_states(trials, reference, trials.states(length, block=block), how)
+    _compare_from_start(common_start, trials, length, f"in blocks of 1 row{HINT}", block=1)
     report.held.append(f"blocks of {', '.join(map(str, BLOCKS))} and all rows give identical results and counts")
     report.held.append("rounds do not change the answers to requests")
     report.held.append("rounds do not change the state that they receive")
 
 
-def _check_players(trials: _Trials, whole: list[State], report: Report, length: int, common: str | None) -> None:
+def _check_players(
+    trials: _Trials, reference: list[State], report: Report, length: int, common_start: str | None
+) -> None:
+    """Check that the plain loop over gossip events gives the `reference` states of the fast implementation.
+
+    The option `engine.player` chooses between the two. Each run takes `length` units of time. `common_start` is the
+    kind of starting points for a second, short comparison.
+    """
     how = "by the plain loop than by the fast player"
-    _assert_same_states(trials, whole, trials.states(length, player="plain"), how)
-    _compare_from_start(common, trials, length, how, player="plain")
+    _assert_same_states(trials, reference, trials.states(length, player="plain"), how)
+    _compare_from_start(common_start, trials, length, how, player="plain")
     report.held.append("the plain loop and the fast runner give identical results and counts")
 
 
-def _compare_from_start(start: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
-    """Repeat the first steps of a comparison from a common start, from which some algorithms omit an exchange."""
-    usual = trials.start
-    if start != usual:
-        trials.start = start
-        length = min(length, FIRST_STEPS)
-        _assert_same_states(trials, trials.states(length), trials.states(length, **engine), how)
-        trials.start = usual
+def _compare_from_start(common_start: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
+    """Check that the `engine` options do not change the first steps from another kind of starting points.
+
+    Some algorithms omit an exchange if all nodes start at one point, so this case needs its own comparison. `how`
+    describes the options in the error message.
+    """
+    main_start = trials.start
+    if common_start == main_start:
+        return  # The main comparison has covered this start.
+    trials.start = common_start
+    length = min(length, FIRST_STEPS)
+    _assert_same_states(trials, trials.states(length), trials.states(length, **engine), how)
+    trials.start = main_start
 
 
 def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int, blocks: Sequence[int] = BLOCKS[:3]) -> None:
@@ -260,12 +296,14 @@ def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int, blocks
     from fedsim.scenario.load import load_study
 
     scenario = {"topology": default_topology(algorithm, problem.n), "problem": problem, "algorithm": algorithm}
+    # A scenario needs a horizon, but the trials advance their runners by `rounds` regardless of it.
     scenario |= {"schedule": {"horizon": 1}}
     trials = _Trials(lambda overrides: load_study(scenario, overrides=overrides).runs[0], is_strict=False)
-    whole = trials.first_states(("normal", "common_normal"), rounds)
+    # Prefer a random starting point for each node, and fall back to one random point for all.
+    reference = trials.states_from_best_start(("normal", "common_normal"), rounds)
     for block in blocks:
-        how = f"in blocks of {block} rows than in one of all rows"
-        _assert_same_states(trials, whole, trials.states(rounds, block=block), how)
+        end_of_error_message = f"in blocks of {block} rows than in one of all rows"
+        _assert_same_states(trials, reference, trials.states(rounds, block=block), end_of_error_message)
 
 
 def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows: int) -> None:
@@ -305,27 +343,34 @@ def _random_arguments(
 
 def _check_function(algorithm: EventAlgorithm, name: str, arguments: tuple[Argument, ...], rows: int) -> None:
     """Check that the function of this name gives the same bits for small blocks as for all rows together."""
-    of_all_rows = _called(algorithm, name, arguments, slice(None))
+    of_all_rows = _call_on_rows(algorithm, name, arguments, slice(None))
     for block in BLOCKS:
         for begin in range(0, rows, block):
             chosen = slice(begin, begin + block)
-            for part, value in _called(algorithm, name, arguments, chosen).items():
+            for part, value in _call_on_rows(algorithm, name, arguments, chosen).items():
                 if value.tobytes() != of_all_rows[part][chosen].tobytes():
                     raise AssertionError(f"{name}: {part} of node {begin} is different in blocks of {block}{HINT}")
 
 
-def _called(
+def _call_on_rows(
     algorithm: EventAlgorithm, name: str, arguments: tuple[Argument, ...], rows: slice
 ) -> dict[str, NDArray[Any]]:
-    """Return the result of a function for some rows. Raise an error if it modifies its arguments."""
+    """Call the algorithm's method `name` on copies of some rows. Raise an error if it modifies its arguments.
+
+    Return its results as arrays by their names. A single result has the name of the method.
+    """
     inputs = [_copy_of_rows(argument, rows) for argument in arguments]
-    tensors = [tensor for part in inputs for tensor in (part.values() if isinstance(part, dict) else [part])]
-    before = [_bits(tensor) for tensor in tensors]
+    input_tensors: list[torch.Tensor] = []
+    for argument in inputs:
+        input_tensors += argument.values() if isinstance(argument, dict) else [argument]
+    before = [_bits(tensor) for tensor in input_tensors]
+
     with no_own_generators():
-        value = getattr(algorithm, name)(*inputs)
-    parts = value if isinstance(value, dict) else {name: value}
-    arrays = {part: tensor.detach().contiguous().numpy().copy() for part, tensor in parts.items()}
-    if [_bits(tensor) for tensor in tensors] != before:
+        result = getattr(algorithm, name)(*inputs)
+    results = result if isinstance(result, dict) else {name: result}
+    arrays = {key: tensor.detach().contiguous().numpy().copy() for key, tensor in results.items()}
+
+    if [_bits(tensor) for tensor in input_tensors] != before:
         raise AssertionError(
             f"{name} modified what it was given; state, sent values and answers are read-only, return new ones"
         )
@@ -358,7 +403,7 @@ def _state(runner: Runner) -> State:
     state = {name: np.array(value) for name, value in runner.final().items()}
     counts = {f"count of {name}": np.array([value]) for name, value in runner.counts.as_dict().items()}
     output = runner.outputs().numpy().copy()
-    # Computing the metrics must not change the run, which later states would show.
+    # The metrics are only computed to provoke side effects. If they change the run, its later states differ.
     runner.state_metrics()
     return {**state, "output": output, **counts}
 
@@ -415,7 +460,14 @@ class _ChangeWatch:
         return answers
 
     def play(self, step: int, begin: Any, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
-        """Have the player run a step. Raise AssertionError if it modifies its states or an answer."""
+        """Run a step with the engine's own `play`. Raise AssertionError if it modifies its states or an answer.
+
+        Args:
+            step: number of the round, or `START` for the creation of the first states.
+            begin: the algorithm's function for this step, which is passed on unchanged.
+            given: its input for each block of rows. In a round, this is the block's state.
+            oracles: the oracle of each block. They must not reuse the memory of the watched tensors.
+        """
         self._snapshots.clear()
         for oracle in oracles:
             oracle.may_overwrite = False
