@@ -41,11 +41,12 @@ SMALL = 100_000  # largest state (in numbers) of a problem for checking an algor
 
 
 def broken_bits(p: Prepared) -> str | None:
-    """Return which results of this run may depend on the number of rows in a call, or None if the check finds nothing.
+    """Return a warning if the results of the prepared run `p` may depend on the number of rows in a call, or None.
 
-    Only custom problems and algorithms are checked, because the built-in ones have tests.
+    Even a difference in the last bits counts. Only custom problems and algorithms are checked, because the built-in
+    ones have tests.
     """
-    with unseen():
+    with unseen():  # hides the prints, logs and warnings of these trials
         findings = {
             "problem": _finding_in_problem(p.problem),
             "algorithm": _finding_in_algorithm(_independent_copy(p.algorithm), p.problem),
@@ -70,20 +71,34 @@ def _independent_copy(algorithm: AnyAlgorithm) -> AnyAlgorithm:
 
 
 def _finding_in_problem(problem: Problem) -> str | None:
-    """Return the finding for a custom problem, at as many random points as fit into the time, or None."""
+    """Return a message if a custom problem's gradients depend on the number of rows in a call, or else None.
+
+    The check uses up to `ROWS` nodes at up to `POINTS` random points. It takes fewer points if it would otherwise
+    last longer than `SECONDS`.
+    """
     if comes_with_fedsim(problem) or not problem.has_gradient:
         return None
     from fedsim.invariants.problems import check_rows
 
     rows = min(ROWS, problem.n)
-    draws = np.random.default_rng(0).standard_normal((POINTS, rows, problem.dim))
-    # This many points fit into `SECONDS`, if each takes `CALLS` gradients of every row.
-    affordable = int(SECONDS / (CALLS * rows * _gradient_seconds(problem)))
-    return _finding_of(lambda: [check_rows(problem, torch.from_numpy(x).to(problem.dtype)) for x in draws[:affordable]])
+    points = np.random.default_rng(0).standard_normal((POINTS, rows, problem.dim))
+    # Each point takes `CALLS` gradients of every row.
+    seconds_per_point = CALLS * rows * _gradient_seconds(problem)
+    n_affordable = int(SECONDS / seconds_per_point)
+
+    def check_points() -> None:
+        """Raise AssertionError at the first point whose gradients depend on the number of rows in a call."""
+        for x in points[:n_affordable]:
+            check_rows(problem, torch.from_numpy(x).to(problem.dtype))
+
+    return _finding_of(check_points)
 
 
 def _gradient_seconds(problem: Problem) -> float:
-    """Return the time of the second gradient of one row, or infinity if it fails."""
+    """Return the seconds that the gradient of one row takes, or infinity if it fails.
+
+    The gradient is computed twice. The first call is a warm-up, and only the second one counts.
+    """
     x = torch.zeros(1, problem.dim, dtype=problem.dtype)
     took = 0.0
     for _ in range(2):
@@ -136,7 +151,11 @@ def _finding_in_rounds(algorithm: SyncAlgorithm, problems: list[Problem]) -> str
 
 
 def _finding_in_late_rounds(p: Prepared) -> str | None:
-    """Return the finding of a longer trial if the real run is divided, so that a violation would change its result."""
+    """Return a message if longer trials show that a custom algorithm's result depends on the size of blocks, or None.
+
+    Such a fault may only appear after many rounds. The trials grow as long as time allows. They are skipped if the real
+    run `p` has all nodes in one block of one process, because the fault could not change its result.
+    """
     from fedsim.invariants.algorithms import check_rounds
     from fedsim.invariants.problems import default_problem
 
@@ -148,7 +167,7 @@ def _finding_in_late_rounds(p: Prepared) -> str | None:
         if rounds * seconds_per_round > LATE_SECONDS:
             break
         begun = time.perf_counter()
-        # Seven rows do not divide the nodes of the trial evenly.
+        # The default problem has 11 nodes, so blocks of 7 rows give two blocks of different sizes.
         trial = partial(check_rounds, _independent_copy(p.algorithm), default_problem(), rounds, blocks=(7,))
         finding = _finding_of(trial)
         if finding:

@@ -38,20 +38,22 @@ Call = Callable[[torch.Tensor, NDArray[np.int64], Minibatch | None], object]
 @no_own_generators()
 def check_problem(problem: Problem, seed: int) -> Report:
     """Check a problem; see `fedsim.testing.check`."""
-    refuse_undeclared(problem)
+    refuse_undeclared(problem)  # if it lacks a required attribute, such as `n` or `dim`
     subject = _Subject(problem, seed)
     report = Report(f"problem {problem.kind}: {problem.n} nodes, dim {problem.dim}")
     _refuse_writes(subject)
     report.held.append("the functions do not change their arguments")
-    _refuse_own_points_only(subject)
-    with generators(1):
+    _check_loss_at_shared_point(subject)
+    # This seeds the global random generators, and fails if the problem uses them.
+    with generators(seed=1):
         reference = {name: compute(subject.all).clone() for name, compute in subject.quantities().items()}
     _check_with_other_generators(subject, reference)
     report.held.append("the global random generators are neither used nor moved")
     _check_in_blocks(subject, reference)
     report.held.append(f"{', '.join(reference)} have the same bits in any block and order of rows")
     if problem.has_gradient:
-        sentences = [check(subject) for check in CLAIMS]
+        # Each check returns a sentence about what holds, or None if it does not apply.
+        sentences = [check(subject) for check in GRADIENT_CHECKS]
         report.held += [sentence for sentence in sentences if sentence]
     return report
 
@@ -101,12 +103,13 @@ class _Subject:
         self.problem = problem
         self._streams = Streams(seed)
         self.all = np.arange(problem.n, dtype=np.int64)
-        self.x, self.y = self._normal("x"), self._normal("y")
-        self._rng = self._streams.shared("blocks", 0)
+        self.x = self._normal("x")  # a random point for each node
+        self.y = self._normal("y")  # a second one, which also serves as a direction
+        self._rng = self._streams.shared("blocks", 0)  # splits the nodes into random blocks
         self.gradients = self._checked_gradients() if problem.has_gradient else torch.zeros_like(self.x)
         has_records = problem.records.min() > 0
         if has_records:
-            self.sampled = draw(Sampling(3), self._streams.seed, self.all, 0, problem.records)
+            self.sampled = draw(Sampling(size=3), self._streams.seed, nodes=self.all, steps=0, records=problem.records)
         else:
             self.sampled = None
         self.has_dual = self._dual_exists()
@@ -221,7 +224,7 @@ def _calls_of(s: _Subject) -> dict[str, Call]:
     return calls
 
 
-def _refuse_own_points_only(s: _Subject) -> None:
+def _check_loss_at_shared_point(s: _Subject) -> None:
     """Raise an error if the loss does not accept a single point for all nodes, `[1, dim]`."""
     x = s.x[:1].contiguous()
     what = "the loss at a point that all nodes share, x [1, dim]"
@@ -282,15 +285,21 @@ def _check_derivative(s: _Subject) -> str | None:
 
 
 def _check_hessian(s: _Subject) -> str | None:
-    """Compare Hessian products with differences of the gradient. Return what holds, or None."""
+    """Compare Hessian products with central differences of the gradient. Return what holds, or None.
+
+    `s.hessian_product` multiplies the Hessian at the point `s.x` by the random direction `s.y`.
+    """
     if s.problem.dtype != torch.float64 or not s.problem.has_hessian:
         return None
-    h = 1e-6 * (1 + s.x.norm(dim=1, keepdim=True)) / s.y.norm(dim=1, keepdim=True)
-    change = (s.gradient(s.all, s.x + h * s.y) - s.gradient(s.all, s.x - h * s.y)) / (2 * h)
-    scale = _row_magnitudes(change) + 1e-3 * _row_magnitudes(s.gradients)
-    _assert_close(
-        "hessian_product is not the derivative of the gradient", s.hessian_product(s.all), change, 1e-5, scale
-    )
+    direction = s.y
+    h = 1e-6 * (1 + s.x.norm(dim=1, keepdim=True)) / direction.norm(dim=1, keepdim=True)
+    change = (s.gradient(s.all, s.x + h * direction) - s.gradient(s.all, s.x - h * direction)) / (2 * h)
+
+    # The rounding error of the difference grows with the gradients, so these widen the tolerance.
+    gradients_at_x = s.gradients
+    scale = _row_magnitudes(change) + 1e-3 * _row_magnitudes(gradients_at_x)
+    what = "hessian_product is not the derivative of the gradient"
+    _assert_close(what, s.hessian_product(s.all), change, tolerance=1e-5, scale=scale)
     return "the Hessian product is the derivative of the gradient (central differences)"
 
 
@@ -348,11 +357,16 @@ def _check_constants(s: _Subject) -> str | None:
 def _check_along_power_iteration(
     s: _Subject, L: torch.Tensor, mu: torch.Tensor | None, next_direction: Callable[..., torch.Tensor]
 ) -> None:
-    """Check L and mu along steps from x of one length. Each follows from the last step and its change of gradient."""
+    """Check that L and mu bound the change of the gradient along each step of a power iteration.
+
+    All steps start at `s.x` and have the same length. The first one leads to the random point `s.y`.
+    `next_direction(step, change)` gives the direction of the next step.
+    """
+    gradients_at_x = s.gradients
     step = s.x - s.y
     length = step.norm(dim=1, keepdim=True)
     for _ in range(POWER_STEPS):
-        change = s.gradients - s.gradient(s.all, s.x - step)
+        change = gradients_at_x - s.gradient(s.all, s.x - step)
         _refuse_change(step, change, L, mu)
         direction = next_direction(step, change)
         norm = direction.norm(dim=1, keepdim=True)
@@ -404,7 +418,7 @@ def _check_dual_gradient(s: _Subject) -> str | None:
     return "the dual gradient is the inverse of the gradient"
 
 
-CLAIMS = (
+GRADIENT_CHECKS = (
     _check_derivative,
     _check_hessian,
     _check_minibatches,

@@ -30,7 +30,10 @@ LOOK = 0.25  # seconds between checks whether the rank's other thread has failed
 
 
 def starts(layout: Layout, ends: Ints) -> Ints:
-    """Return which end of each edge owns its clock: 0 or 1, `[m]`."""
+    """Return for each edge which of its two `ends` starts the exchanges over it: 0 or 1, `[m]`.
+
+    The starting end keeps the edge's clock. At each tick, it offers its message and waits for the other end's answer.
+    """
     import networkx as nx
 
     # The end with the lower colour owns the clock. Offers then only go to higher colours, so waits form no cycle.
@@ -58,10 +61,10 @@ class Gossip:
         self, layout: Layout, row: Ints, ends: Ints, side: Ints, moves: Moves, log: Log, connections: Mesh,
         lock: threading.Lock,
     ) -> None:  # fmt: skip
-        self._row = row
-        self._ends = ends
-        self._side = side
-        self._moves = moves
+        self._row = row  # `[n]`: the row of each node, negative for nodes of other ranks
+        self._ends = ends  # `[m, 2]`: the two nodes of each edge
+        self._starting_side = side  # `[m]`: which of these two nodes starts the exchanges, 0 or 1
+        self._moves = moves  # the state of the rows, and the functions that update it
         self._log = log
         self._mesh = connections
         self._lock = lock
@@ -72,8 +75,8 @@ class Gossip:
         self._awaits_answer = np.zeros(layout.rows, bool)
         self._waiting_offers: list[deque[Frame]] = [deque() for _ in range(layout.rows)]
         self._due_edges: list[deque[int]] = [deque() for _ in range(layout.rows)]
-        # For each edge, the number of its next offer, and its completed exchanges, which count at its first end.
         self._next_offer_number = np.zeros(len(ends), np.int64)
+        # Completed exchanges of each edge. Only the rank of the edge's first node counts them, so none counts twice.
         self.done = np.zeros(len(ends), np.int64)
         self.finite = True
         self.given_up = False
@@ -118,38 +121,53 @@ class Gossip:
                     self._receive_answer(frame)
 
     def _try_to_become_quiet(self) -> bool:
-        """Drop the offers that are due. If no exchange is open any more, tell the peers and return True."""
+        """Stop starting exchanges. If none is in progress, tell the peers that this rank is quiet, and return True.
+
+        Edges whose clock has ticked while their node was busy are dropped. An exchange is in progress while a node
+        waits for the answer to its offer, or has not yet answered the offer of another node.
+        """
         for queue in self._due_edges:
             queue.clear()
         if self._awaits_answer.any() or any(self._waiting_offers):
             return False
         for rank in self._mesh.peers:
+            # Only the kind of this frame matters. Its other fields are placeholders.
             self._mesh.send(rank, Frame(mesh.QUIET, edge=0, number=0, depth=0, m=np.empty(0)))
         return True
 
     def _tick(self, edge: int) -> None:
-        """Let the starting node of an edge make an offer, now or as soon as it has got its pending answer."""
-        row = int(self._row[self._ends[edge, self._side[edge]]])
+        """Start an exchange over an edge whose clock has ticked: its starting node offers its message to the other end.
+
+        If the node still waits for the answer to an earlier offer, the edge is queued.
+        """
+        starting_node = self._ends[edge, self._starting_side[edge]]
+        row = int(self._row[starting_node])
         if self._awaits_answer[row]:
             self._due_edges[row].append(edge)
         else:
             self._send_offer(row, edge)
 
     def _send_offer(self, row: int, edge: int) -> None:
-        """Send a row's message to the other end of an edge, and close the row until the answer arrives."""
+        """Send a row's message to the other end of an edge. The row joins no other exchange until the answer."""
         self._awaits_answer[row] = True
         number = int(self._next_offer_number[edge])
         self._next_offer_number[edge] += 1
         with self._lock:
             t = self._now()
-            m = self._outgoing_buffer(row, edge)
-            depth = self._moves.tell(row, t, m)
+            message = self._outgoing_buffer(row, edge)
+            # `tell` fills the buffer. The depth is the length of the longest chain of exchanges that led to it.
+            depth = self._moves.tell(row, t, message)
             self._log.add(int(self._nodes[row]), OFFER, t, edge, number)
-        frame = Frame(mesh.OFFER, edge, number, depth, m)
-        if self._row[self._ends[edge, 1 - self._side[edge]]] >= 0:
+
+        # `mesh.OFFER` is the kind of a frame, whereas `OFFER` is that of an entry in the log.
+        frame = Frame(mesh.OFFER, edge, number, depth, message)
+        receiving_side = 1 - self._starting_side[edge]
+        receiver = self._ends[edge, receiving_side]
+        is_on_this_rank = self._row[receiver] >= 0
+        if is_on_this_rank:
             self._receive_offer(frame)
         else:
-            self._mesh.send(int(self._owner[edge, 1 - self._side[edge]]), frame)
+            self._mesh.send(int(self._owner[edge, receiving_side]), frame)
 
     def _outgoing_buffer(self, row: int, edge: int) -> NDArray:
         """Return the buffer for the messages that a row sends over an edge."""
@@ -158,7 +176,10 @@ class Gossip:
 
     def _receive_offer(self, frame: Frame) -> None:
         """Accept an offer that has arrived, or queue it while its receiver waits for an answer."""
-        row = int(self._row[self._ends[frame.edge, 1 - self._side[frame.edge]]])
+        # Of the edge's ends 0 and 1, the receiver is the one that does not start the exchanges.
+        receiving_side = 1 - self._starting_side[frame.edge]
+        receiver = self._ends[frame.edge, receiving_side]
+        row = int(self._row[receiver])
         if self._awaits_answer[row]:
             self._waiting_offers[row].append(frame)
         else:
@@ -167,34 +188,46 @@ class Gossip:
     def _accept(self, row: int, frame: Frame) -> None:
         """Complete the exchange at the node that has received an offer, and send its message as the answer."""
         edge = frame.edge
-        is_first = bool(self._side[frame.edge] == 1)  # whether this end is the edge's first
+        offering_side = self._starting_side[edge]
+        # This node is end 0 of the edge if the offer has come from end 1.
+        is_first = bool(offering_side == 1)
         with self._lock:
             t = self._now()
-            m = self._outgoing_buffer(row, edge)
-            depth = self._moves.tell(row, t, m)
-            self.finite &= self._moves.end(row, t, edge, is_first, m, frame.m, frame.depth)
+            message = self._outgoing_buffer(row, edge)
+            # `tell` fills the buffer, and `end` updates the row with both messages.
+            # A depth is the length of the longest chain of exchanges that led to a message.
+            depth = self._moves.tell(row, t, message)
+            self.finite &= self._moves.end(row, t, edge, first=is_first, own=message, theirs=frame.m, depth=frame.depth)
             self._log.add(int(self._nodes[row]), ACCEPT, t, edge, frame.number)
         if is_first:
             self.done[edge] += 1
-        answer = Frame(mesh.ANSWER, edge, frame.number, depth, m)
-        if self._row[self._ends[edge, self._side[edge]]] >= 0:
+
+        answer = Frame(mesh.ANSWER, edge, frame.number, depth, message)
+        offering_node = self._ends[edge, offering_side]
+        is_on_this_rank = self._row[offering_node] >= 0
+        if is_on_this_rank:
             self._receive_answer(answer)
         else:
-            self._mesh.send(int(self._owner[edge, self._side[edge]]), answer)
+            self._mesh.send(int(self._owner[edge, offering_side]), answer)
 
     def _receive_answer(self, frame: Frame) -> None:
-        """Complete an exchange that a node has offered, and let the node continue with waiting offers."""
+        """Complete an exchange that a node has offered, and let the node catch up with what was queued meanwhile."""
         edge = frame.edge
-        is_first = bool(self._side[frame.edge] == 0)
-        row = int(self._row[self._ends[edge, self._side[edge]]])
+        own_side = self._starting_side[edge]
+        is_first = bool(own_side == 0)
+        node = self._ends[edge, own_side]
+        row = int(self._row[node])
         with self._lock:
             t = self._now()
-            self.finite &= self._moves.end(
-                row, t, edge, is_first, self._outgoing_buffer(row, edge), frame.m, frame.depth
-            )
+            offered = self._outgoing_buffer(row, edge)
+            is_finite = self._moves.end(row, t, edge, first=is_first, own=offered, theirs=frame.m, depth=frame.depth)
+            self.finite &= is_finite
             self._log.add(int(self._nodes[row]), ANSWER, t, edge, frame.number)
         if is_first:
             self.done[edge] += 1
+
+        # First answer the offers of other nodes, then make the node's own next offer. An answer within this rank is
+        # handled at once and may set off further exchanges, so `_awaits_answer` is checked again each time.
         self._awaits_answer[row] = False
         while self._waiting_offers[row] and not self._awaits_answer[row]:
             self._accept(row, self._waiting_offers[row].popleft())

@@ -67,7 +67,7 @@ class Mesh:
     def __init__(self, transport: Transport, peers: list[int], dim: int, dtype: np.dtype) -> None:
         self._dim = dim
         self._dtype = dtype
-        self._size = FRAME.size + dim * dtype.itemsize
+        self._full_frame_bytes = FRAME.size + dim * dtype.itemsize
         self.slots: Slots = {}
         self._connections = {peer: end.connection for peer, end in meet(transport, peers).items()}
         if missing := [peer for peer in peers if peer not in self._connections]:
@@ -77,7 +77,7 @@ class Mesh:
             )
         self._selector = _selector_for(self._connections.values())
         # For each rank, a buffer for one frame, and the number of bytes that it holds.
-        self._inbox = {rank: (np.empty(self._size, np.uint8), 0) for rank in self._connections}
+        self._inbox = {rank: (np.empty(self._full_frame_bytes, np.uint8), 0) for rank in self._connections}
         self._ready: deque[tuple[int, Frame]] = deque()
         for rank, connection in self._connections.items():
             _configure(connection)
@@ -100,8 +100,11 @@ class Mesh:
     def send(self, rank: int, frame: Frame) -> None:
         """Send a frame. While the peer accepts no data, receive frames, because the peer may be sending to this rank.
 
+        A frame has a header of fixed fields, and the node's message `frame.m`, which is left out if it is in shared
+        memory.
+
         Raises:
-            RunError: the peer has exited, or an error of `arrived` occurs.
+            RunError: a peer has exited, or the bytes that arrive meanwhile are not a frame.
         """
         head = FRAME.pack(frame.kind, frame.edge, frame.number, frame.depth)
         if self._is_header_only(frame.kind, frame.edge):
@@ -164,25 +167,30 @@ class Mesh:
         self._ready.extend((rank, frame) for frame in self._frames(rank))
 
     def _frames(self, rank: int) -> Iterator[Frame]:
-        """Yield complete frames from the received bytes. Their numbers are not copied."""
+        """Yield the complete frames in the bytes received from a rank. Their messages are views, and not copies.
+
+        A frame is only a header if its message is in shared memory, or if it says that the rank has finished (`QUIET`).
+        """
+        header_bytes = FRAME.size
         buffer, filled = self._inbox[rank]
-        while filled >= FRAME.size:
+        while filled >= header_bytes:
             kind, edge, number, depth = FRAME.unpack_from(buffer.data)
             if kind not in (OFFER, ANSWER, QUIET):
                 raise RunError(f"rank {rank} sent bytes that are not a message of a live run")
-            size = FRAME.size if self._is_header_only(kind, edge) else self._size
-            if filled < size:
+            frame_bytes = header_bytes if self._is_header_only(kind, edge) else self._full_frame_bytes
+            if filled < frame_bytes:
                 return
+
             # The frame keeps the buffer, so the remaining bytes move to a new one.
-            next_buffer = np.empty(self._size, np.uint8)
-            next_buffer[: filled - size] = buffer[size:filled]
-            self._inbox[rank] = next_buffer, filled - size
+            next_buffer = np.empty(self._full_frame_bytes, np.uint8)
+            next_buffer[: filled - frame_bytes] = buffer[frame_bytes:filled]
+            self._inbox[rank] = next_buffer, filled - frame_bytes
             if edge in self.slots:
-                # The message is in shared memory.
-                m = self.slots[edge][1]
+                # In shared memory, an edge has one buffer for outgoing messages and one for incoming messages.
+                _, message = self.slots[edge]
             else:
-                m = buffer[FRAME.size : size].view(self._dtype)
-            yield Frame(kind, edge, number, depth, m)
+                message = buffer[header_bytes:frame_bytes].view(self._dtype)
+            yield Frame(kind, edge, number, depth, message)
             buffer, filled = self._inbox[rank]
 
     def _is_header_only(self, kind: bytes, edge: int) -> bool:

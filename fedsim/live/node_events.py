@@ -51,12 +51,15 @@ class Moves:
         return point
 
     def apply(self, row: int, t: float, gradient: NDArray) -> bool:
-        """Update a row to the time t, and apply a gradient. Return whether it is finite."""
+        """Update a row to the time t, and apply a gradient. Return whether the update is finite."""
         writable = np.require(gradient, self.state.v.dtype, ["C", "W"])
+        # Some methods add a combination of the row's variables to the gradient, with the weights `table.residual`.
+        # The kernel does so in place, which must not change the caller's array.
         if writable is gradient and self.table.residual.any():
-            # The kernel adds the residual to this array.
             writable = gradient.copy()
-        return _apply(self.state, self.table, self.room._replace(g=writable), row, t)
+        # The kernel reads the gradient from the field `g` of its working memory.
+        scratch_with_gradient = self.room._replace(g=writable)
+        return _apply(self.state, self.table, scratch_with_gradient, row, t)
 
     def message(self, row: int) -> NDArray:
         """Return the part of `messages` that belongs to a row, `[dim]`."""

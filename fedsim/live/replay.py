@@ -56,14 +56,16 @@ class Underway(NamedTuple):
 
     @classmethod
     def empty(cls, rows: int, places: int, dim: int, dtype: np.dtype[Any]) -> Underway:
-        """Return the state in which nothing has started."""
+        """Return the state in which nothing has started. `places` is the number of nodes that may start an exchange."""
         return cls(
             gradients=np.zeros(rows * dim, dtype),
-            known=np.ones(rows, np.bool_),
+            known=np.ones(rows, np.bool_),  # only False while a row waits for its gradient to be computed
             records=np.zeros(rows, np.int64),
-            spent=np.zeros(1, np.int64),
+            spent=np.zeros(1, np.int64),  # total of the records in all applied gradients
+            # The two messages of each exchange.
             offers=np.zeros(places * dim, dtype),
             answers=np.zeros(places * dim, dtype),
+            # The depths of their senders: the lengths of their longest chains of exchanges.
             offered=np.zeros(places, np.int64),
             answered=np.zeros(places, np.int64),
         )
@@ -93,11 +95,11 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     """Replay the trace of a live run in this process, and return the number of exchanges over each edge.
 
     Args:
-        trace: of all nodes.
-        moves: has the state of all rows, which changes.
-        gradients: of the rows.
-        row: int64 `[n]`, the row of each node.
-        ends: int64 `[m, 2]`, the nodes of each edge.
+        trace: the recorded events of all nodes.
+        moves: the state of all rows, which the replay changes.
+        gradients: computes the gradients of the rows.
+        row: int64 `[n]`, the row of the state that belongs to each node.
+        ends: int64 `[m, 2]`, the two nodes of each edge.
 
     Raises:
         RunError: an entry waits for a message that no entry sends, so a part of the trace is missing.
@@ -105,8 +107,9 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     order = _causal_order(trace, n_nodes=len(row), n_edges=len(ends))
     table = _move_table(trace, order, row, ends)
     _play_table(table, moves, gradients, n_rows=len(row))
+    # An exchange is completed twice: when one node accepts the offer, and when the other one gets the answer.
+    # To count it once, only the move of the edge's first node is used.
     completes = (table.kind == ACCEPT) | (table.kind == ANSWER)
-    # Each exchange counts at the first node of its edge.
     return np.bincount(table.edge[table.first & completes], minlength=len(ends))
 
 
@@ -121,79 +124,92 @@ def _causal_order(trace: Trace, n_nodes: int, n_edges: int) -> Ints:
     return order
 
 
-def _move_table(trace: Trace, order: Ints, row: Ints, ends: Ints) -> MoveTable:
-    """Return the entries of a trace in this order, given the `row [n]` of each node and the `ends [m, 2]` of edges."""
+def _move_table(trace: Trace, order: Ints, row_of_node: Ints, ends: Ints) -> MoveTable:
+    """Return the entries of a trace in this order, as a table. `ends [m, 2]` has the two nodes of each edge."""
     node = trace.node[order]
     kind = trace.kind[order].astype(np.int64)
     # Gradients have no edge. They get edge 0, so that they can be used as indices.
     edge = np.maximum(trace.edge[order], 0).astype(np.int64)
-    is_first = ends[edge, 0] == node
-    other_end = np.where(is_first, ends[edge, 1], ends[edge, 0])
+    is_first_end = ends[edge, 0] == node
+    other_end = np.where(is_first_end, ends[edge, 1], ends[edge, 0])
+    # Both messages of an exchange are stored at the row of the node that has started it, which is its `place`.
+    # A node accepts an exchange that the other end has started. All other moves belong to its own exchange.
     starter = np.where(kind == ACCEPT, other_end, node)
-    return MoveTable(time=trace.time[order], kind=kind, row=row[node], edge=edge, place=row[starter], first=is_first)
+    place = row_of_node[starter]
+    return MoveTable(
+        time=trace.time[order], kind=kind, row=row_of_node[node], edge=edge, place=place, first=is_first_end
+    )
 
 
-def _play_table(table: MoveTable, moves: Moves, gradients: RowGradients, n_rows: int) -> None:
-    """Replay all moves in the compiled loop, which pauses whenever it needs a gradient from Python."""
-    dim = len(moves.room.x)
-    underway = Underway.empty(rows=n_rows, places=n_rows, dim=dim, dtype=moves.state.v.dtype)
-    # This is a view. Until a row's gradient is known, it holds the point at which the gradient is to be computed.
-    points = underway.gradients.reshape(-1, dim)
-    n_moves = len(table.time)
-    move = 0
-    while move < n_moves:
-        move, is_finite = play_on(moves.state, moves.table, moves.room, underway, table, move)
+def _play_table(move_table: MoveTable, nodes: Moves, gradients: RowGradients, n_rows: int) -> None:
+    """Replay all moves in the compiled loop, which pauses whenever it needs a gradient from Python.
+
+    `nodes` has the state of the rows, the algorithm's coefficients (`table`) and working memory (`room`).
+    """
+    dim = len(nodes.room.x)
+    in_progress = Underway.empty(rows=n_rows, places=n_rows, dim=dim, dtype=nodes.state.v.dtype)
+    # The loop writes a row's point into this view, and expects the gradient at that point in its place.
+    point_or_gradient = in_progress.gradients.reshape(-1, dim)
+    n_moves = len(move_table.time)
+    position = 0
+    while position < n_moves:
+        position, is_finite = play_on(nodes.state, nodes.table, nodes.room, in_progress, move_table, position)
         if not is_finite:
-            move += 1  # The recorded run also continued until its next observation.
-        elif move < n_moves:
+            # A live run does not stop at a value that is not finite, but at its next observation. So continue, too.
+            position += 1
+        elif position < n_moves:
             # The live run computed this gradient alone, and several at once may differ in their last bits.
-            row = int(table.row[move])
-            points[row] = gradient_of(gradients, row, points[row].copy(), moves)
-            underway.known[row] = True
+            row = int(move_table.row[position])
+            point_or_gradient[row] = gradient_of(gradients, row, point_or_gradient[row].copy(), nodes)
+            in_progress.known[row] = True
 
 
 @njit(cache=True)
-def _messages_first(kind, edge, number, by_node, begins, edges):  # pragma: no cover - compiled
+def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # pragma: no cover - compiled
     """Return an order of the entries in which every message is sent before it is received.
 
-    The entries of a node keep their order.
-
+    An exchange has three entries: OFFER sends a message, ACCEPT receives it and sends one back, and ANSWER receives
+    that. Each node advances through its entries until it lacks a message, and continues when that has been sent.
     Entries that wait for a message that is never sent are left out.
 
     Args:
+        kind, edge: the kind and the edge of each entry.
+        offer_number: for each entry, the number of its exchange among those over its edge.
         by_node: the entries of node 0 in their order, then those of node 1, and so on.
         begins: int64 `[n + 1]`, start of the entries of each node in `by_node`.
-        edges: the number of edges.
+        n_edges: the number of edges.
     """
     n = len(begins) - 1
-    n_ready = n  # of the nodes on the stack `ready`
+    n_ready = n  # of the nodes on the stack `ready`, which can advance
     result = np.empty(len(kind), np.int64)
     n_ordered = 0
     next_entry = begins[:-1].copy()
     ready = np.arange(n)
-    # Of each edge: the kind and number of the entry that sent the message under way, and the node that waits for one.
-    sent = np.full(edges, -1)
-    sent_number = np.full(edges, -1)
-    waiting = np.full(edges, -1)
+    # Of each edge: the entry that sent the message under way, and the node that waits for one. -1 means none.
+    sent_kind = np.full(n_edges, -1)
+    sent_number = np.full(n_edges, -1)
+    waiting_node = np.full(n_edges, -1)
     while n_ready > 0:
         n_ready -= 1
         node = ready[n_ready]
         while next_entry[node] < begins[node + 1]:
             entry = by_node[next_entry[node]]
-            e = edge[entry]
+            its_edge = edge[entry]
+            # Receive a message, or wait for it.
             if kind[entry] == ACCEPT or kind[entry] == ANSWER:
                 awaited = OFFER if kind[entry] == ACCEPT else ACCEPT
-                if sent[e] != awaited or sent_number[e] != number[entry]:
-                    waiting[e] = node
+                if sent_kind[its_edge] != awaited or sent_number[its_edge] != offer_number[entry]:
+                    waiting_node[its_edge] = node
                     break
-                sent[e] = -1
+                sent_kind[its_edge] = -1
+            # Send a message, and wake the node that waits for it.
             if kind[entry] == OFFER or kind[entry] == ACCEPT:
-                sent[e] = kind[entry]
-                sent_number[e] = number[entry]
-                if waiting[e] >= 0:
-                    ready[n_ready] = waiting[e]
+                sent_kind[its_edge] = kind[entry]
+                sent_number[its_edge] = offer_number[entry]
+                if waiting_node[its_edge] >= 0:
+                    ready[n_ready] = waiting_node[its_edge]
                     n_ready += 1
-                    waiting[e] = -1
+                    waiting_node[its_edge] = -1
             result[n_ordered] = entry
             n_ordered += 1
             next_entry[node] += 1
@@ -201,15 +217,24 @@ def _messages_first(kind, edge, number, by_node, begins, edges):  # pragma: no c
 
 
 def play(gradient, state, table, room, data, underway, moves):  # pragma: no cover - compiled
-    """Replay all moves with a compiled gradient. Return the first one with a value that is not finite, or -1."""
+    """Replay all moves with a compiled gradient. Return the first one with a value that is not finite, or -1.
+
+    Args:
+        gradient, data: the compiled gradient, and the problem's data for it.
+        state, table, room: the state of the rows, the algorithm's coefficients, and working memory.
+        underway: the gradients and exchanges that have started and not ended.
+        moves: the `MoveTable`.
+    """
     dim = len(room.x)
     for m in range(len(moves.time)):
         i = moves.row[m]
         if moves.kind[m] == READ:
             read(state, table, room, i, moves.time[m])
+            # `compute` writes the gradient to `room.g`, and returns its number of records.
             underway.records[i] = compute(gradient, state, data, room, i)
             for c in range(dim):
                 underway.gradients[i * dim + c] = room.g[c]
+        # `_move` performs every other kind of move, and returns whether its result is finite.
         elif not _move(state, table, room, underway, moves, m):
             return m
     return -1
@@ -217,15 +242,17 @@ def play(gradient, state, table, room, data, underway, moves):  # pragma: no cov
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def play_on(state, table, room, underway, moves, m):  # pragma: no cover - compiled
-    """Replay moves from m on, until one needs an unknown gradient or gives a value that is not finite.
+    """Replay moves from number m on, until one needs an unknown gradient or gives a value that is not finite.
 
-    Return this move, and whether all values are finite.
+    Return the number of this move, and whether all values are finite. `table` has the algorithm's coefficients, `room`
+    is working memory, and `underway` has the gradients and exchanges that have started and not ended.
     """
     dim = len(room.x)
     while m < len(moves.time):
         i = moves.row[m]
         if moves.kind[m] == READ:
             read(state, table, room, i, moves.time[m])
+            # Store the point `room.x` in the place of the gradient. The caller replaces it with the gradient there.
             underway.known[i] = False
             for c in range(dim):
                 underway.gradients[i * dim + c] = room.x[c]
@@ -239,7 +266,12 @@ def play_on(state, table, room, underway, moves, m):  # pragma: no cover - compi
 
 @lean
 def _move(state, table, room, underway, moves, m):  # pragma: no cover - compiled
-    """Apply a gradient, or one side of an exchange. Return whether the result is finite."""
+    """Perform move number m: apply a gradient, or do one side of an exchange. Return whether the result is finite.
+
+    `table` has the algorithm's coefficients, and `room` is working memory. `underway` holds the gradients and messages
+    between two moves. An exchange has its messages at one `place` there, with the depths of their senders in `offered`
+    and `answered`. `finish_remote_exchange` takes the node's own message first, and then the other node's.
+    """
     dim = len(room.x)
     i = moves.row[m]
     t = moves.time[m]
@@ -250,7 +282,7 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
     sign = 1.0 if moves.first[m] else -1.0
     if moves.kind[m] == APPLY:
         to_time(state, table, room, i, t)
-        underway.spent[0] += underway.records[i]
+        underway.spent[0] += underway.records[i]  # the total of the records in all applied gradients
         for c in range(dim):
             room.g[c] = underway.gradients[i * dim + c]
         return apply(state, table, room, i)
@@ -272,27 +304,30 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
 
 
 @njit(cache=True)
-def passes(node, kind, edge, start, other, owner, level, told):  # pragma: no cover - compiled
-    """Return the pass in which each entry can be computed. Ranks exchange messages between two passes.
+def passes(node, kind, edge, start, other, owner, node_pass, arrival_pass):  # pragma: no cover - compiled
+    """Return the pass in which each entry of a trace can be computed. Ranks exchange messages between two passes.
+
+    An entry is one event of a node. READ and APPLY belong to a gradient, and need no message. OFFER sends a message.
+    The other two kinds receive one, so they must wait for the pass in which it arrives.
 
     Args:
         node, kind, edge: node, kind and edge of each entry.
         start: int64 `[m]`, the node that starts the exchanges over each edge.
         other: int64 `[m]`, the other node of the edge.
         owner: `[n]`, the rank of each node.
-        level: int64 `[n]` of zeros. The function stores the next possible pass of each node here.
-        told: int64 `[m]` of zeros. The function stores here in which pass the last message over an edge can be read.
+        node_pass: int64 `[n]` of zeros. The function stores the next possible pass of each node here.
+        arrival_pass: int64 `[m]` of zeros. It stores here in which pass the last message over an edge can be read.
     """
     pass_of = np.empty(len(node), np.int64)
     for entry in range(len(node)):
         i = node[entry]
         e = edge[entry]
         if kind[entry] == READ or kind[entry] == APPLY:
-            pass_of[entry] = level[i]
+            pass_of[entry] = node_pass[i]
             continue
         if kind[entry] != OFFER:
-            level[i] = max(level[i], told[e])
-        pass_of[entry] = level[i]
+            node_pass[i] = max(node_pass[i], arrival_pass[e])
+        pass_of[entry] = node_pass[i]
         # A message to another rank arrives in the next pass.
-        told[e] = level[i] + (owner[start[e]] != owner[other[e]])
+        arrival_pass[e] = node_pass[i] + (owner[start[e]] != owner[other[e]])
     return pass_of

@@ -54,30 +54,34 @@ class LiveEvents(Events):
                 "schedule.kind: live supports only algorithms with a table of coefficients "
                 "(DynamicsAlgorithm) and primal gradients"
             )
-        self._unit = unit or 0.0
+        self._unit = unit or 0.0  # real seconds per unit of the run's time; measured at the start if not given
         self._is_unit_given = unit is not None
         self._pace = pace
-        self.stretched = 1.0
+        self.stretched = 1.0  # the unit of time, relative to the time that the gradients alone would need
         self._lock = threading.Lock()
         self._log = Log()
         self._mesh = None
-        self._part = 0
-        self._done = np.zeros(len(self._ends), np.int64)
+        self._n_trace_parts = 0
+        self._exchanges_by_edge = np.zeros(len(self._ends), np.int64)
 
     def start(self) -> None:
         """Set the state, connect to the neighbours' ranks, and choose the unit of time."""
         super().start()
         layout = self._layout
-        self._side = starts(layout, self._ends)
+        # `_ends` has the two nodes of each edge, and `_row` the row of each node. One end of an edge starts its
+        # exchanges, so this rank only needs the clocks of the edges that its own nodes start.
+        self._starting_side = starts(layout, self._ends)
         edges = self._own_edges()
         self._clocks = Clocks(self._seed, layout.nodes, edges, self._ends, self._rates, self._row, node_clocks=False)
-        messages = np.zeros(layout.rows * self._problem.dim, self.state.v.dtype)
-        self.moves = Moves(*self._arrays(), messages)
+
+        message_buffers = np.zeros(layout.rows * self._problem.dim, self.state.v.dtype)
+        state, coefficients, scratch = self._arrays()
+        self.moves = Moves(state=state, table=coefficients, room=scratch, messages=message_buffers)
         self._connect()
         self._choose_unit()
 
     def _own_edges(self) -> NDArray[np.int64]:
-        return np.flatnonzero(self._row[self._ends[np.arange(len(self._ends)), self._side]] >= 0)
+        return np.flatnonzero(self._row[self._ends[np.arange(len(self._ends)), self._starting_side]] >= 0)
 
     def _connect(self) -> None:
         """Connect to the ranks of the neighbours, if this has not happened yet, and prepare the exchanges."""
@@ -86,7 +90,9 @@ class LiveEvents(Events):
             edges = self._edges_by_peer()
             self._mesh = Mesh(layout.transport, list(edges), self._problem.dim, self.state.v.dtype)
             self._mesh.share(layout.transport, edges)
-        self._gossip = Gossip(layout, self._row, self._ends, self._side, self.moves, self._log, self._mesh, self._lock)
+        self._gossip = Gossip(
+            layout, self._row, self._ends, self._starting_side, self.moves, self._log, self._mesh, self._lock
+        )
 
     def _edges_by_peer(self) -> dict[int, list[int]]:
         """Return for each other rank the edges between its nodes and those of this rank."""
@@ -99,26 +105,35 @@ class LiveEvents(Events):
         return {int(peer): crossing[peers == peer].tolist() for peer in np.unique(peers)}
 
     def _choose_unit(self) -> None:
-        """Measure a gradient and an exchange on copies of the state, and choose the unit of time."""
-        gradient = self._gradient_seconds() if self._node_clocks else 0.0
-        exchange = self._exchange_seconds()
+        """Measure a gradient and an exchange on copies of the state, and choose the seconds of one unit of time."""
+        gradient_seconds = self._gradient_seconds() if self._node_clocks else 0.0
+        exchange_seconds = self._exchange_seconds()
+        # Nodes of other ranks have negative rows.
+        has_own_end = (self._row[self._ends] >= 0).any(axis=1)
+        own_rate = self._rates[has_own_end].sum()
         # Seconds that this rank needs per unit of time, for one gradient of each row and for its exchanges.
-        own_rate = self._rates[(self._row[self._ends] >= 0).any(axis=1)].sum()
-        own_seconds = np.array([gradient * self._layout.rows, exchange * own_rate])
+        own_seconds = np.array([gradient_seconds * self._layout.rows, exchange_seconds * own_rate])
         computing, gossiping = np.stack(self._layout.transport.gather(own_seconds), axis=1)
-        unit_of_gradients = float(computing.mean()) or 1e-3
+
+        unit_of_gradients = float(computing.mean()) or 1e-3  # one millisecond for a method without gradients
         # With a shorter unit, gossip would take more than the share `BUSY` of the time of some rank.
         shortest_unit = float(gossiping.max()) / BUSY
         if not self._is_unit_given:
             self._unit = max(unit_of_gradients, shortest_unit)
+        # The result reports how much longer the unit is than the gradients alone would need.
         self.stretched = self._unit / unit_of_gradients
 
     def _gradient_seconds(self) -> float:
-        """Return the duration of one gradient on this rank, without its simulated slowness."""
+        """Return the duration of one gradient on this rank, but at least the minimum `pace.seconds` of all ranks.
+
+        The factor by which the scenario slows this particular rank down is not included.
+        """
         gradients = self._gradients.uncounted()
         best = float("inf")
         # The fastest of three measurements counts, because the first one may include compilation.
-        for row in [0, 0, min(1, self._layout.rows - 1)]:
+        # The third one uses another row, if there is one.
+        other_row = min(1, self._layout.rows - 1)
+        for row in [0, 0, other_row]:
             clock = time.perf_counter()
             gradient_of(gradients, row, self._x0[0].numpy().copy(), self.moves)
             best = min(best, time.perf_counter() - clock)
@@ -131,21 +146,27 @@ class LiveEvents(Events):
         return Moves(state, self.moves.table, kernel.scratch(self.state.v), self.moves.messages.copy())
 
     def _exchange_seconds(self) -> float:
-        """Return the duration of an exchange: two updates of a copy of the state, and the transfer."""
+        """Return the duration of an exchange: two updates of a copy of the state, and the transfer.
+
+        Row 0 exchanges with a message of zeros. The fastest of six measurements counts, which excludes compilation.
+        """
         copy = self._copy_of_moves()
-        theirs = np.zeros(self._problem.dim, self.state.v.dtype)
+        zeros = np.zeros(self._problem.dim, self.state.v.dtype)
         transport = self._layout.transport
-        # Compile the functions now, so that the measurement does not include it.
-        copy.read(0, 0.0)
-        copy.apply(0, 0.0, theirs)
+        # Compile the two functions of a gradient now, too, before the clocks run.
+        copy.read(row=0, t=0.0)
+        copy.apply(row=0, t=0.0, gradient=zeros)
+
         update_seconds, transfer_seconds = [], []
         assert self._mesh is not None
-        # Messages in shared memory need no transfer.
-        body = as_bytes(theirs)[: 1 if self._mesh.slots else None]
+        # Messages in shared memory need no transfer, so a single byte stands for their header.
+        uses_shared_memory = bool(self._mesh.slots)
+        body = as_bytes(zeros)[:1] if uses_shared_memory else as_bytes(zeros)
         for _ in range(6):
             clock = time.perf_counter()
-            copy.tell(0, 0.0, copy.message(0))
-            copy.end(row=0, t=0.0, edge=0, first=True, own=copy.message(0), theirs=theirs, depth=0)
+            # `tell` writes the row's message, and `end` updates the row with both messages.
+            copy.tell(row=0, t=0.0, m=copy.message(0))
+            copy.end(row=0, t=0.0, edge=0, first=True, own=copy.message(0), theirs=zeros, depth=0)
             update_seconds.append(time.perf_counter() - clock)
             transport.barrier()
             clock = time.perf_counter()
@@ -176,22 +197,25 @@ class LiveEvents(Events):
         with ThreadPoolExecutor(1, "fedsim gossip") as thread:
             gossip = thread.submit(self._gossip.serve, ticks, now, until, self._unit)
             try:
-                self._compute(now, until, gossip)
+                self._compute_gradients(now, until, gossip)
                 self._layout.transport.waiting = True
                 gossip.result()
                 self._layout.transport.waiting = False
             except BaseException:
                 self._gossip.given_up = True
                 raise
-        self._end(until)
+        self._finish_interval(until)
 
-    def _compute(self, now: Callable[[], float], until: float, gossip: Future[None]) -> None:
-        """Compute gradients of this rank's nodes until the time is up. The watch counts each one as progress."""
+    def _compute_gradients(self, now: Callable[[], float], until: float, gossip_thread: Future[None]) -> None:
+        """Compute gradients of this rank's nodes until the time is up, or until the gossip thread has ended."""
         transport = self._layout.transport
-        while (t := now()) < until and not gossip.done():
+        while (t := now()) < until and not gossip_thread.done():
+            # The job's watchdog takes a rank for stuck unless this counter grows.
             transport.calls += 1
             if not self._node_clocks:
-                time.sleep(min((until - t) * self._unit, LOOK))
+                # Without gradients, only wait. Wake up every `LOOK` seconds to see whether gossip has failed.
+                remaining_seconds = (until - t) * self._unit
+                time.sleep(min(remaining_seconds, LOOK))
                 continue
             # The row with the fewest gradients comes next.
             row = int(np.argmin(self.state.gradients))
@@ -206,13 +230,17 @@ class LiveEvents(Events):
                 self._gossip.finite &= self.moves.apply(row, t, gradient)
                 self._log.add(int(self._layout.nodes[row]), APPLY, t)
 
-    def _end(self, until: float) -> None:
-        """Update the counts, check that all values are finite, and increase the unit if the rates were too low."""
+    def _finish_interval(self, until: float) -> None:
+        """Finish an `advance` up to the time `until`: count its exchanges, and check that all values are finite.
+
+        If gossip has fallen behind its rates, each unit of time gets more real seconds from now on.
+        """
         elapsed = until - self._now
         self._now = until
         done = self._gossip.done
         self._gossip.done = np.zeros_like(done)
         self._charge(done)
+        # One message per rank has its number of exchanges, and 1 if its values are finite.
         by_rank = self._layout.transport.gather(np.array([done.sum(), self._gossip.finite]))
         n_exchanges, n_finite_ranks = np.sum(by_rank, axis=0)
         if n_finite_ranks < self._layout.size:
@@ -229,58 +257,70 @@ class LiveEvents(Events):
 
     def _charge(self, done: NDArray[np.int64]) -> None:
         self._count_exchanges(np.repeat(np.arange(len(done)), done))
-        self._done = self._done + done
+        self._exchanges_by_edge = self._exchanges_by_edge + done
         self._events += int(done.sum())
 
     def write_trace(self, folder: Path) -> None:
         """Write the events since the last call into a run's folder. All ranks call this, and rank 0 writes."""
-        write(folder, self._part, self._log.take(), self._layout)
-        self._part += 1
+        write(folder, self._n_trace_parts, self._log.take(), self._layout)
+        self._n_trace_parts += 1
 
     def save(self) -> dict[str, np.ndarray]:
         """Return the state for a resume, with the number of parts of the trace."""
-        return {**super().save(), "trace_parts": np.array(self._part)}
+        return {**super().save(), "trace_parts": np.array(self._n_trace_parts)}
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
         """Restore the state that `save` returned. Later parts of the trace will be overwritten."""
         super().load(saved)
-        self._part = int(saved["trace_parts"])
+        self._n_trace_parts = int(saved["trace_parts"])
 
     def facts(self) -> dict[str, Any]:
         """Return the unit of time and the achieved rates. All ranks call this."""
         assert self._mesh is not None
         # One message holds the exchanges of each edge, followed by the number of edges in shared memory.
-        message = np.append(self._done, len(self._mesh.slots))
+        message = np.append(self._exchanges_by_edge, len(self._mesh.slots))
         total = np.sum(self._layout.transport.gather(message), axis=0)
         exchanges, shared_ends = total[:-1], total[-1]
         live = {
             "unit_seconds": self._unit,
-            "stretched": self.stretched,
+            "stretched": self.stretched,  # the unit, relative to the time that the gradients alone would need
             "ranks": self._layout.size,
-            "parts": self._part,
-            "shared_edges": int(shared_ends) // 2,
+            "parts": self._n_trace_parts,
+            "shared_edges": int(shared_ends) // 2,  # The ranks of both ends have counted each such edge.
             **self._achieved_rates(exchanges),
         }
         return {"player": "live", "live": live}
 
     def _achieved_rates(self, exchanges: NDArray[np.int64]) -> dict[str, Any]:
-        """Compare the `exchanges [m]` over each edge with its rate: in total, for the worst edge, and edge by edge."""
+        """Compare the `exchanges [m]` over each edge with its rate: in total, for the worst edge, and edge by edge.
+
+        The share of the worst edge is at most 1, even if all edges have exceeded their rates by chance. Only the first
+        1000 edges are listed, to keep the result small.
+        """
         edges = np.flatnonzero(self._rates > 0)
         rates = self._rates[edges]
         duration = max(self._now, 1e-9)
         share_by_edge = exchanges[edges] / np.maximum(rates * duration, 1e-300)
+        listed_edges = []
+        for edge in edges[:1000]:
+            first_node, second_node = map(int, self._ends[edge])
+            listed_edges.append([first_node, second_node, float(self._rates[edge]), int(exchanges[edge])])
         return {
             "achieved": float(exchanges[edges].sum() / (rates.sum() * duration)),
             "worst_edge": float(share_by_edge.min(initial=1.0)),
-            "edges": [[*map(int, self._ends[e]), float(self._rates[e]), int(exchanges[e])] for e in edges[:1000]],
+            "edges": listed_edges,
         }
 
     def replay(self, trace: Trace, now: float) -> None:
-        """Replay a recorded trace in this process instead of using clocks, and count its cost."""
+        """Replay a recorded trace in this process instead of using clocks, and count its cost.
+
+        `now` is the time of the run at the end of the trace.
+        """
         for name, numbers, count in (("node", trace.node, self._layout.n), ("edge", trace.edge, len(self._ends))):
             largest = int(numbers.max(initial=-1))
             if largest >= count:
                 raise Unsupported(f"the trace mentions {name} {largest}, which this scenario does not have")
-        exchanges = replay(trace, self.moves, self._gradients, self._row, self._ends)
+        # The function of `live.replay` changes the state in `self.moves`. `_row` has the row of each node in it.
+        exchanges = replay(trace, moves=self.moves, gradients=self._gradients, row=self._row, ends=self._ends)
         self._now = now
         self._charge(exchanges)

@@ -24,14 +24,14 @@ Slots = dict[int, tuple[NDArray, NDArray]]
 # Linux keeps the files of this folder in memory.
 FOLDER = Path("/dev/shm")
 SHORT = 1 << 14  # bytes up to which a message is sent over the connection, which is as fast
-ROOM = 1 << 28  # limit of the bytes that two ranks share
+MAX_SHARED_BYTES = 1 << 28  # limit of the bytes that two ranks share
 LINE = 64  # bytes of a cache line: no two buffers share one
 # Random bytes that identify a file, because ranks in containers may have different folders of this name.
-MARK = 32
+FILE_ID_BYTES = 32
 
 
 def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np.dtype) -> Slots:
-    """Return the shared buffers of each edge: for messages `[dim]` of this rank, and of the other. All ranks call this.
+    """Return for each edge two buffers `[dim]` in shared memory: (outgoing, incoming). All ranks call this.
 
     Edges are left out if their messages are short or too many, or if the two ranks cannot share memory. Their messages
     are sent over connections.
@@ -42,42 +42,56 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
     message_bytes = dim * dtype.itemsize
     # Each message starts at a new cache line.
     width = math.ceil(message_bytes / LINE) * LINE
-    # The file of a pair has one line for its mark, and then two messages for each edge, the lower rank's first.
+    # The file of a pair has one line for its random id, and then two messages for each edge, the lower rank's first.
     sizes = {rank: LINE + 2 * width * len(of_pair) for rank, of_pair in edges.items()}
-    wanted_sizes = {rank: size for rank, size in sizes.items() if message_bytes > SHORT and size <= ROOM}
+    # A connection is as fast for messages of up to `SHORT` bytes.
+    wanted_sizes = {rank: size for rank, size in sizes.items() if message_bytes > SHORT and size <= MAX_SHARED_BYTES}
     slots: Slots = {}
     for rank, memory in _memory_by_peer(transport, wanted_sizes).items():
         for place, edge in enumerate(edges[rank]):
             offset = LINE + 2 * width * place
             of_lower = np.frombuffer(memory, dtype, dim, offset)
             of_higher = np.frombuffer(memory, dtype, dim, offset + width)
-            slots[edge] = (of_higher, of_lower) if rank < transport.rank else (of_lower, of_higher)
+            is_higher_rank = rank < transport.rank
+            outgoing = of_higher if is_higher_rank else of_lower
+            incoming = of_lower if is_higher_rank else of_higher
+            slots[edge] = (outgoing, incoming)
     return slots
 
 
 def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mmap.mmap]:
-    """Return shared memory of these sizes for the ranks with which both sides could map it. All ranks call this."""
+    """Share memory with each peer in `sizes`, which gives its bytes, and return it by peer. All ranks call this.
+
+    A peer is left out unless both sides could map the memory.
+    """
+    own_rank = transport.rank
     memory = {}
     files = {}
     try:
         # In each pair, the lower rank creates the file, and the higher rank opens it.
-        for rank in sorted(rank for rank in sizes if rank > transport.rank):
+        for peer in sorted(peer for peer in sizes if peer > own_rank):
             with contextlib.suppress(OSError):
-                files[rank], memory[rank] = _create_file(sizes[rank])
-        offers = transport.gather_objects({rank: (files[rank], memory[rank][:MARK]) for rank in memory})
-        for rank in sorted(rank for rank in sizes if transport.rank in offers[rank]):
+                files[peer], memory[peer] = _create_file(sizes[peer])
+        # A rank offers each higher peer the path of their file, and the random id at its start.
+        own_offers = {peer: (files[peer], memory[peer][:FILE_ID_BYTES]) for peer in memory}
+        offers_by_creator = transport.gather_objects(own_offers)
+        for peer in sorted(peer for peer in sizes if own_rank in offers_by_creator[peer]):
             with contextlib.suppress(OSError, ValueError):
-                file, mark = offers[rank][transport.rank]
-                memory[rank] = _open_file(file, mark, sizes[rank])
-        mapped_by_rank = transport.gather_objects(list(memory))
+                file, file_id = offers_by_creator[peer][own_rank]
+                memory[peer] = _open_file(file, file_id, sizes[peer])
+        mapped_peers_by_rank = transport.gather_objects(list(memory))
     finally:
         for file in files.values():
             file.unlink()  # Processes that have opened the file can still use it.
-    return {rank: shared for rank, shared in memory.items() if transport.rank in mapped_by_rank[rank]}
+    return {peer: shared for peer, shared in memory.items() if own_rank in mapped_peers_by_rank[peer]}
 
 
 def _create_file(size: int) -> tuple[Path, mmap.mmap]:
-    """Create a file and reserve its memory, so that a full folder causes an error now and not later."""
+    """Create a file and reserve its memory, so that a full folder causes an error now and not later.
+
+    The file starts with a random id. It lets the other rank check that it has opened this file, since ranks in
+    containers may have different folders of the same name.
+    """
     descriptor, name = tempfile.mkstemp(prefix="fedsim-", dir=FOLDER)
     try:
         os.posix_fallocate(descriptor, 0, size)
@@ -87,7 +101,7 @@ def _create_file(size: int) -> tuple[Path, mmap.mmap]:
         raise
     finally:
         os.close(descriptor)
-    shared[:MARK] = secrets.token_bytes(MARK)
+    shared[:FILE_ID_BYTES] = secrets.token_bytes(FILE_ID_BYTES)
     return Path(name), shared
 
 
@@ -98,6 +112,6 @@ def _open_file(file: Path, mark: bytes, size: int) -> mmap.mmap:
         shared = mmap.mmap(descriptor, size)
     finally:
         os.close(descriptor)
-    if shared[:MARK] != mark:
+    if shared[:FILE_ID_BYTES] != mark:
         raise ValueError(f"{file} is not the file of the other rank")
     return shared

@@ -43,7 +43,7 @@ SIGN = struct.Struct("<cq?i")  # kind, progress, whether it waits for others, le
 ALIVE = b"a"
 FAILED = b"f"
 BYE = b"b"
-MOST = 4096  # bytes of a failure's text
+MAX_TEXT_BYTES = 4096  # bytes of a failure's text
 
 
 class _Sign(NamedTuple):
@@ -58,7 +58,7 @@ class _Sign(NamedTuple):
 def _receive_sign(connection: socket.socket) -> _Sign:
     """Return the next sign on a connection. Raise OSError if the connection has closed."""
     kind, progress, waits, length = SIGN.unpack(exactly(connection, SIGN.size))
-    text = exactly(connection, length).decode(errors="replace") if 0 < length <= MOST else ""
+    text = exactly(connection, length).decode(errors="replace") if 0 < length <= MAX_TEXT_BYTES else ""
     return _Sign(kind, progress, waits, text)
 
 
@@ -80,46 +80,57 @@ class Watch:
     def __init__(self, transport: Transport, timeout: float) -> None:
         self._transport = transport
         self._timeout = timeout
-        self._host = socket.gethostname()
-        self._sign_interval = min(1.0, timeout / 4)
+        self._host_name = socket.gethostname()
+        self._heartbeat_seconds = min(1.0, timeout / 4)
         self._parent = os.getppid()
         self.on_failure: Callable[[str], None] = lambda message: None
-        self.playing = False
+        self.playing = False  # whether missing progress counts as a failure
         self._done = False
         self._lock = threading.Lock()
         # Number of signs of life that were sent while a kernel was compiled.
-        self._compiled = 0
-        self._moved: Callable[[], int] = lambda: 0
+        self._n_heartbeats_while_compiling = 0
+        # Returns a number that grows while the run makes progress between two messages.
+        self._run_progress: Callable[[], int] = lambda: 0
         # On rank 0: its number of calls, and the last time at which a rank was not waiting.
         self._calls = 0
         self._last_activity = time.monotonic()
         self._peers = self._connect()
-        elsewhere = transport.rank > 0 and any(peer.host != self._host for peer in self._peers.values())
-        self.host = f" ({self._host})" if elsewhere else ""
+        elsewhere = transport.rank > 0 and any(peer.host != self._host_name for peer in self._peers.values())
+        self.host = f" ({self._host_name})" if elsewhere else ""  # follows the rank in messages
         self._thread = threading.Thread(target=self._watch, name="fedsim watch", daemon=True)
         self._thread.start()
 
     def heed(self, timeout: float) -> None:
         """Set the seconds without a sign of life after which a rank counts as failed."""
         self._timeout = timeout
-        self._sign_interval = min(1.0, timeout / 4)
+        self._heartbeat_seconds = min(1.0, timeout / 4)
 
     def begin(self, timeout: float, on_failure: Callable[[str], None], moved: Callable[[], int]) -> None:
-        """Treat missing progress as a failure from now on. `moved` returns a number that grows with the progress."""
+        """Treat missing progress as a failure from now on.
+
+        Args:
+            timeout: seconds without a sign of life or without progress after which a rank has failed.
+            on_failure: called with the error message before the job ends.
+            moved: returns a number that grows with the progress of this rank.
+        """
         now = time.monotonic()
         for peer in list(self._peers.values()):
-            peer.moved = now
-        self.heed(timeout)
+            peer.moved = now  # the time of its last progress
+        self.heed(timeout)  # sets the timeout
         self.on_failure = on_failure
-        self._moved = moved
-        self.playing = True
+        self._run_progress = moved
+        self.playing = True  # switches the check of progress on
 
     def fail(self, message: str) -> None:
-        """Have rank 0 end the job with this message. Return only if rank 0 cannot be reached."""
+        """Have rank 0 end the job with this message, which normally ends this process before the call returns.
+
+        Rank 0 aborts the job itself. Another rank sends it the message and waits five seconds to be ended. If the call
+        returns, the caller must end the job by other means.
+        """
         if self._transport.rank == 0:
             self._end_job(message, None)
         if self._peers:
-            self._tell(FAILED, message.encode()[:MOST])
+            self._tell(FAILED, message.encode()[:MAX_TEXT_BYTES])
             # Rank 0 ends this process. If rank 0 has exited, the watch of this process reports it.
             time.sleep(5.0)
 
@@ -150,9 +161,9 @@ class Watch:
         last_pass = time.monotonic()
         while self._peers and not self._done:
             if time.monotonic() >= next_sign:
-                next_sign = time.monotonic() + self._sign_interval
+                next_sign = time.monotonic() + self._heartbeat_seconds
                 self._tell(ALIVE, _request_as_bytes(self._transport.request))
-            self._read_arriving_signs(selector)
+            self._read_arriving_heartbeats(selector)
             now = time.monotonic()
             # This process was suspended, for example on a closed laptop, and others may have been, too.
             if now - last_pass > self._timeout / 2:
@@ -168,9 +179,9 @@ class Watch:
             selector.register(peer.connection, selectors.EVENT_READ, peer)
         return selector
 
-    def _read_arriving_signs(self, selector: selectors.BaseSelector) -> None:
-        """Wait briefly for signs and read them. Stop watching the peers that have left."""
-        for key, _ in selector.select(self._sign_interval / 2):
+    def _read_arriving_heartbeats(self, selector: selectors.BaseSelector) -> None:
+        """Wait briefly for heartbeats of the peers, and read them. Stop watching the peers that have left."""
+        for key, _ in selector.select(self._heartbeat_seconds / 2):
             peer = key.data
             is_open = self._read(peer)
             if not is_open or peer.said_bye:
@@ -201,7 +212,7 @@ class Watch:
         except (OSError, struct.error):
             if not self._done:
                 # Give the launcher time to end the job itself.
-                time.sleep(self._sign_interval / 4)
+                time.sleep(self._heartbeat_seconds / 4)
                 self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", peer)
             return False
         self._record_sign(peer, sign)
@@ -215,18 +226,23 @@ class Watch:
         return True
 
     def _record_sign(self, peer: _Peer, sign: _Sign) -> None:
-        """Store what a peer reports, and restart the timeouts for the failures that this rules out."""
+        """Store what a peer's heartbeat reports, and restart the timeouts for the failures that this rules out."""
         now = time.monotonic()
-        # Outside the rounds, missing progress is no failure.
+        # Outside the rounds (`playing`), missing progress is no failure.
         counts_as_progress = sign.progress != peer.progress or not self.playing
-        if counts_as_progress or sign.waits:
-            peer.moved = now  # The peer is not stuck.
-        if counts_as_progress or not sign.waits:
-            self._last_activity = now  # There is no deadlock.
+        if counts_as_progress:
+            # This rules out both failures: the peer is not stuck, and the job is not deadlocked.
+            peer.moved = now
+            self._last_activity = now
+        elif sign.waits:
+            peer.moved = now  # A peer that waits for others is not stuck itself.
+        else:
+            self._last_activity = now  # While a peer does not wait, the job is not deadlocked.
+
         if sign.kind == ALIVE:
             peer.request = sign.text
         peer.progress = sign.progress
-        peer.seen = now
+        peer.seen = now  # the time of its last heartbeat
         peer.said_bye = sign.kind == BYE
 
     def _compare(self, peer: _Peer, text: str) -> None:
@@ -241,14 +257,17 @@ class Watch:
             )
 
     def _judge(self, peer: _Peer) -> None:
-        """End the job if a peer has been silent for too long, or has sent signs of life without any progress."""
-        now = time.monotonic()
-        if now - peer.seen > self._timeout:
+        """End the job if a peer has been silent for too long, or has sent heartbeats without any progress."""
+        silent_seconds = time.monotonic() - peer.seen
+        # This ends at the last heartbeat, because the peer may have made progress since then.
+        seconds_without_progress = peer.seen - peer.moved
+        # Only rank 0 checks the progress, and only during the rounds of a run.
+        checks_progress = self._transport.rank == 0 and self.playing
+        if silent_seconds > self._timeout:
             self._end_job(
                 f"{peer.name} has not answered for {self._timeout:g} s (it is stopped, or its host is down)", peer
             )
-        # The peer's own signs of life, and not the present time, must show that it has made no progress.
-        elif self._transport.rank == 0 and self.playing and peer.seen - peer.moved > self._timeout:
+        elif checks_progress and seconds_without_progress > self._timeout:
             self._end_job(
                 f"{peer.name} made no progress for {self._timeout:g} s and is not blocked in communication."
                 " If its work takes that long, increase engine.timeout",
@@ -256,7 +275,11 @@ class Watch:
             )
 
     def _end_job_if_deadlocked(self) -> None:
-        """End a job in which all ranks wait for each other. This only happens if an algorithm made them disagree."""
+        """End a job in which all ranks wait for each other. This only happens if an algorithm made them disagree.
+
+        Rank 0 calls this, and restarts the timeout if it is active itself or the rounds are not running (`playing`).
+        `_record_sign` restarts the same timeout whenever another rank is active.
+        """
         now = time.monotonic()
         calls = self._transport.calls
         if calls != self._calls or not self._transport.waiting or not self.playing:
@@ -264,18 +287,25 @@ class Watch:
             self._last_activity = now
         if now - self._last_activity > self._timeout:
             others = [f"{p.name} in request {p.request}" for p in self._peers.values()]
-            first = _request_as_bytes(self._transport.request).decode()
-            self._end_job(f"all ranks wait for each other: rank 0 in request {first}, {', '.join(others)}", None)
+            own_request_text = _request_as_bytes(self._transport.request).decode()
+            self._end_job(
+                f"all ranks wait for each other: rank 0 in request {own_request_text}, {', '.join(others)}", None
+            )
 
     def _end_job(self, message: str, culprit: _Peer | None) -> None:
-        """Record the failure, kill the culprit if it is on this host, and end all ranks, or else this one."""
+        """Record a failure, and kill the rank that caused it (`culprit`) if it runs on this host.
+
+        Rank 0 then aborts the whole job. Another rank exits if there is a culprit, which is rank 0. Without one, it
+        leaves the end to rank 0.
+        """
         if self._done:
             return
         self._done = True
         full = f"fedsim: {message}"
         with contextlib.suppress(Exception):
             self.on_failure(message)
-        if culprit is not None and culprit.host == self._host and culprit.near:
+        # Containers may share a host name, so the connection must be within one host (`near`), too.
+        if culprit is not None and culprit.host == self._host_name and culprit.near:
             with contextlib.suppress(OSError):
                 # A stopped process does not react to other signals.
                 os.kill(culprit.process, signal.SIGKILL)
@@ -287,12 +317,14 @@ class Watch:
             os._exit(1)
 
     def _tell(self, kind: bytes, text: bytes = b"") -> None:
-        """Send a sign to all peers that can still be reached."""
+        """Send a heartbeat, a failure or a goodbye to all peers that can still be reached."""
         with self._lock:
             transport = self._transport
             # Compiling kernels may take minutes without other progress.
-            self._compiled += COMPILATION.active
-            progress = transport.calls + self._compiled + self._moved()
+            if COMPILATION.active:
+                self._n_heartbeats_while_compiling += 1
+            # Peers only check whether this number changes. It does if this rank communicates, compiles or computes.
+            progress = transport.calls + self._n_heartbeats_while_compiling + self._run_progress()
             for peer in list(self._peers.values()):
                 with contextlib.suppress(OSError):
                     peer.connection.sendall(SIGN.pack(kind, progress, transport.waiting, len(text)) + text)
@@ -306,14 +338,14 @@ class _Peer:
         self.connection = connection
         self.process = process
         self.host = host
-        self.near = near(connection)
+        self.near = near(connection)  # whether both ends of the connection are on one host
         self.name = f"rank {rank}" + (f" ({host})" if host != socket.gethostname() else "")
-        self.request = ""
-        self.progress = -1
-        self.seen = time.monotonic()
-        self.moved = time.monotonic()
+        self.request = ""  # the communication that its algorithm last asked for
+        self.progress = -1  # its last reported counter; the first report always differs from this value
+        self.seen = time.monotonic()  # time of its last heartbeat
+        self.moved = time.monotonic()  # the last time at which it made progress or waited for others
         self.said_bye = False
 
 
 def _request_as_bytes(request: tuple[int, str]) -> bytes:
-    return f"{request[0]} {request[1]}".encode()[:MOST]
+    return f"{request[0]} {request[1]}".encode()[:MAX_TEXT_BYTES]

@@ -144,29 +144,30 @@ class Device(NamedTuple):
 
 
 def usable(device: str, transport: Transport) -> Device:
-    """Return the device of this process for `engine.device`, after checking that it works. All processes call this.
+    """Select, check and return this process's device for `engine.device`. All processes call this.
 
-    On cuda, float32 products are not shortened (TF32), and cuDNN uses no algorithm whose order of sums changes.
-    Processes of a host use its devices in turn. If there are more processes than devices, several share one.
+    On cuda, float32 products keep their full precision (no TF32), and cuDNN uses no algorithm whose order of sums
+    changes. Processes of a host use its devices in turn. If there are more processes than devices, several share one.
 
     Raises:
         InputError: cuda without a device.
     """
+    # Within `only_checking`, other processes will compute the runs, so this one needs no GPU.
     if device == "cpu" or _is_checking.get():
         return Device("cpu")
     import torch
 
     refuse_missing_gpu()
-    _forbid_short_products()
+    _forbid_short_products()  # switches TF32 off
     torch.backends.cudnn.deterministic = True
     from fedsim.parallel.links import own_device
 
     def identity(index: int) -> str:
         return str(getattr(torch.cuda.get_device_properties(index), "uuid", index))
 
-    number, alone = own_device(torch.cuda.device_count(), transport, identity)
+    number, is_unshared = own_device(torch.cuda.device_count(), transport, identity)
     torch.cuda.set_device(number)
-    return Device(f"cuda:{number}", alone)
+    return Device(f"cuda:{number}", is_unshared)
 
 
 def refuse_missing_gpu() -> None:

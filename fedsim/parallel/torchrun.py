@@ -18,7 +18,7 @@ from fedsim.parallel.transport import Bytes, Links, Tensors, Transport, comes_tr
 # After a lost connection, the watch has this number of seconds to name the failed process. Then gloo's error is shown.
 PATIENCE = 5.0
 # gloo and NCCL have separate timeouts. They are long, because the job's watch reports processes that wait too long.
-LIFE = timedelta(days=365)
+ENDLESS_TIMEOUT = timedelta(days=365)
 
 
 def has_process_group() -> bool:
@@ -47,11 +47,14 @@ class TorchTransport(Transport):
 
         self._dist: Any = dist
         # By default, gloo listens on the address of the host's name, which other hosts can reach.
-        if sys.platform == "linux" and os.environ.get("LOCAL_WORLD_SIZE", "") == os.environ.get("WORLD_SIZE"):
+        is_single_host = os.environ.get("LOCAL_WORLD_SIZE", "") == os.environ.get("WORLD_SIZE")
+        if sys.platform == "linux" and is_single_host:
             os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         if not dist.is_initialized():
             dist.init_process_group("gloo", timeout=timedelta(seconds=timeout))
-        self._group, self._leaving = (dist.new_group(backend="gloo", timeout=LIFE) for _ in range(2))
+        self._group = dist.new_group(backend="gloo", timeout=ENDLESS_TIMEOUT)
+        # The barrier at the exit has its own group, because other ranks may still be in a collective of the first.
+        self._exit_group = dist.new_group(backend="gloo", timeout=ENDLESS_TIMEOUT)
         self.rank = dist.get_rank()
         self.size = dist.get_world_size()
         self._links: GroupLinks | None = None
@@ -126,7 +129,7 @@ class TorchTransport(Transport):
         if not (alone and device.startswith("cuda")):
             return None
         if self._links is None:
-            group = self._dist.new_group(backend="nccl", timeout=LIFE)
+            group = self._dist.new_group(backend="nccl", timeout=ENDLESS_TIMEOUT)
             self._links = GroupLinks(self, self._dist, group, device)
         return self._links
 
@@ -146,7 +149,7 @@ class TorchTransport(Transport):
 
     def leaves_with_all(self, seconds: float) -> bool:
         """Wait for the others for a limited time. If one process ends with an error, torchrun ends all."""
-        return comes_true(self._dist.barrier(group=self._leaving, async_op=True).is_completed, seconds)
+        return comes_true(self._dist.barrier(group=self._exit_group, async_op=True).is_completed, seconds)
 
     def close(self) -> None:
         """Wait for all processes and end the group."""
@@ -187,7 +190,11 @@ class GroupLinks:
         return wait
 
     def all_gather(self, mine: torch.Tensor, counts: Sequence[int]) -> list[torch.Tensor]:
-        """Gather rows padded to the longest; see `Links`."""
+        """Return the rows of every rank, given their `counts`; see `Links`.
+
+        NCCL needs equal sizes, so the rows are padded for the transfer and cut back afterwards. `meet` is a barrier
+        that tells the job's watchdog that this rank waits, and `moved` counts the sent bytes.
+        """
         padded = mine.new_zeros(max(counts), *mine.shape[1:])
         padded[: len(mine)] = mine
         parts = [torch.empty_like(padded) for _ in counts]

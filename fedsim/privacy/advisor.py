@@ -63,22 +63,28 @@ class _Run:
         return max(1, min(half_stable, self.rounds // 10))
 
     def best_share(self) -> float:
-        """Return the share of refreshes by a fixed-point iteration, since share and period depend on each other."""
+        """Return the share of the privacy budget for refreshes that balances their error with that of the differences.
+
+        A refresh is a round with a full gradient, and the period is the number of rounds from one to the next. Share
+        and period depend on each other, so a fixed-point iteration finds them.
+        """
         share = _DEFAULT_SHARE
         for _ in range(20):
             share = self._balanced_share(share, self.recommended_period(share))
         return share
 
     def _balanced_share(self, share: float, period: int) -> float:
-        """Return the share `sqrt(A) / (sqrt(A) + sqrt(B))` for refreshes, limited to the range from 0.5 to 0.95.
+        """Return the share of the privacy budget for refreshes that minimises `A / share + B / (1 - share)`.
 
-        A and B are the errors of refreshes and of differences. B uses the step length that results from the noise of
-        refreshes.
+        Every `period`-th round is a refresh, which releases a full gradient. The other rounds release differences of
+        gradients. A and B are the errors of the two. B uses the step length that results from the noise of refreshes at
+        the current `share`. The result `sqrt(A) / (sqrt(A) + sqrt(B))` is limited to the range from 0.5 to 0.95.
         """
         refreshes = math.ceil(self.rounds / period)
         differences = self.rounds - refreshes
         if differences == 0:
             return _DEFAULT_SHARE
+        # One record has the weight `unit_weight`, and changes a sum by up to `factor` clipping radii.
         sensitivity = self.factor * self.unit_weight * self.clip_grad
         refresh_noise = self.dim * refreshes / (share * self.mu**2) * sensitivity**2
         root_a = math.sqrt(refreshes * self.clip_grad**2)
@@ -99,6 +105,9 @@ def advise(
 ) -> Advice:
     """Return the recommended period and division of the budget for `rounds` rounds at (epsilon, delta).
 
+    DIFF2 releases a full gradient (a refresh) once per period, and differences of gradients in the other rounds. Beyond
+    the stable period, the noise of the differences amplifies itself, so at most half of it is recommended.
+
     Args:
         privacy: privacy options, with an epsilon.
         rounds: number of rounds.
@@ -107,8 +116,8 @@ def advise(
         clip_grad: clipping radius of gradients.
         clip_diff: clipping radius of gradient differences, per unit of distance.
         eta: step size.
-        refresh_share: share of the budget for refreshes. If it is None, the function also recommends this share.
-        part: share of the budget for refreshes and differences together. Local steps use the remaining budget.
+        refresh_share: the share of `part` that refreshes use. If it is None, the function also recommends this share.
+        part: share of the whole budget for refreshes and differences together. Local steps use the remaining budget.
     """
     assert privacy.epsilon is not None
     mu = math.sqrt(part) * mu_of(privacy.epsilon, privacy.delta)
@@ -116,6 +125,7 @@ def advise(
     share = refresh_share if refresh_share else run.best_share()
     period = run.recommended_period(share)
     # A period of 1 has no differences, so a recommended share has no meaning for it.
+    # The stable period is then reported for the paper's share.
     is_share_meaningful = period > 1 or bool(refresh_share)
     stable_period = run.stable_period(share if is_share_meaningful else _DEFAULT_SHARE)
     return _explained(stable_period, period, share, rounds)

@@ -79,27 +79,29 @@ def simulated_delta(
 ) -> tuple[float, float]:
     """Return a Monte Carlo estimate of delta for Gaussian releases at a given epsilon, and its standard error.
 
-    It samples privacy losses and does not use the accountant: `delta = E max(0, 1 - exp(epsilon - loss))`, which is the
-    larger value for both orders of the data sets.
+    It samples privacy losses and does not use the accountant: `delta = E max(0, 1 - exp(epsilon - loss))`. Either of
+    two neighbouring data sets may be the true one. Both cases are simulated, and the larger delta is returned.
 
     Args:
         releases: noise multiplier and Poisson sampling rate of each release.
         epsilon: epsilon of the privacy guarantee.
         draws: number of samples.
         rng: random generator.
-        replaced: whether the second data set has the opposite record, and not one that contributes nothing.
+        replaced: whether the second data set replaces the record by one with the negated contribution. Otherwise, the
+            record contributes nothing there.
     """
     # The contribution of the record in each data set, in units of the sensitivity.
     first, second = (0.5, -0.5) if replaced else (1.0, 0.0)
-    with_record = np.zeros(draws)
-    without_record = np.zeros(draws)
+    losses_if_first = np.zeros(draws)
+    losses_if_second = np.zeros(draws)
     for z, rate in releases:
         noise = rng.standard_normal(draws) * z
         is_sampled = rng.random(draws) < rate
-        for losses, true_mean, other_mean in ((with_record, first, second), (without_record, second, first)):
+        for losses, true_mean, other_mean in ((losses_if_first, first, second), (losses_if_second, second, first)):
             released = noise + true_mean * is_sampled
             losses += _log_density(released, true_mean, z, rate) - _log_density(released, other_mean, z, rate)
-    return max(_delta_with_error(with_record, epsilon), _delta_with_error(without_record, epsilon))
+    # The pairs (delta, standard error) are compared by their delta.
+    return max(_delta_with_error(losses_if_first, epsilon), _delta_with_error(losses_if_second, epsilon))
 
 
 def _delta_with_error(losses: NDArray[np.float64], epsilon: float) -> tuple[float, float]:
@@ -117,13 +119,17 @@ def _log_density(seen: NDArray[np.float64], contribution: float, z: float, rate:
 
 
 def separation(statistic: NDArray[np.float64], upper: NDArray[np.bool_]) -> float:
-    """Return the distance between the two cases in standard deviations.
+    """Return how far apart an attack's statistic is on two neighbouring data sets, in pooled standard deviations.
 
-    It is an estimate of mu, with the standard error 2/sqrt(N).
+    `upper [N]` marks the trials that used the data set with the larger statistic. The result estimates the parameter mu
+    of Gaussian differential privacy, with the standard error 2/sqrt(N).
     """
-    a = statistic[upper]
-    b = statistic[~upper]
-    if min(len(a), len(b)) < 2:
+    on_upper = statistic[upper]
+    on_lower = statistic[~upper]
+    if min(len(on_upper), len(on_lower)) < 2:
         return math.nan
-    pooled = math.sqrt((a.var(ddof=1) * (len(a) - 1) + b.var(ddof=1) * (len(b) - 1)) / (len(a) + len(b) - 2))
-    return float((a.mean() - b.mean()) / pooled)
+    pooled = math.sqrt(
+        (on_upper.var(ddof=1) * (len(on_upper) - 1) + on_lower.var(ddof=1) * (len(on_lower) - 1))
+        / (len(on_upper) + len(on_lower) - 2)
+    )
+    return float((on_upper.mean() - on_lower.mean()) / pooled)

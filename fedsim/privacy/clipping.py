@@ -23,7 +23,12 @@ FLOAT32_MARGIN = 1 - 1e-5
 
 
 def factors(squared: torch.Tensor, radius: float, per_layer: bool, dtype: torch.dtype) -> torch.Tensor:
-    """Return `min(1, radius / norm)`, `[m, groups]`, from the squared norms `squared [m, groups]`."""
+    """Return the clipping factors `min(1, radius / norm)`, `[m, groups]`, from the squared norms `squared [m, groups]`.
+
+    A record has one norm over all groups of parameters. With `per_layer`, each group is clipped separately to `radius /
+    sqrt(groups)`, which gives the same total bound. In float32, the radius is slightly reduced, because rounding can
+    make norms too small.
+    """
     if dtype == torch.float32:
         radius *= FLOAT32_MARGIN
     groups = squared.shape[1]
@@ -63,21 +68,22 @@ def clipped_sum(
     for begin in range(0, len(records), size):
         part = records[begin : begin + size]
         weight = torch.from_numpy(weights[begin : begin + size])[:, None]
-        signals = _signals(gradients, node, part, x, clip, before)
-        squared = signals.squared_norms()
-        usable = _usable(squared, x.dtype)
-        # Records whose norm is not usable cannot be clipped, so they are left out.
-        if not usable.all() and not math.isinf(float(clip.radius)):
-            if not usable.any():
+        per_record = _gradients_or_differences(gradients, node, part, x, clip, before)
+        squared = per_record.squared_norms()
+        is_finite = _has_finite_norm(squared, x.dtype)
+        # Records with an infinite or nan norm cannot be clipped, so the gradients are computed again without them.
+        # An infinite radius means no clipping, so all records stay.
+        if not is_finite.all() and not math.isinf(float(clip.radius)):
+            if not is_finite.any():
                 continue
-            signals = _signals(gradients, node, part[usable.numpy()], x, clip, before)
-            squared = squared[usable]
-            weight = weight[usable]
-        total += signals.sum(weight * _bounded(squared, clip, x.dtype))
+            per_record = _gradients_or_differences(gradients, node, part[is_finite.numpy()], x, clip, before)
+            squared = squared[is_finite]
+            weight = weight[is_finite]
+        total += per_record.sum(weight * _clipping_factors(squared, clip, x.dtype))
     return total
 
 
-def _usable(squared: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+def _has_finite_norm(squared: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     """Return a mask `[m]` of the records whose squared norm is finite in this data type. The others count as 0.
 
     A single infinite or nan gradient would be visible in every release, despite the noise.
@@ -85,7 +91,7 @@ def _usable(squared: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     return squared.double().sum(dim=1) < torch.finfo(dtype).max
 
 
-def _signals(
+def _gradients_or_differences(
     gradients: RecordGradients,
     node: int,
     records: NDArray[np.int64],
@@ -102,12 +108,13 @@ def _signals(
         return new
     old = gradients.at(node, records, before)
     if clip.inner is not None:
-        inner = Clip(clip.inner, clip.per_layer)
-        new, old = (signals.scaled(_bounded(signals.squared_norms(), inner, x.dtype)) for signals in (new, old))
+        clip_of_each = Clip(clip.inner, clip.per_layer)
+        new = new.scaled(_clipping_factors(new.squared_norms(), clip_of_each, x.dtype))
+        old = old.scaled(_clipping_factors(old.squared_norms(), clip_of_each, x.dtype))
     return new.minus(old)
 
 
-def _bounded(squared: torch.Tensor, clip: Clip, dtype: torch.dtype) -> torch.Tensor:
+def _clipping_factors(squared: torch.Tensor, clip: Clip, dtype: torch.dtype) -> torch.Tensor:
     """Return the clipping factors `[m, groups]` for these squared norms. They are 1 for an infinite radius."""
     radius = float(clip.radius)
     if math.isinf(radius):

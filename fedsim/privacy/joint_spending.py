@@ -43,11 +43,13 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
     guarantee.
     """
     texts = [(folder / FILE).read_text(encoding="utf-8") for folder in folders if (folder / FILE).exists()]
-    ledgers = [read(text) for text in texts if whole(text)]  # an empty ledger means that the run had no release
+    # `whole` drops an incomplete last line. If nothing remains, the run had no release, and has not even a header.
+    ledgers = [read(text) for text in texts if whole(text)]
     if not ledgers:
         return None
     header, _ = ledgers[0]
     epsilon = total_epsilon(_joint_events(ledgers), header["delta"], header["relation"])
+    # Every run without a usable ledger counts as unprotected, even if its file is only empty.
     n_unprotected = len(folders) - len(ledgers)
     return {
         "unit": header["unit"],

@@ -30,6 +30,12 @@ FILE = "ledger.jsonl"
 TOLERANCE = 1e-9  # allowed relative excess over the budget, for rounding
 
 
+# A kind of release: noise multiplier z, sampling rate, and the worker whose data it uses (None for all workers).
+_ReleaseKind = tuple[float, float, int | None]
+# A position in the schedule: round, name of the release, step, and worker.
+_SchedulePlace = tuple[int, str, int, int | None]
+
+
 @dataclass(frozen=True)
 class Entry:
     """One release, with its position in the schedule, its noise multiplier, and the affected workers.
@@ -80,34 +86,46 @@ class Ledger:
         self.delta = delta
         self.relation = relation
         self.exposure = np.asarray(exposure, dtype=np.float64)
-        self._full = self.exposure**2
-        self._fresh = fresh
+        self._exposure_squared = self.exposure**2
+        self._has_fresh_noise = fresh  # whether a repeated release has other noise, and counts again
+
+        # All releases, and their totals.
         self.entries: list[Entry] = []
-        self._last: dict[tuple[int, str, int, int | None], Entry] = {}
-        self._costs: Counter[tuple[float, float, int | None]] = Counter()
-        self._square = np.zeros(len(self.exposure))  # sum of mu^2 per worker, for releases without sampling
+        self._latest_by_place: dict[_SchedulePlace, Entry] = {}
+        self._costs: Counter[_ReleaseKind] = Counter()  # number of releases of each kind
+        self._mu_squared_by_worker = np.zeros(len(self.exposure))  # of the releases without sampling
         self.sampled = False
+
         # Releases after the last checkpoint of an interrupted process, by position. Their budget is used, but the
         # resumed run has not reached them yet. Meanwhile, the two sums below only include the releases it has reached.
-        self._ahead: dict[tuple[int, str, int, int | None], Entry] = {}
+        # They start as aliases of the totals, and `merge` separates them when it finds such releases.
+        self._ahead: dict[_SchedulePlace, Entry] = {}
         self._costs_so_far = self._costs
-        self._square_so_far = self._square
-        self._seal = hashlib.sha256()
+        self._mu_squared_so_far = self._mu_squared_by_worker
+
+        # The file.
+        self._hash_of_entries = hashlib.sha256()
         self._sink: IO[bytes] | None = None
         self._lock: BaseFileLock | None = None
-        self.promised: Events | None = None
-        self._allowed: list[Counter[tuple[float, float, int | None]]] = []
-        self._stride = 64
+
+        # These save calls of the slow accountant when the budget is checked.
+        self.promised: Events | None = None  # the releases of the calibrated schedule, which fit into the budget
+        self._known_to_fit: list[Counter[_ReleaseKind]] = []
+        self._n_repetitions_to_test = 64
 
     def planned(self, entries: Iterable[Entry]) -> list[Entry]:
-        """Return the new entries for these releases. A release that is already in the ledger adds nothing."""
+        """Return the entries that these releases add to the ledger, and mark their places in the schedule as reached.
+
+        A resumed run repeats releases that are already in the ledger. An exact repetition adds nothing. If its noise is
+        fresh or has another secret `key`, or if its cost differs, it counts as a further attempt.
+        """
         new = []
         for entry in entries:
             self._catch_up_with(entry)
-            earlier = self._last.get(entry.place)
+            earlier = self._latest_by_place.get(entry.place)
             if earlier is None:
                 new.append(entry)
-            elif self._fresh or (earlier.cost, earlier.key) != (entry.cost, entry.key):
+            elif self._has_fresh_noise or (earlier.cost, earlier.key) != (entry.cost, entry.key):
                 # With fresh noise, or with another cost or key, a repeated release reveals more. It counts again.
                 new.append(replace(entry, attempt=earlier.attempt + 1))
         return new
@@ -118,41 +136,48 @@ class Ledger:
             self._count_as_reached(self._ahead.pop(entry.place))
 
     def write(self, entries: Iterable[Entry]) -> None:
-        """Add releases. They are written to disk first."""
+        """Add releases. They are written to disk first.
+
+        If the noise cannot be reproduced, a lost line would hide a release, so the lines must survive a power failure.
+        """
         new = [(entry, _line(entry)) for entry in entries]
         if self._sink is not None and new:
-            self._append("".join(line for _, line in new), durable=self._fresh)
+            self._append("".join(line for _, line in new), durable=self._has_fresh_noise)
         for entry, line in new:
             self._add(entry, line)
-            # While older releases are still ahead, the totals so far are separate and need the new entry, too.
+            # A resumed run may not yet have reached all releases of the interrupted process (`_ahead`). Until it has,
+            # it keeps second totals of only the reached releases, which need the new entry, too.
             if self._ahead:
                 self._count_as_reached(entry)
 
     def _add(self, entry: Entry, line: str) -> None:
-        """Add a release to the seal and to the totals in memory. `line` is its text in the file."""
-        self._seal.update(line.encode())
+        """Add a release to the hash of all entries and to the totals in memory. `line` is its text in the file.
+
+        `entry.place` is its position in the schedule, and `entry.cost` is (noise multiplier, sampling rate, worker).
+        """
+        self._hash_of_entries.update(line.encode())
         self.entries.append(entry)
-        self._last[entry.place] = entry
+        self._latest_by_place[entry.place] = entry
         self._costs[entry.cost] += 1
         self.sampled = self.sampled or entry.rate < 1
         if entry.rate == 1:
-            self._square = self._square + self._squares(entry)
+            self._mu_squared_by_worker = self._mu_squared_by_worker + self._mu_squared_increase(entry)
 
     def _count_as_reached(self, entry: Entry) -> None:
         """Add a release to the totals of those that the resumed run has reached so far."""
         self._costs_so_far[entry.cost] += 1
         if entry.rate == 1:
-            self._square_so_far = self._square_so_far + self._squares(entry)
+            self._mu_squared_so_far = self._mu_squared_so_far + self._mu_squared_increase(entry)
 
-    def _squares(self, entry: Entry) -> NDArray[np.float64]:
+    def _mu_squared_increase(self, entry: Entry) -> NDArray[np.float64]:
         """Return the increase of mu^2 that a release causes for each worker, `[n]`."""
         if entry.worker is None:
-            return self._full / entry.z**2
+            return self._exposure_squared / entry.z**2
         return np.where(np.arange(len(self.exposure)) == entry.worker, entry.z**-2, 0.0)
 
     def epsilon(self) -> float:
         """Return the epsilon of the most exposed worker."""
-        return self._epsilon(self._costs, self._square)
+        return self._epsilon(self._costs, self._mu_squared_by_worker)
 
     def epsilon_so_far(self) -> float:
         """Return the epsilon of the most exposed worker at this point of the run, as in an uninterrupted run.
@@ -160,28 +185,31 @@ class Ledger:
         It is smaller than `epsilon` while a resumed run repeats rounds whose releases are already in the ledger.
         """
         if self._ahead:
-            return self._epsilon(self._costs_so_far, self._square_so_far)
+            return self._epsilon(self._costs_so_far, self._mu_squared_so_far)
         return self.epsilon()
 
     def rough_epsilon(self, growth: float = math.inf, so_far: bool = True) -> float:
         """Return an upper bound of epsilon that takes few calls of the accountant in a long run.
 
-        It counts up to a tenth more releases than have happened.
+        The numbers of releases are rounded up by at most a tenth, so that many rounds share one cached result.
 
         Args:
-            growth: the largest factor of the counts, such as that at the horizon of the run.
+            growth: no count is rounded up to more than `growth` times itself, such as its value at the end of the run.
             so_far: whether to bound `epsilon_so_far`, instead of `epsilon`.
         """
-        costs = self._costs_so_far if so_far and self._ahead else self._costs
-        if all(rate == 1 for _, rate, _ in costs):
+        # A resumed run has releases ahead of it if the interrupted process made some after its last checkpoint.
+        counts = self._costs_so_far if so_far and self._ahead else self._costs
+        if all(rate == 1 for _, rate, _ in counts):
+            # Without sampling, the exact value is cheap.
             return self.epsilon_so_far() if so_far else self.epsilon()
-        bounds = Counter()
-        for cost, count in costs.items():
+        rounded_counts = Counter()
+        for kind, count in counts.items():
             if count:
-                bounds[cost] = int(min(_rounded_up(count), count * growth + 1e-6))
-        return self._largest_epsilon(bounds)
+                largest_count = count * growth + 1e-6  # The margin keeps `int` from losing one to a rounding error.
+                rounded_counts[kind] = int(min(_rounded_up(count), largest_count))
+        return self._largest_epsilon(rounded_counts)
 
-    def _epsilon(self, costs: Counter[tuple[float, float, int | None]], square: NDArray[np.float64]) -> float:
+    def _epsilon(self, costs: Counter[_ReleaseKind], square: NDArray[np.float64]) -> float:
         if any(rate < 1 for _, rate, _ in costs):
             return self._largest_epsilon(costs)
         return epsilon_of(math.sqrt(float(square.max())), self.delta)
@@ -189,49 +217,59 @@ class Ledger:
     def by_worker(self) -> list[float]:
         """Return the epsilon of every worker, `[n]`.
 
-        With sampling and more than 32 different kinds of workers, all workers get the largest epsilon.
+        With sampling, each different set of releases needs a call of the slow accountant. If the workers have more
+        than 32 different sets, all of them get the largest epsilon.
         """
         if not self.sampled:
-            return [epsilon_of(math.sqrt(float(square)), self.delta) for square in self._square]
-        events = [self._events(self._costs, worker) for worker in range(len(self.exposure))]
-        if len(set(events)) > 32:
-            return [self.epsilon()] * len(events)
-        return [total_epsilon(of_worker, self.delta, self.relation) for of_worker in events]
+            return [epsilon_of(math.sqrt(float(mu_squared)), self.delta) for mu_squared in self._mu_squared_by_worker]
+        n_workers = len(self.exposure)
+        releases_by_worker = [self._events(self._costs, worker) for worker in range(n_workers)]
+        if len(set(releases_by_worker)) > 32:
+            return [self.epsilon()] * n_workers
+        return [total_epsilon(releases, self.delta, self.relation) for releases in releases_by_worker]
 
     def fits(self, entries: Sequence[Entry], budget: float) -> bool:
         """Return whether these releases fit into the budget."""
         if not self.sampled and all(entry.rate == 1 for entry in entries):
-            squares_after = sum((self._squares(entry) for entry in entries), self._square)
+            squares_after = sum((self._mu_squared_increase(entry) for entry in entries), self._mu_squared_by_worker)
             return float(squares_after.max()) <= mu_of(budget * (1 + TOLERANCE), self.delta) ** 2
         return self._fits_sampled(Counter(entry.cost for entry in entries), budget)
 
-    def _fits_sampled(self, extra: Counter[tuple[float, float, int | None]], budget: float) -> bool:
-        """Return whether releases with sampling fit into the budget.
+    def _fits_sampled(self, new_counts: Counter[_ReleaseKind], budget: float) -> bool:
+        """Return whether further releases fit into the budget, given their number for each kind. Some use sampling.
 
-        The accountant is slow. This method therefore tests many repetitions at once, and remembers the result.
+        The accountant is slow. This method therefore tests many repetitions of the new releases at once, and
+        remembers the counts that fit, so that the next rounds need no test.
         """
-        costs_after = self._costs + extra
-        # Skip the accountant if the costs are within an earlier result, or within the promised events.
-        if any(costs_after <= allowed for allowed in self._allowed):
+        counts_after = self._costs + new_counts
+        if any(counts_after <= fitting for fitting in self._known_to_fit):
             return True
-        if self.promised and _is_contained(_at_most(costs_after), self.promised):
+        # The noise was calibrated such that the `promised` releases fit.
+        if self.promised and _is_contained(_at_most(counts_after), self.promised):
             return True
-        # Test `_stride` repetitions of the new releases at once, and halve this number until they fit.
-        while self._stride >= 1:
-            costs_ahead = self._costs + Counter({cost: self._stride * count for cost, count in extra.items()})
-            if self._largest_epsilon(costs_ahead) <= budget * (1 + TOLERANCE):
+
+        # Halve the number of repetitions until they fit. The next call starts from there, as the budget only shrinks.
+        while self._n_repetitions_to_test >= 1:
+            repeated = Counter({kind: self._n_repetitions_to_test * count for kind, count in new_counts.items()})
+            counts_ahead = self._costs + repeated
+            if self._largest_epsilon(counts_ahead) <= budget * (1 + TOLERANCE):
                 # Only the last eight results are remembered.
-                self._allowed = [*self._allowed[-7:], costs_ahead]
+                self._known_to_fit = [*self._known_to_fit[-7:], counts_ahead]
                 return True
-            self._stride //= 2
-        self._stride = 1
+            self._n_repetitions_to_test //= 2
+        self._n_repetitions_to_test = 1
         return False
 
-    def _largest_epsilon(self, costs: Counter[tuple[float, float, int | None]]) -> float:
+    def _largest_epsilon(self, costs: Counter[_ReleaseKind]) -> float:
         return max(total_epsilon(events, self.delta, self.relation) for events in self._candidate_events(costs))
 
-    def _candidate_events(self, costs: Counter[tuple[float, float, int | None]]) -> set[Events]:
-        """Return the events of only those workers that may have the largest epsilon. The accountant is slow."""
+    def _candidate_events(self, costs: Counter[_ReleaseKind]) -> set[Events]:
+        """Return the events of only those workers that may have the largest epsilon. The accountant is slow.
+
+        `costs` counts the releases of each kind. A worker's events are its releases, as (noise multiplier, sampling
+        rate, count). They are dropped if those of another worker contain them, that is, reveal at least as much of
+        every kind.
+        """
         candidates = {self._events(costs, worker) for worker in self._most_exposed_workers(costs)}
 
         def is_contained_in_another(events: Events) -> bool:
@@ -239,7 +277,7 @@ class Ledger:
 
         return {events for events in candidates if not is_contained_in_another(events)}
 
-    def _most_exposed_workers(self, costs: Counter[tuple[float, float, int | None]]) -> list[int]:
+    def _most_exposed_workers(self, costs: Counter[_ReleaseKind]) -> list[int]:
         """Return the most exposed worker of each group of workers with the same individual releases."""
         individual: dict[int, list[tuple[float, float, int]]] = {}
         for (z, rate, worker), count in costs.items():
@@ -252,9 +290,10 @@ class Ledger:
         return list(most_exposed.values())
 
     def bound(self) -> list[tuple[float, float, int]]:
-        """Return an upper bound for the events (z, rate, count) of any worker.
+        """Return events (noise multiplier z, sampling rate, count) that reveal at least as much as those of any worker.
 
-        For each kind of event, it has the count of the worker with the largest one.
+        Each kind of sampled release gets its largest count over all workers. The releases without sampling become one
+        Gaussian release, with the largest `mu^2 = sum(count / z^2)` of any worker.
         """
         largest_mu_squared = 0.0
         largest_counts: dict[tuple[float, float], int] = {}
@@ -270,19 +309,24 @@ class Ledger:
         sampled_events = [(z, rate, count) for (z, rate), count in largest_counts.items()]
         return _as_one_gaussian_event(largest_mu_squared) + sampled_events
 
-    def _events(self, costs: Counter[tuple[float, float, int | None]], worker: int) -> Events:
-        """Return the events of a worker. Those without sampling are combined into one Gaussian release."""
+    def _events(self, costs: Counter[_ReleaseKind], worker: int) -> Events:
+        """Return the releases that use a worker's data, as (noise multiplier, sampling rate, count).
+
+        `costs` counts all releases by kind. Those without sampling are combined into one Gaussian release.
+        """
         mu_squared = 0.0
         sampled = Counter[tuple[float, float]]()
-        for (z, rate, of_worker), count in costs.items():
-            if of_worker is not None and of_worker != worker:
+        for (z, rate, owner), count in costs.items():
+            uses_all_workers = owner is None
+            if not uses_all_workers and owner != worker:
                 continue
-            # A common release hides a less exposed worker better. An individual one already has that worker's z.
-            multiplier = z / float(self.exposure[worker]) if of_worker is None else z
+            # For a release of all workers, z refers to the most exposed one. If this worker's sensitivity is only the
+            # share `exposure` of that, the same noise hides it better. Its own releases already have its z.
+            z_of_worker = z / float(self.exposure[worker]) if uses_all_workers else z
             if rate == 1:
-                mu_squared += count / multiplier**2
+                mu_squared += count / z_of_worker**2
             else:
-                sampled[multiplier, rate] += count
+                sampled[z_of_worker, rate] += count
         sampled_events = [(z, rate, count) for (z, rate), count in sorted(sampled.items())]
         return (*_as_one_gaussian_event(mu_squared), *sampled_events)
 
@@ -294,7 +338,7 @@ class Ledger:
     @property
     def seal(self) -> bytes:
         """SHA-256 hash of all entries so far."""
-        return self._seal.digest()
+        return self._hash_of_entries.digest()
 
     def open(self, folder: Path, again: bool) -> str:
         """Open and lock the ledger of a folder. Return its text if `again`, otherwise clear it.
@@ -342,34 +386,40 @@ class Ledger:
     def merge(self, text: str, least: int = 0, seal: bytes = b"", reached: int | None = None) -> None:
         """Add the releases of an earlier part of this run.
 
+        All of them use the budget. Those that the resumed run has yet to repeat are also noted as lying ahead.
+
         Args:
             text: text of the ledger file.
-            least, seal: number of releases at the last checkpoint, and their `seal`.
+            least: number of releases in the file at the last checkpoint. It must still have at least as many.
+            seal: the SHA-256 of these `least` releases, as stored in the checkpoint.
             reached: number of these releases that the run had reached at the checkpoint, by default all.
 
         Raises:
             RunError: releases are missing or different, or a line is invalid.
         """
         entries = _entries_of(text, at_least=least)
-        if self._fresh:  # fresh noise cannot be repeated, so all earlier releases count at once
+        if self._has_fresh_noise:  # fresh noise cannot be repeated, so all earlier releases count at once
             reached = len(entries)
         elif reached is None:
             reached = least
 
         for count, entry in enumerate(entries, start=1):
-            if count == reached + 1:
+            is_ahead = count > reached
+            is_first_ahead = count == reached + 1
+            is_last_sealed = count == least
+            if is_first_ahead:
                 self._separate_totals_so_far()
             self._catch_up_with(entry)  # if the same release exists with different noise, both count
             self._add(entry, _line(entry))
-            if count > reached:
+            if is_ahead:
                 self._ahead[entry.place] = entry
-            if count == least and seal:
+            if is_last_sealed and seal:
                 self._check_seal(seal, least)
 
     def _separate_totals_so_far(self) -> None:
         """Keep the totals so far apart from now on: later releases have used the budget, but are not yet reached."""
         self._costs_so_far = self._costs.copy()
-        self._square_so_far = self._square
+        self._mu_squared_so_far = self._mu_squared_by_worker
 
     def _check_seal(self, checkpoint_seal: bytes, n_releases: int) -> None:
         """Raise an error unless the releases so far are those that the checkpoint has sealed."""
@@ -415,8 +465,13 @@ def _shared_json_fields(release: str, z: float, rate: float, key: str) -> str:
     return json.dumps({"release": release, "z": z, "rate": rate, "key": key})[1:-1]
 
 
-def _at_most(costs: Mapping[tuple[float, float, int | None], int]) -> Events:
-    """Return a fast upper bound for the events of any worker. It treats all workers as the most exposed one."""
+def _at_most(costs: Mapping[_ReleaseKind, int]) -> Events:
+    """Return a fast upper bound for the releases of any worker, as (noise multiplier z, sampling rate, count).
+
+    `costs` counts the releases by (z, rate, worker), where the worker None means all. The bound adds the largest count
+    of a single worker to the count of the common releases. It uses their z unchanged, which is that of the worker with
+    the highest sensitivity.
+    """
     common = Counter[tuple[float, float]]()
     individual = dict[tuple[float, float], int]()
     for (z, rate, worker), count in costs.items():
@@ -503,7 +558,10 @@ def _entry(line: str, number: int) -> Entry:
 
 @lru_cache(maxsize=64)
 def _rounded_up(count: int) -> int:
-    """Return the first number from `count` on in a sequence that grows by a tenth."""
+    """Round a count up to the next number of a fixed sequence, in which each number is about a tenth above the last.
+
+    Many counts then share one value, so the accountant's cached result can be reused.
+    """
     bound = 1
     while bound < count:
         bound += max(1, bound // 10)

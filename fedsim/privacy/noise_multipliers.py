@@ -48,9 +48,10 @@ def _given(values: dict[str, float], plan: Sequence[Planned]) -> dict[str, float
 def _calibrated(
     epsilon: float, delta: float, relation: str, plan: tuple[Planned, ...]
 ) -> tuple[tuple[str, float], ...]:
-    """Return the noise multipliers by name: `sqrt(count / share) / mu*`.
+    """Return the noise multiplier of each kind of release, by name, so that the plan spends exactly (epsilon, delta).
 
-    With sampling, this is only an initial guess, which is then scaled to fit the budget exactly.
+    The budget is `mu^2` in Gaussian differential privacy, and each kind uses its `share` of it. With sampling, this
+    only gives an initial guess. The accountant then scales it to fit, for the neighbouring `relation` of data sets.
     """
     mu = mu_of(epsilon, delta)
     total_share = sum(kind.share for kind in plan)
@@ -110,7 +111,11 @@ def _safe_root(decreasing: Callable[[float], float]) -> float:
 
 
 def promised(z: dict[str, float], plan: Sequence[Planned]) -> Events:
-    """Return the events of the most exposed unit in a plan. Those without sampling are one Gaussian release."""
+    """Return the releases that a plan promises not to exceed, as events (noise multiplier, sampling rate, count).
+
+    `z` has the noise multiplier of each kind of release. It refers to the most exposed unit, so the events bound those
+    of every unit. All releases without sampling are combined into one Gaussian release.
+    """
     occurring = [kind for kind in plan if kind.count]
     mu_squared = sum(kind.count / z[kind.name] ** 2 for kind in occurring if kind.rate == 1)
     sampled_events = tuple((z[kind.name], kind.rate, kind.count) for kind in occurring if kind.rate < 1)
@@ -126,16 +131,17 @@ def spent(privacy: Privacy, z: dict[str, float], plan: Sequence[Planned]) -> flo
 
 
 def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, float]:
-    """Return the noise multipliers from the closed formula of the DIFF2 paper.
+    """Return the noise multipliers from the closed formula of the DIFF2 paper, with the constants of its code.
 
-    It uses Renyi DP at a single order, and the share 1/u of the budget for refreshes. The constants are those of the
-    published code, with u = 1.25. `sigma` in this code is `2 z / (P n_min)`.
+    The formula uses Renyi DP at the single order alpha. Refreshes get the share 1/u of the budget; the published code
+    has u = 1.25. That code calls the noise `sigma = 2 z / (P n_min)`, for a multiplier z, P workers and at least n_min
+    records per worker.
     """
     counts = {kind.name: kind.count for kind in plan}
     if not set(counts) <= {"refresh", "difference", "gradient"}:
         raise InputError("privacy.calibration: the paper's closed form covers refreshes and differences only")
     rounds = sum(counts.values())
-    alpha = math.floor(1 + math.ceil(2 * math.log(1 / delta) / epsilon))
+    alpha = 1 + math.ceil(2 * math.log(1 / delta) / epsilon)
     full_gradient_kind = next(name for name in counts if name != "difference")
     if not counts.get("difference"):
         return {full_gradient_kind: math.sqrt(alpha * rounds / epsilon)}

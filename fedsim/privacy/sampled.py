@@ -31,7 +31,8 @@ def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
         from dp_accounting.privacy_accountant import NeighboringRelation
     except ModuleNotFoundError:
         raise InputError("Poisson sampling needs the package dp-accounting. Run `pip install dp-accounting`") from None
-    # z refers to the sensitivity, and the accountant to the clipping radius. A replacement has two radii.
+    # fedsim's noise multiplier z is the standard deviation divided by the sensitivity. The accountant divides by the
+    # clipping radius instead. If a unit is replaced, the sensitivity is two radii, so z must be doubled.
     neighbouring_relation, radii_per_sensitivity = {
         "add_remove": (NeighboringRelation.ADD_OR_REMOVE_ONE, 1),
         "zero_out": (NeighboringRelation.REPLACE_SPECIAL, 1),

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from fedsim.results.result import Result, StudyResult
 
-ENDS = ("bytes", "queries", "samples", "gradients", "communications", "round", "time")
+COSTS_BY_PREFERENCE = ("bytes", "queries", "samples", "gradients", "communications", "round", "time")
 
 
 def comparisons(result: Result | StudyResult) -> tuple[list[Table], list[str]]:
@@ -36,9 +36,13 @@ def comparisons(result: Result | StudyResult) -> tuple[list[Table], list[str]]:
 
 
 def _common_end(result: Result | StudyResult) -> tuple[str, float] | None:
-    """Return the first cost that all finished runs recorded, and the largest amount that all of them reached."""
+    """Return the preferred cost that all finished runs have spent, and the largest amount that all of them reached.
+
+    A cost is skipped if one run ended below the amount at which another run started, since they have no amount in
+    common.
+    """
     runs = [run for run in result.runs if run.status == "finished"]
-    for cost in ENDS:
+    for cost in COSTS_BY_PREFERENCE:
         if runs and all(has_spent(run, cost) for run in runs):
             end = min(run.last(cost) for run in runs)
             if end >= max(run.column(cost)[0] for run in runs):

@@ -36,10 +36,10 @@ from fedsim.results.result import ENDED, Result, StudyResult
 
 POINTS = 200  # largest number of points of a curve
 ALL_POINTS = 20_000  # the same for one curve of every variant together
-COLOURED = 8  # variants that readers can tell apart; the others are grey
+N_COLOURS = 8  # variants that readers can tell apart; the others are grey
 DETAILED = 24  # variants with curves for all menus; the others only have the first curve
 GRAPHS = 12  # variants whose frames are on the page
-METRICS = 12  # entries of the menu of metrics
+MAX_METRICS = 12  # entries of the menu of metrics
 MOST_CLIENTS = 2000
 
 
@@ -59,25 +59,27 @@ class _Pool:
         return self._places[raw]
 
 
-def page_data(said: Answer, swept: StudyResult | None, select: dict[str, Any]) -> dict[str, Any]:
-    """Return the data of the page.
+def page_data(answer: Answer, swept: StudyResult | None, select: dict[str, Any]) -> dict[str, Any]:
+    """Return the data that the script of the page draws: menus, curves, and the results of a tuning.
+
+    Long arrays are stored once in the list "pool", and the other entries refer to them by index.
 
     Args:
-        said: the answer of the runs that the page shows.
-        swept: the study whose cells are drawn against their parameters, if any.
-        select: the selection of these cells, as in `study.json`.
+        answer: the comparison of the runs that the page shows, with its question and its panels (views).
+        swept: the study of a sweep, if any. Each cell, a combination of swept values, is drawn against these values.
+        select: the selection of the best cells, as in `study.json`.
     """
-    runs = observed(said.result.runs)
-    metrics, costs = _menus(said, runs) if runs else ([], [])
+    runs = observed(answer.result.runs)
+    metrics, costs = _menus(answer, runs) if runs else ([], [])
     columns = {name: _column([run for run in runs if run.has(name)], name) for name in (*metrics, *costs)}
     if runs:
-        columns[said.metric]["higher"] = said.question.highest
-    content = _Content(said, metrics, costs, columns, _looks(said))
-    views = [content.view(view) for view in said.views]
+        columns[answer.metric]["higher"] = answer.question.highest
+    content = _Content(answer, metrics, costs, columns, _colour_numbers(answer))
+    views = [content.view(view) for view in answer.views]
     data: dict[str, Any] = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
-    if said.question.budget is not None:
-        data["budget"] = {"cost": said.cost, "amount": said.question.budget}
-    tuning = _tuning(swept, select, said.question, content.looks) if swept else None
+    if answer.question.budget is not None:
+        data["budget"] = {"cost": answer.cost, "amount": answer.question.budget}
+    tuning = _tuning(swept, select, answer.question, content.looks) if swept else None
     return {**data, "tuning": tuning, "pool": content.pool.lists}
 
 
@@ -86,14 +88,14 @@ class _Content:
     """Collects the data of the views, within limits that keep the page small.
 
     Attributes:
-        said: the answer that the page shows.
+        answer: the answer that the page shows.
         metrics: the menu of metrics, beginning with that of the question.
         costs: the same for costs.
         columns: the label and the axis of each metric and cost.
-        looks: the number of each method. Those below `COLOURED` have their own colour.
+        looks: the number of each method. Those below `N_COLOURS` have their own colour.
     """
 
-    said: Answer
+    answer: Answer
     metrics: list[str]
     costs: list[str]
     columns: dict[str, dict[str, Any]]
@@ -102,55 +104,67 @@ class _Content:
     graphs_left: int = GRAPHS
 
     def view(self, view: View) -> dict[str, Any]:
-        """Return the data of a view. Only its first variants show their clients and their graph."""
+        """Return the data of one panel of the page: its title, and the numbers and curves of each variant.
+
+        To keep the page small, only the first variants get the metrics of their clients and a drawing of their graph.
+        """
         variants = []
         for place, (name, runs) in enumerate(view.lines.items()):
             variant = self._variant(view, name, place)
-            variant["clients"] = _clients(runs, self.pool) if place < COLOURED else None
+            shows_clients = place < N_COLOURS  # as many variants as there are colours
+            variant["clients"] = _clients(runs, self.pool) if shows_clients else None
             variant["graph"] = self._take_graph(runs, place)
             variants.append(variant)
         return {"title": view.title, "level": view.level, "variants": variants}
 
     def _variant(self, view: View, name: str, place: int) -> dict[str, Any]:
-        """Return the numbers and curves of a variant. A late one without a colour only has those of the question."""
+        """Return the numbers and curves of a variant, which has this `place` in the ranking of its view.
+
+        A variant that is ranked low and drawn in grey only gets the main metric and the main cost, which come first.
+        """
         runs = view.lines[name]
         method = _look_key(name, runs)
-        look = self.looks[method]
-        is_detailed = place < DETAILED or look < COLOURED
+        colour_number = self.looks[method]
+        has_own_colour = colour_number < N_COLOURS
+        is_detailed = place < DETAILED or has_own_colour
         metrics = self.metrics if is_detailed else self.metrics[:1]
         costs = self.costs if is_detailed else self.costs[:1]
-        numbers = _numbers(self.said, view, runs, metrics, costs)
+        numbers = _numbers(self.answer, view, runs, metrics, costs)
         curves = {metric: self._curves_by_cost(runs, metric, costs) for metric in metrics}
-        return {"name": name, "look": look, **numbers, "method": method, "curves": curves}
+        return {"name": name, "look": colour_number, **numbers, "method": method, "curves": curves}
 
     def _curves_by_cost(self, runs: Sequence[Result], metric: str, costs: Sequence[str]) -> dict[str, Any]:
         """Return the curves of a metric, with a variant's share of the points that the page may have."""
-        n_variants = sum(len(view.lines) for view in self.said.views)
+        n_variants = sum(len(view.lines) for view in self.answer.views)
         points = max(20, min(POINTS, ALL_POINTS // n_variants))
         return dict(_curves(runs, metric, costs, self.columns[metric]["log"], points, self.pool))
 
     def _take_graph(self, runs: Sequence[Result], place: int) -> dict[str, Any] | None:
-        """Return the graph of the variant at this place in its view, or None. All views share the limit `GRAPHS`."""
-        most_per_view = max(3, GRAPHS // len(self.said.views) // 2)
+        """Return the animated graph of a variant, or None. `place` is the variant's rank in its panel (view).
+
+        The page has at most `GRAPHS` graphs. A panel may use half of an equal share of them, or three if that is more.
+        """
+        most_per_view = max(3, GRAPHS // len(self.answer.views) // 2)
         if not self.graphs_left or place >= most_per_view:
             return None
-        graph = _graph(runs, self.said.cost)
+        graph = _graph(runs, self.answer.cost)
         if graph:
             self.graphs_left -= 1
         return graph
 
 
-def _menus(said: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]]:
+def _menus(answer: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]]:
     """Return the metrics and the costs that the page offers, each beginning with that of the question."""
-    recorded = dict.fromkeys(name for run in runs for name in run.columns)
-    metrics = [*dict.fromkeys([said.metric, *_metrics(runs, [*recorded])])][:METRICS]
+    recorded = list(dict.fromkeys(name for run in runs for name in run.columns))
+    changing_metrics = _metrics(runs, recorded)
+    metrics = list(dict.fromkeys([answer.metric, *changing_metrics]))
 
     def has_grown(run: Result, cost: str) -> bool:
         return run.has(cost) and run.column(cost)[-1] > run.column(cost)[0]
 
     growing_costs = [cost for cost in (*CLOCKS, *COSTS) if any(has_grown(run, cost) for run in runs)]
-    costs = [*dict.fromkeys([said.cost, *growing_costs])]
-    return metrics, costs
+    costs = list(dict.fromkeys([answer.cost, *growing_costs]))
+    return metrics[:MAX_METRICS], costs
 
 
 def _look_key(name: str, runs: Sequence[Result]) -> str:
@@ -158,19 +172,25 @@ def _look_key(name: str, runs: Sequence[Result]) -> str:
     return method_of(runs[0]) if runs[0].facts.get("is_tuning") else name.removesuffix(EDGE)
 
 
-def _looks(said: Answer) -> dict[str, int]:
+def _colour_numbers(answer: Answer) -> dict[str, int]:
     """Return the number of each method's colour. Of many methods, the user's own and the best ones get colours."""
-    lines = [(_look_key(name, runs), runs[0]) for view in said.views for name, runs in view.lines.items()]
-    of_user = own_variants(said.result)[: COLOURED // 2]
-    n_methods = len({name for name, _ in lines})
-    if n_methods <= COLOURED:
-        # Few methods keep the colours that they have in figures, which follow the order of the scenario.
-        places = {id(run): k for k, run in enumerate(said.result.runs)}
-        lines.sort(key=lambda line: places[id(line[1])])
-    else:
-        lines.sort(key=lambda line: line[1].variant not in of_user)
-    methods = dict.fromkeys(name for name, _ in lines)
-    return {name: look for look, name in enumerate(methods)}
+    # Each view lists its variants with the best one first.
+    ranked = [(_look_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
+    # The user's own methods may take half of the colours.
+    of_user = own_variants(answer.result)[: N_COLOURS // 2]
+    has_few_methods = len({method for method, _ in ranked}) <= N_COLOURS
+    place_in_scenario = {id(run): k for k, run in enumerate(answer.result.runs)}
+
+    def priority(method_and_run: tuple[str, Result]) -> int:
+        """Return the sort key of a method. Methods with equal keys stay in the order of their ranking."""
+        _, run = method_and_run
+        if has_few_methods:
+            # Few methods keep the colours that they have in figures, which follow the order of the scenario.
+            return place_in_scenario[id(run)]
+        return 0 if run.variant in of_user else 1
+
+    methods = dict.fromkeys(method for method, _ in sorted(ranked, key=priority))
+    return {method: number for number, method in enumerate(methods)}
 
 
 def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
@@ -191,46 +211,65 @@ def _column(runs: Sequence[Result], name: str) -> dict[str, Any]:
     return {**facts, "log": is_log, "limits": limits(runs, name) if has_values else (None, None)}
 
 
-def _numbers(said: Answer, view: View, runs: Sequence[Result], metrics: list[str], costs: list[str]) -> dict[str, Any]:
-    """Return the cells of a variant's row for every choice in the menus."""
+def _numbers(
+    answer: Answer, view: View, runs: Sequence[Result], metrics: list[str], costs: list[str]
+) -> dict[str, Any]:
+    """Return the cells of a variant's row in the table, for every choice in the menus.
+
+    "final" has the values at the end of the runs. "toLevel" has the costs until the main metric reaches the view's
+    target (`view.level`). "atBudget" has the metrics when the question's budget is spent.
+    """
 
     def cell(spread: Spread) -> list[Any]:
         """Return the median as a number (None if it is missing or not finite), and the texts of the cell."""
-        has_number = not isinstance(spread, str) and math.isfinite(spread[1])
-        return [spread[1] if has_number else None, *texts(spread)]
+        if isinstance(spread, str):  # the reason why there are no quartiles
+            return [None, *texts(spread)]
+        _, median, _ = spread
+        return [median if math.isfinite(median) else None, *texts(spread)]
 
-    question = said.question
+    question = answer.question
     cells = {"final": {name: cell(final_value(runs, name)) for name in (*metrics, *costs)}, "toLevel": {}}
     if view.level is not None:
-        cells["toLevel"] = {c: cell(replace(question, cost=c, target=view.level).spread(runs)) for c in costs}
+        for cost in costs:
+            cost_to_target = replace(question, cost=cost, target=view.level)
+            cells["toLevel"][cost] = cell(cost_to_target.spread(runs))
     if question.budget is not None:
         cells["atBudget"] = {name: cell(replace(question, metric=name).spread(runs)) for name in metrics}
     return cells
 
 
 def _curves(
-    runs: Sequence[Result], metric: str, costs: Sequence[str], is_log: bool, points: int, pool: _Pool
+    runs: Sequence[Result], metric: str, costs: Sequence[str], is_log: bool, max_points: int, pool: _Pool
 ) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield for each cost the line with its band, and the lines of runs that broke off."""
+    """Yield for each cost the median curve of a metric with its band, and the curves of runs that broke off.
+
+    The arrays of a curve are stored in `pool`, the page's list of arrays. The result only has their indices.
+    """
 
     def stored(*arrays: NDArray[np.float64]) -> list[int]:
-        """Add evenly spaced points of these arrays to the pool, and return their numbers in it."""
+        """Thin each array to at most `max_points` values, and return the index at which the page's `pool` stores it."""
         count = len(arrays[0])
-        if count <= points:
+        if count <= max_points:
             shown = slice(None)
         else:
-            shown = np.linspace(0, count - 1, points).round().astype(int)
+            shown = np.linspace(0, count - 1, max_points).round().astype(int)
         return [pool.add(array[shown]) for array in arrays]
 
     for cost in costs:
         recorded_runs = [run for run in runs if run.has(metric) and run.has(cost)]
-        line = band([run for run in recorded_runs if not broke_off(run)], metric, cost, is_log)
+        # These are the costs, the lower ends, the medians and the upper ends, or None if no run has a value.
+        band_arrays = band([run for run in recorded_runs if not broke_off(run)], metric, cost, is_log)
         broken = [stored(*visible_part(run, metric, cost)) for run in recorded_runs if broke_off(run)]
-        yield cost, {"line": line and stored(*line), "broken": broken}
+        line = None if band_arrays is None else stored(*band_arrays)
+        yield cost, {"line": line, "broken": broken}
 
 
 def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
-    """Return the frames of a variant's first run that has some."""
+    """Return the data of the animated graph for a variant's first run that has frames, or None.
+
+    Frames are snapshots of the nodes' errors and the edges' traffic. Each is labelled with an observed cost, so the
+    result is also None if this run has no observations yet.
+    """
     for run in runs:
         if frames := read_frames(run.folder):
             return _graph_of_run(run, frames, cost) if run.observations else None
@@ -241,12 +280,16 @@ def _graph_of_run(run: Result, frames: Frames, cost: str) -> dict[str, Any]:
     """Return the frames of a run for the page, with the clock and the cost that it shows for each."""
     arrays = {"places": frames.layout(), "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
     packed = {name: base64.b64encode(array.astype("<f4").tobytes()).decode() for name, array in arrays.items()}
+    # Each frame belongs to a row of the table of metrics. If the table lacks this row, its last one is used.
     metric_rows = np.minimum(frames.rows, run.observations - 1)
     if cost == "cluster_seconds":
         # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
-        clock, unit = run.column(cost)[metric_rows], "second"
+        clock = run.column(cost)[metric_rows]
+        unit = "second"
     else:
-        clock, unit = frames.clock, "round" if run.has("round") else "time"
+        clock = frames.clock
+        unit = "round" if run.has("round") else "time"
+    # The clock already shows a time, so the cost next to it must be a count.
     is_count = cost in COSTS and "seconds" not in cost
     shown_cost = cost if is_count else "communications"
     return packed | {
@@ -263,43 +306,58 @@ def _graph_of_run(run: Result, frames: Frames, cost: str) -> dict[str, Any]:
 
 
 def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
-    """Return the final metrics of each client in a variant's first run. A privacy guarantee does not cover them."""
+    """Return the final metrics of each client in a variant's first run that has them, or None.
+
+    Private runs are skipped, because their privacy guarantee does not cover these metrics.
+    """
     run = next((run for run in runs if (run.folder / CLIENTS).exists() and not run.facts.get("privacy")), None)
     if run is None:
         return None
     stride = math.ceil(len(run.clients) / MOST_CLIENTS)
     frame = run.clients.iloc[::stride]
+
     metrics = {}
     for column in map(column_of, frame.columns.drop(["records", "tests"])):
-        values = pool.add(frame[column.name].to_numpy(float))
-        metrics[column.name] = {"label": column.label, "higher": is_maximised(runs, column.name), "values": values}
-    names = {"names": [str(name) for name in frame.index], "records": frame["records"].tolist()}
-    return {**names, "metrics": metrics, "seed": run.seed, "count": len(run.clients)}
+        pool_index = pool.add(frame[column.name].to_numpy(float))
+        metrics[column.name] = {"label": column.label, "higher": is_maximised(runs, column.name), "values": pool_index}
+    return {
+        "names": [str(name) for name in frame.index],
+        "records": frame["records"].tolist(),
+        "metrics": metrics,
+        "seed": run.seed,
+        "count": len(run.clients),
+    }
 
 
 def _tuning(
-    swept: StudyResult, select: dict[str, Any], asked: Question, looks: dict[str, int]
+    swept: StudyResult, select: dict[str, Any], page_question: Question, colour_numbers: dict[str, int]
 ) -> dict[str, Any] | None:
-    """Return every cell that has a result, with its median over the seeds."""
-    question = Question.stored(select) if select else Question(asked.metric, asked.highest)
+    """Return every cell of a sweep whose runs have ended, with its median over the seeds.
+
+    A cell is one combination of swept values. It is judged by the criterion in `select`, or else by the final value of
+    the page's metric.
+    """
+    criterion = Question.stored(select) if select else Question(page_question.metric, page_question.highest)
+    # If a choice has an entry "tuned", that is the cell as it ran in the tuning.
     chosen = [(choice["variant"], choice.get("tuned", choice["cell"])) for choice in select.get("choices", ())]
-    variants = cell_runs(swept)
     cells = []
-    for place, (variant, groups) in enumerate(variants.items()):
-        for trial, runs in enumerate(groups, 1):
+    for place, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):
+        for trial, runs in enumerate(runs_by_cell, 1):
             cell = runs[0].facts.get("cell")
             if not cell or not all(run.status in ENDED for run in runs):
                 continue
+            panel_title = runs[0].facts.get("reported_as", {}).get("value", "")
             cells.append({
                 "variant": variant,
                 "method": method_of(runs[0]),
-                "look": looks.get(method_of(runs[0]), place),
-                "view": runs[0].facts.get("reported_as", {}).get("value", ""),
+                "look": colour_numbers.get(method_of(runs[0]), place),
+                "view": panel_title,
                 "values": {key: v if type(v) in (int, float) else text_of(v) for key, v in cell.items()},
                 "trial": trial,
-                "value": cell_value(question, runs),
+                "value": cell_value(criterion, runs),
                 "pruned": any(run.status == "pruned" for run in runs),
                 "selected": (variant, cell) in chosen,
             })  # fmt: skip
-    facts = {"label": label_of(question), "higher": question.sign < 0, "isSearch": bool(select.get("trials"))}
+    higher_is_better = criterion.sign < 0
+    facts = {"label": label_of(criterion), "higher": higher_is_better, "isSearch": bool(select.get("trials"))}
     return {**facts, "cells": cells} if cells else None

@@ -46,6 +46,7 @@ def write(folder: str | Path, out: str | Path | None = None) -> Path:
     """
     result = load(folder)
     if out is None:
+        # The report is then written into the folder, which is refused if it is a foreign one that is not safe to use.
         refuse_traps(result.folder)
     file = Path(out) if out else result.folder / FILE
     text = html(result)
@@ -57,17 +58,24 @@ def write(folder: str | Path, out: str | Path | None = None) -> Path:
 
 def html(result: Result | StudyResult) -> str:
     """Return the page. It does not depend on the date or the machine, so equal folders give equal pages."""
-    said = answer(with_runs(result))
-    return page_of(live_data(said, details_of(said)))
+    study_answer = answer(with_runs(result))
+    return page_of(live_data(study_answer, details_of(study_answer)))
 
 
 def page_of(data: dict[str, Any], live: str = "") -> str:
-    """Return the page that shows the result of `live_data`. Updates come from `live`: a `server` or a `notebook`."""
+    """Return the whole page as HTML.
+
+    Args:
+        data: the numbers for the page's script, and the rendered fragments of HTML under the key "html".
+        live: where updates come from: "server", "notebook", or an empty text for a file without updates.
+    """
     scripts = [_bokeh(), (Path(__file__).parent / "page.js").read_text(encoding="utf-8")]
     # The page's content security policy only allows scripts with these hashes.
     digests = [hashlib.sha256(script.encode()).digest() for script in scripts]
     hashes = [f"'sha256-{base64.b64encode(digest).decode()}'" for digest in digests]
-    variables = {"data": data | {"html": {}}, "fragments": data["html"], "scripts": scripts, "hashes": hashes}
+    # The fragments are inserted into the page itself, so the script needs no second copy.
+    script_data = data | {"html": {}}
+    variables = {"data": script_data, "fragments": data["html"], "scripts": scripts, "hashes": hashes}
     return _templates().get_template("page.html").render(**variables, live=live) + "\n"
 
 
@@ -95,31 +103,44 @@ def _bokeh() -> str:
 def no_data(folder: Path) -> dict[str, Any]:
     """Return the data of a page which says that the folder has no results yet."""
     fragments: Any = _templates().get_template("answer.html").module
-    top = fragments.top(folder.name, "waiting", False, [("", f"There are no results in {folder} yet.", "")], "", "")
+    # A headline has a title, a main sentence and a second sentence.
+    headline = ("", f"There are no results in {folder} yet.", "")
+    top = fragments.top(name=folder.name, status="waiting", fine=False, headlines=[headline], claim="", standing="")
+    # The script expects all of these keys. "pool" is the list of the arrays of all curves.
     nothing = {"metrics": [], "costs": [], "columns": {}, "views": [], "tuning": None, "pool": []}
     return {**nothing, "name": folder.name, "hasEnded": False, "html": {"top": str(top)}}
 
 
-def live_data(said: Answer, details: str) -> dict[str, Any]:
-    """Return the parts of the page that change while a study runs: its numbers, and fragments of HTML."""
+def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
+    """Return the parts of the page that change while a study runs: its numbers, and fragments of HTML.
+
+    `details` is the HTML of the sections that the page shows on request, below everything else.
+    """
     fragments: Any = _templates().get_template("answer.html").module
-    result = said.result
+    result = study_answer.result
     tuning = result.tuning
     all_runs = [*(tuning.runs if tuning else []), *result.runs]
     has_ended = bool(result.runs) and all(run.status in ENDED for run in all_runs)
-    shown_answer, notes = _shown_answer(said)
-    swept = _swept(result)
-    data = page_data(shown_answer, swept, result.facts.get("select") or {})
-    broken = runs.not_finished([run for run in result.runs if run.status not in ("waiting", "running")])
-    has_panels = len(said.views) > 1
-    parts = {
-        "top": _top(said, all_runs, has_ended),
-        "overview": fragments.overview(_overview(said), map(_with_signs, said.sentences)) if has_panels else "",
-        "notes": fragments.notes([*notes, *notes_of(result), *overlap_notes(result)]),
-        "warnings": fragments.warnings(broken, *sources.privacy(result)),
-        "choices": fragments.choices(*sweeps.choices(result)) if swept and isinstance(result, StudyResult) else "",
-        "rest": details,
-    }
+
+    # During a tuning, the page draws the best cells so far.
+    drawn_answer, notes = _shown_answer(study_answer)
+    sweep = _swept(result)
+    data = page_data(drawn_answer, sweep, result.facts.get("select") or {})
+    failures_table = runs.not_finished([run for run in result.runs if run.status not in ("waiting", "running")])
+
+    parts = {"top": _top(study_answer, all_runs, has_ended), "overview": ""}
+    if len(study_answer.views) > 1:
+        sentences = map(_with_unicode_signs, study_answer.sentences)
+        parts["overview"] = fragments.overview(_overview(study_answer), sentences)
+    parts["notes"] = fragments.notes([*notes, *notes_of(result), *overlap_notes(result)])
+    privacy_lines, privacy_tables = sources.privacy(result)
+    parts["warnings"] = fragments.warnings(failures_table, privacy_lines, privacy_tables)
+    parts["choices"] = ""
+    if sweep and isinstance(result, StudyResult):
+        choices_table, choices_lines = sweeps.choices(result)
+        parts["choices"] = fragments.choices(choices_table, choices_lines)
+    parts["rest"] = details
+
     texts_by_place = {place: str(text) for place, text in parts.items()}
     return {**data, "name": _name_of(result), "hasEnded": has_ended, "html": texts_by_place}
 
@@ -128,99 +149,122 @@ def _name_of(result: Result | StudyResult) -> str:
     return result.facts.get("name") or result.folder.name
 
 
-def _shown_answer(said: Answer) -> tuple[Answer, list[str]]:
-    """Return the answer to draw, and notes on it. During a tuning, it is that of the best cells so far."""
-    result = said.result
+def _shown_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
+    """Return the comparison that the page draws, and notes on it.
+
+    Until the runs after a tuning have observations, it compares the best combinations of swept values (cells) so far.
+    """
+    result = study_answer.result
     tuning = result.tuning
-    if tuning and not said.views and "select" in result.facts:
+    has_observations = bool(study_answer.views)
+    if tuning and not has_observations and "select" in result.facts:
         select = result.facts["select"]
         seeds = ", ".join(map(str, select["seeds"]))
         note = f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."
         return answer(sweeps.best_so_far(tuning, select)), [note]
-    return said, [*said.notes[:1], *said.caveats]
+    # The first note gives the number of seeds. That on a shortened table does not apply to the page.
+    return study_answer, [*study_answer.notes[:1], *study_answer.caveats]
 
 
-def _top(said: Answer, all_runs: list[Result], has_ended: bool) -> str:
-    """Return the HTML at the top of the page: name, status, headlines, claim and progress."""
+def _top(study_answer: Answer, all_runs: list[Result], has_ended: bool) -> str:
+    """Return the HTML at the top of the page: name, status, headlines, claim and progress.
+
+    `all_runs` has the runs of the tuning, followed by the reported runs.
+    """
     fragments: Any = _templates().get_template("answer.html").module
-    result = said.result
-    standing = _standing(result)
-    _, is_fine = runs.standing(result.runs)
+    result = study_answer.result
+    status_sentence = _status_sentence(result)
+    _, have_reported_runs_finished = runs.standing(result.runs)
     status = all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcomes(all_runs)}"
-    headlines = _headlines(said, has_ended, standing)
-    progress = "" if has_ended else standing
-    return fragments.top(_name_of(result), status, is_fine, headlines, _claim(result), progress, runs.subject(all_runs))
+    return fragments.top(
+        name=_name_of(result),
+        status=status,
+        fine=have_reported_runs_finished,
+        headlines=_headlines(study_answer, has_ended, status_sentence),
+        claim=_claim(result),
+        standing="" if has_ended else status_sentence,
+        subject=runs.subject(all_runs),
+    )
 
 
-def _overview(said: Answer) -> Table:
+def _overview(study_answer: Answer) -> Table:
     """Return the answer of each variant in all panels."""
-    heads, rows = said.overview()
+    heads, rows = study_answer.overview()
     cells = [[name, *(" ".join(texts(spread)).strip() for spread in row)] for name, row in rows]
-    return Table(_with_signs(str(said.question)), heads, cells)
+    return Table(_with_unicode_signs(str(study_answer.question)), heads, cells)
 
 
-def _single_answer(said: Answer, name: str, its_runs: list[Result]) -> str:
+def _single_answer(study_answer: Answer, name: str, its_runs: list[Result]) -> str:
     """Return the result of a variant that has nothing to be compared with."""
-    question = said.question
+    question = study_answer.question
     if not question.is_final:
         median, *_ = texts(question.spread(its_runs))
-        return f"{_with_signs(str(question))}: {median}"
-    final = final_value(its_runs, said.metric)
+        return f"{_with_unicode_signs(str(question))}: {median}"
+    final = final_value(its_runs, study_answer.metric)
     if not isinstance(final, tuple):
         return f"{name}: {final}"
     median, *_ = texts(final)
-    spent, *_ = texts(final_value(its_runs, said.cost))
-    return f"Final {column_of(said.metric).label}: {median}, after {spent} {column_of(said.cost).label}"
+    spent, *_ = texts(final_value(its_runs, study_answer.cost))
+    metric_label = column_of(study_answer.metric).label
+    return f"Final {metric_label}: {median}, after {spent} {column_of(study_answer.cost).label}"
 
 
-def _headlines(said: Answer, has_ended: bool, standing: str) -> list[tuple[str, str, str]]:
-    """Return the title, the headline and a second sentence of each view."""
+def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> list[tuple[str, str, str]]:
+    """Return (title, headline, second sentence) for each panel of the page, or a single line about the status."""
     headlines = []
-    for view in said.views:
+    for view in study_answer.views:
         if view.verdict:
-            headlines.append((view.title, *_verdict_sentences(view.verdict, said.cost)))
+            headline, second_sentence = _verdict_sentences(view.verdict, study_answer.cost)
+            headlines.append((view.title, headline, second_sentence))
         elif has_ended:
+            # After the end, only a panel with a single variant has no verdict.
             name, its_runs = next(iter(view.lines.items()))
-            headlines.append((view.title, f"{_single_answer(said, name, its_runs)}.", ""))
+            headlines.append((view.title, f"{_single_answer(study_answer, name, its_runs)}.", ""))
     if headlines:
         return headlines
-    return [("", standing if has_ended else "There is no answer until all runs have ended.", "")]
+    return [("", status_sentence if has_ended else "There is no answer until all runs have ended.", "")]
 
 
 def _verdict_sentences(verdict: Verdict, cost: str) -> tuple[str, str]:
     """Return a headline and a second sentence. Costs come first if they are seconds, or if final values are equal."""
-    on_values = _with_signs(verdict.answer)
-    on_costs = _with_signs(verdict.costs)
-    costs_decide = on_costs and (verdict.is_tie or "seconds" in cost)
-    headline, detail = (on_costs, on_values) if costs_decide else (on_values, on_costs)
-    clauses = [clause for clause in (detail, verdict.others.removeprefix("; ")) if clause]
+    values_sentence = _with_unicode_signs(verdict.answer)
+    costs_sentence = _with_unicode_signs(verdict.costs)
+    costs_decide = costs_sentence and (verdict.is_tie or "seconds" in cost)
+    headline, detail = (costs_sentence, values_sentence) if costs_decide else (values_sentence, costs_sentence)
+    # `verdict.others` has clauses on further variants, each of which begins with a semicolon.
+    on_other_variants = verdict.others.removeprefix("; ")
+    clauses = [clause for clause in (detail, on_other_variants) if clause]
     second_sentence = f"{'; '.join(clauses)}." if clauses else ""
     return f"{headline}.", second_sentence
 
 
-def _with_signs(text: str) -> str:
+def _with_unicode_signs(text: str) -> str:
     return text.replace(" <= ", " ≤ ").replace(" >= ", " ≥ ")
 
 
-def details_of(said: Answer, with_figures: bool = True) -> str:
+def details_of(study_answer: Answer, with_figures: bool = True) -> str:
     """Return the sections that the page shows on request. Their figures of graphs and experts may take seconds."""
-    return _templates().get_template("details.html").render(details=contents(said, with_figures))
+    return _templates().get_template("details.html").render(details=contents(study_answer, with_figures))
 
 
-def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
-    """Return the variables of these sections."""
-    result = said.result
-    tuning = said.result.tuning
-    swept = _swept(said.result)
+def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
+    """Return the variables of the template `details.html`, which has the sections that the page shows on request.
+
+    The template leaves out a part whose value is False, None or empty. "again" has the commands that reproduce the
+    result.
+    """
+    result = study_answer.result
+    tuning = study_answer.result.tuning
+    swept = _swept(study_answer.result)
     all_runs = [*result.runs, *(tuning.runs if tuning else [])]
     first_runs = runs.first_of_each(result)
     if result.runs:
         compared, compared_notes = comparison.comparisons(result)
     else:
         compared, compared_notes = [], []
-    graphs, no_graphs = pictures.topologies(first_runs) if with_figures else ([], [])
+    graphs, graph_notes = pictures.topologies(first_runs) if with_figures else ([], [])
     return {
-        "sentence": _standing(result),
+        "sentence": _status_sentence(result),
         "figures": with_figures and pictures.families(result),
         "compared": compared,
         "compared_notes": compared_notes,
@@ -230,7 +274,7 @@ def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
         "unfinished_cells": tuning and runs.not_finished(tuning.runs, "Tuning runs that did not finish"),
         "settings": runs.settings(first_runs),
         "graphs": graphs,
-        "graph_notes": no_graphs,
+        "graph_notes": graph_notes,
         "partitions": pictures.partitions(first_runs),
         "constants": runs.constants(result),
         "sources": sources.sources(result),
@@ -243,7 +287,7 @@ def contents(said: Answer, with_figures: bool = True) -> dict[str, Any]:
     }
 
 
-def _standing(result: Result | StudyResult) -> str:
+def _status_sentence(result: Result | StudyResult) -> str:
     """Return a sentence about the status of the runs, and one about those of the tuning."""
     tuning = result.tuning
     if tuning and not result.runs:

@@ -47,13 +47,17 @@ class Table:
         return self.columns[column] in self.words or len(cell) > LONG
 
     def fitted(self) -> list[Table]:
-        """Return tables that fit the width of the page: the table itself, transposed, or split between columns."""
+        """Return tables that fit the width of the page: the table itself, transposed, or split between columns.
+
+        A table with sentences (`prose`) or columns of text (`words`) stays as it is, because its cells can wrap.
+        """
         if self.prose or self.words or sum(self._widths) <= PAGE:
             return [self]
         heads, *body = zip(self.columns, *self.rows, strict=True)
         transposed = replace(self, columns=list(heads), rows=[list(row) for row in body])
         if sum(transposed._widths) <= PAGE:
             return [transposed]
+        # Split the orientation with fewer columns, which usually gives fewer parts.
         if len(self.columns) > len(self.rows) + 1:
             to_split = transposed
         else:

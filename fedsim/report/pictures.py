@@ -34,17 +34,22 @@ def embedded(draw: Callable[[Path], object], alt: str, caption: str, wide: bool 
 
 
 def families(result: Result | StudyResult) -> list[Picture]:
-    """Return figures of the loads and biases of experts, if they were recorded."""
+    """Return figures of the loads and biases of a mixture of experts, if they were recorded.
+
+    A family is such a metric, with one column for each expert. The names of its columns are numbered from 0.
+    """
     runs = [run for run in result.runs if run.observations > 1]
-    names = [name for name in FAMILIES if runs and runs[0].has(f"{name}.0")]
-    if not names:
+    recorded = [family for family in FAMILIES if runs and runs[0].has(f"{family}.0")]
+    if not recorded:
         return []
     from fedsim.results.figures import experts
     from fedsim.results.plots import best_of
 
+    # Of many variants, a figure only has room for the user's own and the best ones.
     shown = best_of(Subset(result.folder, tuple(runs), result))
+    drawable = [family for family in recorded if experts.draws(shown, family)]
     pictures = []
-    for name in [name for name in names if experts.draws(shown, name)]:
+    for name in drawable:
         alt = f"{name} of every expert over the rounds, one panel per variant."
         caption = f"{name} over rounds"
         pictures.append(embedded(lambda file, name=name: shown.plot(metric=name, out=file), alt, caption, wide=True))
@@ -78,14 +83,15 @@ def _partition(facts: dict[str, Any]) -> dict[str, Any]:
 
 
 def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
-    """Return a figure of each graph, with edge widths by gossip rate if there are any, and notes on missing figures.
+    """Return figures of up to four different graphs, and notes on missing figures. Edge widths show the gossip rates.
 
-    Runs with frames need none, since the page draws their graph with its traffic.
+    Runs with frames, which are snapshots of errors and traffic, need no figure, since the page animates their graph.
     """
     figures: list[Picture] = []
     notes = []
     seen = set[str]()
     for name, run in runs.items():
+        # An asynchronous run records a time instead of rounds. Its gossip rates are uniform by default.
         rates = run.settings.get("rates") or ({"kind": "uniform"} if run.has("time") else None)
         if (run.folder / FRAMES).exists():
             notes.append("{name}: {n} nodes, {edges} edges.".format_map(run.facts["topology"]))
@@ -95,13 +101,13 @@ def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
             continue
         seen.add(graph_key)
         try:
-            drawn = _topology(run, rates)
+            figure_or_note = _topology(run, rates)
         except (FedsimError, OSError, ValueError, KeyError) as error:
-            drawn = f"The graph of {name} is not drawn: {error}"
-        if isinstance(drawn, str):
-            notes.append(drawn)
+            figure_or_note = f"The graph of {name} is not drawn: {error}"
+        if isinstance(figure_or_note, str):
+            notes.append(figure_or_note)
         else:
-            figures.append(drawn)
+            figures.append(figure_or_note)
     return figures, [*dict.fromkeys(notes)]
 
 

@@ -50,7 +50,7 @@ def again(result: Result | StudyResult) -> Again:
         commands.append(
             ("Live runs depend on real time. Their recorded traces reproduce the results bit for bit", replays)
         )
-    return Again(commands, _notes(runs), files=[*_source(result), *_scenarios_of_runs(result)])
+    return Again(commands, _notes(runs), files=[*_study_scenario_files(result), *_scenarios_of_runs(result)])
 
 
 def _is_live(run: Result) -> bool:
@@ -85,16 +85,16 @@ def _override_text(value: Any) -> str:
     return yaml.safe_dump(value, default_flow_style=True, width=10**6).split("\n")[0]
 
 
-def _source(result: Result | StudyResult) -> list[tuple[str, str]]:
-    """Return the name and the text of the scenario of a whole study, as a list with at most one entry."""
+def _study_scenario_files(result: Result | StudyResult) -> list[tuple[str, str]]:
+    """Return the files (name, text) that repeat a whole study: its scenario, or none if it was not stored."""
     if isinstance(result, Result):
-        source = {}
-    else:
-        source = result.facts.get("source") or {}
-    content = source.get("source")
-    if not content:
         return []
-    return [("study.yaml", yaml.safe_dump(content, sort_keys=False, allow_unicode=True))]
+    # `study.json` records how the study was started: its overrides, and the scenario itself under the inner key.
+    invocation = result.facts.get("source") or {}
+    scenario = invocation.get("source")
+    if not scenario:
+        return []
+    return [("study.yaml", yaml.safe_dump(scenario, sort_keys=False, allow_unicode=True))]
 
 
 def _run_commands(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:

@@ -97,22 +97,28 @@ def listed(runs: list[Result]) -> Table:
         ]
         for run in runs
     ]
-    columns = ["variant", "seed", "status", "ended by", "digest of the result", "digest of the scenario"]
-    return Table("Runs and their digests", columns, rows, words=tuple(columns[3:]))
+    # These columns are formatted as text, even if a digest begins like a number.
+    text_columns = ("ended by", "digest of the result", "digest of the scenario")
+    return Table("Runs and their digests", ["variant", "seed", "status", *text_columns], rows, words=text_columns)
 
 
 def costs(result: Result | StudyResult) -> Table | None:
     """Return the total costs of each variant: medians and quartiles over its runs."""
-    # The totals of each run by variant, without the runs that have none.
-    groups = {name: [*filter(None, map(_total_costs, runs))] for name, runs in variants(result).items()}
-    totals = [of_run for runs in groups.values() for of_run in runs]
-    names = list(dict.fromkeys(cost for of_run in totals for cost, amount in of_run.items() if amount))
+    # A bill has the total of each cost of one run. Runs without any total are left out.
+    bills_by_variant = {}
+    for variant, runs in variants(result).items():
+        bills_by_variant[variant] = [bill for bill in map(_total_costs, runs) if bill]
+    all_bills = [bill for bills in bills_by_variant.values() for bill in bills]
+    names = list(dict.fromkeys(cost for bill in all_bills for cost, amount in bill.items() if amount))
     if not names:
         return None
     rows = []
-    for name, runs in groups.items():
-        paid = [spread([of_run.get(cost, 0.0) for of_run in runs]) if runs else "–" for cost in names]
-        rows.append([name, str(len(runs)), *paid])
+    for variant, bills in bills_by_variant.items():
+        cells = []
+        for cost in names:
+            amounts = [bill.get(cost, 0.0) for bill in bills]
+            cells.append(spread(amounts) if amounts else "–")
+        rows.append([variant, str(len(bills)), *cells])
     notes = [
         "Totals over all nodes, median over runs [lower, upper quartile]. Bytes are the encoded messages between nodes;"
         " wire_bytes is the traffic between the processes of this job. Wall seconds were measured on this machine,"

@@ -113,7 +113,7 @@ def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
     private = {name: run for name, run in first_of_each(result).items() if run.facts.get("privacy")}
     if not private:
         return [], []
-    lines = _together(result.facts.get("privacy") or {})
+    lines = _total_privacy_lines(result.facts.get("privacy") or {})
     unprotected = [name for name in first_of_each(result) if name not in private]
     if unprotected:
         lines.append(f"These variants are not private: {few(unprotected)}.")
@@ -127,15 +127,18 @@ def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
     return lines, [_promises(private)]
 
 
-def _together(p: dict[str, Any]) -> list[str]:
-    """Return the total privacy loss of a study, whose runs use the same data."""
-    if "runs" not in p:
+def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
+    """Return a line on the total privacy loss of a study, whose runs use the same data.
+
+    `total` is the entry "privacy" of the result. Only that of a study counts "runs"; otherwise there is no line.
+    """
+    if "runs" not in total:
         return []
-    pair = f"({p['epsilon_of_private_runs']:.4g}, {p['delta']:g})-DP"
-    spent = f"{p['runs']} private runs on the same data are together {pair}"
-    unit = f"when one {p['unit']} {RELATIONS[p['relation']]}"
-    text = f"{spent}, {unit}."
-    n_unprotected = p["unprotected_runs"]
+    pair = f"({total['epsilon_of_private_runs']:.4g}, {total['delta']:g})-DP"
+    spent = f"{total['runs']} private runs on the same data are together {pair}"
+    neighbour_clause = f"when one {total['unit']} {RELATIONS[total['relation']]}"
+    text = f"{spent}, {neighbour_clause}."
+    n_unprotected = total["unprotected_runs"]
     if n_unprotected:
         text += f" Runs without privacy: {n_unprotected}. The study as a whole therefore has no guarantee."
     return [text]

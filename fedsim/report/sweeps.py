@@ -19,11 +19,18 @@ def axes(study: StudyResult) -> Table | None:
     keys = list(dict.fromkeys(key for of_variant in swept.values() for key in of_variant))
     rows = []
     for variant, of_variant in swept.items():
-        # Runs of a variant without axes have no entry `of`, and that of a study without variants is None.
-        runs = [run for run in study.runs if run.facts.get("of", run.variant) in (variant, None)]
+        runs = [run for run in study.runs if _belongs_to(run, variant)]
         cells = len({repr(run.facts.get("cell")) for run in runs})
         rows.append([variant, *(text_of(of_variant.get(key)) for key in keys), str(cells), outcomes(runs) or "none"])
     return Table("The grid", ["variant", *keys, "cells", "runs"], rows)
+
+
+def _belongs_to(run: Result, variant: str) -> bool:
+    """Return whether a run of a sweep belongs to a variant."""
+    if "of" not in run.facts:  # Nothing is swept for the run's variant.
+        return run.variant == variant
+    swept_variant = run.facts["of"]  # None in a study without variants
+    return swept_variant is None or swept_variant == variant
 
 
 def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
@@ -53,7 +60,11 @@ def _criterion_line(select: dict[str, Any]) -> str:
 
 
 def _effort_lines(study: StudyResult) -> list[str]:
-    """Return a line if the variants of a tuned study may have had different numbers of cells."""
+    """Return a line if the variants were tuned with different effort, that is, different numbers of cells.
+
+    A cell is one combination of swept values. An open search chooses its cells as it runs, and may stop early.
+    `select["unequal"]` is the reason that the scenario gives for different numbers.
+    """
     select = study.facts["select"]
     is_open_search = study.facts.get("sweep", {}).get("open")
     if is_open_search:
@@ -65,15 +76,20 @@ def _effort_lines(study: StudyResult) -> list[str]:
 
 
 def _choice_row(choice: dict[str, Any], metric: str) -> list[str]:
-    """Return the row of a variant in the table of selected cells."""
-    dagger = EDGE if choice["edges"] else ""
+    """Return the row of a variant in the table of selected cells. A cell is one combination of swept values."""
+    # A dagger marks a selected cell that lies at the boundary of the swept values.
+    boundaries = choice["edges"]
+    dagger = EDGE if boundaries else ""
+    selected_cell = choice["cell"]
+    n_tried_cells = choice["cells"]
+    criterion = choice.get("judged", metric)  # the metric, or the cost to reach a target
     return [
         choice["variant"] + dagger,
-        text_of(choice["cell"]),
-        f"{choice.get('judged', metric)}: {text_of(float(choice['value']))}",
-        str(choice["cells"]),
+        text_of(selected_cell),
+        f"{criterion}: {text_of(float(choice['value']))}",
+        str(n_tried_cells),
         str(choice["failed"]),
-        "; ".join(choice["edges"]) or "no",
+        "; ".join(boundaries) or "no",
     ]
 
 
@@ -115,11 +131,14 @@ def cell_runs(swept: StudyResult) -> dict[str, list[list[Result]]]:
 
 
 def best_so_far(tuning: StudyResult, select: dict[str, Any]) -> StudyResult:
-    """Return the runs of each variant's best cell in a tuning. Cells that still run only count if none has ended."""
+    """Return the runs of each variant's best finished cell in a tuning, or of its first cell if none has finished."""
     question = Question.stored(select)
-    best = []
+    best_runs = []
     for cells in cell_runs(tuning).values():
-        ended = [runs for runs in cells if all(run.status == "finished" for run in runs)]
-        lines = {str(k): runs for k, runs in enumerate(ended or cells[:1])}
-        best += lines[question.ranking(lines)[0]]
-    return Subset(tuning.folder, tuple(best), tuning)
+        finished = [runs for runs in cells if all(run.status == "finished" for run in runs)]
+        candidates = finished or cells[:1]
+        # `ranking` sorts named groups of runs, so each cell gets its number as a name.
+        runs_by_name = {str(k): runs for k, runs in enumerate(candidates)}
+        best_name = question.ranking(runs_by_name)[0]
+        best_runs += runs_by_name[best_name]
+    return Subset(tuning.folder, tuple(best_runs), tuning)

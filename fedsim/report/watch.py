@@ -60,10 +60,10 @@ class Watch:
     def __init__(self, folder: Folder) -> None:
         self.folder = Path(folder)
         self.url = ""
-        self._runs: dict[Path, _CachedRun] = {}
-        self._state: Any = None  # of all files
-        self._statuses: list[str] | None = None  # of all runs, when the details were written
-        self._data: dict[str, Any] = {}
+        self._run_cache: dict[Path, _CachedRun] = {}
+        self._folder_snapshot: Any = None  # the folder's facts, file stamps and statuses at the last update
+        self._statuses: list[str] | None = None  # the status of each run at the last update
+        self._page_data: dict[str, Any] = {}
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._server: ThreadingHTTPServer | None = None
@@ -88,39 +88,42 @@ class Watch:
         if not any((self.folder / name).exists() for name in (RUN, STUDY)):
             self._show_no_results()
             return
-        result = with_runs(load(self.folder), self._cached_run)
+        # `with_runs` passes every run through `_cached_run`, which brings its entry in `_run_cache` up to date.
+        result = with_runs(load(self.folder), choose=self._cached_run)
         runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
-        cached = [self._runs[run.folder] for run in runs]
-        state = (result.facts, [(run.files, run.status) for run in cached])
+        entries = [self._run_cache[run.folder] for run in runs]
+        snapshot = (result.facts, [(entry.files, entry.status) for entry in entries])
+        # The statuses alone decide whether the slow details of the page are written again.
         statuses = [run.status for run in runs]
-        if state == self._state:
+        if snapshot == self._folder_snapshot:
             return
         outcome = answer(result)
-        self._data = live_data(outcome, self._details(outcome, statuses))
-        self._state = state
+        self._page_data = live_data(outcome, self._details(outcome, statuses))
+        self._folder_snapshot = snapshot
         self._statuses = statuses
 
     def _show_no_results(self) -> None:
         """Let the page say that the folder has no results, unless it already does."""
-        if self._state != NO_RESULTS:
-            self._data = no_data(self.folder)
-            self._state = NO_RESULTS
+        if self._folder_snapshot != NO_RESULTS:
+            self._page_data = no_data(self.folder)
+            self._folder_snapshot = NO_RESULTS
             self._statuses = None
 
     def _details(self, outcome: Answer, statuses: list[str]) -> str:
         """Return the HTML of the details. It is slow to write, so it is reused until a run starts or ends."""
         has_ended = all(status in ENDED for status in statuses)
         if statuses == self._statuses and not has_ended:
-            return self._data["html"]["rest"]
+            # `_update` has stored the last result of this method as the fragment "rest" of the page.
+            return self._page_data["html"]["rest"]
         return details_of(outcome, with_figures=has_ended)
 
     def _cached_run(self, run: Result) -> Result:
         """Return the cached result of a run if its files are unchanged, and otherwise cache and return `run`."""
         files = _file_stamps(run.folder)
-        cached = self._runs.get(run.folder)
+        cached = self._run_cache.get(run.folder)
         current = cached.result if cached and cached.files == files else run
         # A run whose process was killed changes its status, but no file.
-        self._runs[run.folder] = _CachedRun(current, files, current.status)
+        self._run_cache[run.folder] = _CachedRun(current, files, current.status)
         return current
 
     def data(self) -> dict[str, Any]:
@@ -130,10 +133,10 @@ class Watch:
                 self._update()
             except (FedsimError, OSError):
                 # A run may have replaced a file while it was read. The next call sees the new one.
-                self._runs.clear()
-                if not self._data:
+                self._run_cache.clear()
+                if not self._page_data:
                     raise
-            return self._data
+            return self._page_data
 
     def serve(self, port: int) -> None:
         """Start the server in a thread.

@@ -22,18 +22,22 @@ HELD_OUT = "held out "  # prefix of the arrays with the numbers of the clients' 
 
 
 def write_clients(folder: Path, columns: Mapping[str, NDArray[Any]], data: Any = None) -> None:
-    """Write the final metrics of each client, `[n]` each, and the numbers of its held-out records in `data`."""
+    """Write the final metrics of each client, `[n]` each, and the indices of its held-out records in `data`.
+
+    The indices refer to the data set before any records were removed (`data.places` has their new indices). Those of
+    all clients are concatenated, and the array "ends" `[n + 1]` delimits the part of each client.
+    """
     arrays = dict(columns)
     for split, parts in (("test", "own_tests"), ("validation", "own_validation")):
         if len(getattr(data, parts, ())):
             lists = RecordLists.of(getattr(data, parts))
-            arrays[f"{HELD_OUT}{split}"] = _in_source(lists.records, data.places)
+            arrays[f"{HELD_OUT}{split}"] = _original_indices(lists.records, data.places)
             arrays[f"{HELD_OUT}{split} ends"] = lists.ends
     with whole(folder / CLIENTS) as file:
         np.savez_compressed(file, **arrays)  # type: ignore[arg-type]
 
 
-def _in_source(records: NDArray[np.int64], places: NDArray[np.int64] | None) -> NDArray[np.int64]:
+def _original_indices(records: NDArray[np.int64], places: NDArray[np.int64] | None) -> NDArray[np.int64]:
     """Return the numbers that records had before some were removed. `places` has the new number of each, or -1."""
     if places is None:
         return records

@@ -36,11 +36,16 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
             else `own_test_loss`.
 
     Returns:
-        A frame by client: `records` for training, `tests`, and for each variant NAME its mean over seeds. `NAME_vs` is
-        the mean difference to the first variant that trains alone with the same values of `report`, on equal seeds, and
-        `NAME_vs_error` its standard error over seeds (NaN if there is one seed). For each federated variant,
-        `attrs["benefits"]` counts the clients that `gain`, that `lose`, and for which this is `open`; `attrs["notes"]`
-        says so in words.
+        A frame with a row for each client.
+
+        - `records` and `tests` count its records for training and for tests.
+        - For each variant, `NAME` is the mean over seeds.
+        - `NAME_vs` is the mean difference to the baseline on equal seeds. The baseline is the first variant that trains
+          alone. If the study has a `report` axis, it is the first one with the same value on this axis.
+        - `NAME_vs_error` is the standard error of the difference over seeds (NaN if there is one seed).
+
+        For each federated variant, `attrs["benefits"]` counts the clients that `gain`, those that `lose`, and those
+        whose difference may be chance (`open`). `attrs["notes"]` says so in words.
 
     Raises:
         InputError: no run trains every client alone, or runs have other clients.
@@ -49,32 +54,38 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     groups = grouped("compare", results)[""]
     finished = {name: [run for run in runs if run.status == "finished"] for name, runs in groups.items()}
     kinds = {name: runs[0].facts.get("algorithm") for name, runs in finished.items() if runs}
-    alone = _first_local_variant(kinds)
+    default_baseline = _first_local_variant(kinds)
+
+    # Read the metric of all clients, by variant and seed.
     by_seed = {name: {run.seed: run.clients for run in finished[name]} for name in kinds}
-    first_table = next(iter(by_seed[alone].values()))
+    first_table = next(iter(by_seed[default_baseline].values()))
     _refuse_other_clients(first_table, by_seed)
     metric_name = _client_metric(metric, first_table, results)
     values = {name: _values_by_seed(tables_by_seed, metric_name) for name, tables_by_seed in by_seed.items()}
+
+    # Compare each variant with its baseline.
     columns: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}
-    baselines = _baselines(finished, kinds, alone)
-    sizes = _sample_sizes(finished[alone][0], metric_name)
+    baseline_of = _baselines(finished, kinds, default_baseline)
+    sizes = _sample_sizes(finished[default_baseline][0], metric_name)
     benefits = {}
     for name, of_seeds in values.items():
         columns[name] = np.mean(list(of_seeds.values()), axis=0)
-        baseline = values[baselines[name]]
-        common = [seed for seed in of_seeds if seed in baseline]
-        if name == baselines[name] or not common:
+        baseline_values = values[baseline_of[name]]
+        common_seeds = [seed for seed in of_seeds if seed in baseline_values]
+        if name == baseline_of[name] or not common_seeds:
             continue
-        differences = np.stack([of_seeds[seed] - baseline[seed] for seed in common])
-        difference, error = _mean_with_error(differences)
-        columns[f"{name}_vs"] = difference
+        differences_by_seed = np.stack([of_seeds[seed] - baseline_values[seed] for seed in common_seeds])
+        mean_difference, error = _mean_with_error(differences_by_seed)
+        columns[f"{name}_vs"] = mean_difference
         columns[f"{name}_vs_error"] = error
-        if kinds[name] not in (ALONE, CENTRAL):
-            lead = difference if is_maximised(finished[name], metric_name) else -difference
-            benefits[name] = _count_benefits(metric_name, lead, error, sizes, len(common))
+        is_federated = kinds[name] not in (ALONE, CENTRAL)
+        if is_federated:
+            gain = mean_difference if is_maximised(finished[name], metric_name) else -mean_difference
+            benefits[name] = _count_benefits(metric_name, gain, error, sizes, len(common_seeds))
+
     frame = pd.DataFrame(columns, index=first_table.index)
-    frame.attrs = {"metric": metric_name, "alone": alone, "baselines": baselines, "benefits": benefits}
-    conclusions = [_conclusion(name, count, len(frame), baselines[name]) for name, count in benefits.items()]
+    frame.attrs = {"metric": metric_name, "alone": default_baseline, "baselines": baseline_of, "benefits": benefits}
+    conclusions = [_conclusion(name, count, len(frame), baseline_of[name]) for name, count in benefits.items()]
     frame.attrs["notes"] = [*_caveats(groups, metric_name), *conclusions]
     return frame
 
@@ -84,18 +95,26 @@ def _values_by_seed(tables_by_seed: Mapping[int, pd.DataFrame], metric: str) -> 
     return {seed: table[metric].to_numpy(float) for seed, table in tables_by_seed.items()}
 
 
-def _baselines(ended: Lines, kinds: Mapping[str, Any], default: str) -> dict[str, str]:
-    """Return for each variant the first one that trains alone with the same values of `report`, or else `default`."""
-    panels = {name: ended[name][0].facts.get("reported_as", {}).get("value") for name in kinds}
-    alone = {}
+def _baselines(finished: Lines, kinds: Mapping[str, Any], default: str) -> dict[str, str]:
+    """Return the baseline of each variant: the first variant of its panel in which the clients train alone.
+
+    A study with a `report` axis has one panel for each value on this axis. A panel without such a variant gets
+    `default`. `finished` has the finished runs of each variant, and `kinds` its algorithm.
+    """
+    panel_of = {name: finished[name][0].facts.get("reported_as", {}).get("value") for name in kinds}
+    baseline_by_panel = {}
     for name, kind in kinds.items():
         if kind == ALONE:
-            alone.setdefault(panels[name], name)
-    return {name: alone.get(panel, default) for name, panel in panels.items()}
+            baseline_by_panel.setdefault(panel_of[name], name)
+    return {name: baseline_by_panel.get(panel, default) for name, panel in panel_of.items()}
 
 
 def _sample_sizes(run: Result, metric: str) -> NDArray[np.int64]:
-    """Return the number of records on which each client has measured a metric."""
+    """Return the number of records on which each client has measured a metric.
+
+    A metric `own_validation_...` uses the client's validation records, which the stored `ends [n + 1]` delimit. Any
+    other uses its test records, which the column "tests" counts.
+    """
     ends = held_out_arrays(run.folder).get(f"{HELD_OUT}validation ends")
     if metric.startswith("own_validation_") and ends is not None:
         return np.diff(ends)
@@ -114,6 +133,8 @@ def _caveats(groups: Lines, metric: str) -> list[str]:
             "the held-out records of a client differ between the runs, so a row may mix different clients. Set"
             " problem.partition.seed, so that a client has the same records in all runs"
         )
+    # `_count_benefits` allows for the chance in the choice of held-out records only for accuracies. For other metrics,
+    # its margin only covers the variation between seeds.
     if not metric.endswith("accuracy"):
         notes.append(f"for {metric}, chance only covers the seeds, and not the choice of the held-out records")
     return notes
@@ -128,13 +149,13 @@ def _differ_in_held_out_records(runs: Sequence[Result]) -> bool:
     return len(distinct_splits) > 1
 
 
-def _mean_with_error(pairs: Values) -> tuple[Values, Values]:
-    """Return the mean of `pairs [seeds, clients]` over the seeds, and its standard error, which one seed lacks."""
-    difference = pairs.mean(axis=0)
-    error = np.full(len(difference), np.nan)
-    if len(pairs) > 1:
-        error = pairs.std(axis=0, ddof=1) / math.sqrt(len(pairs))
-    return difference, error
+def _mean_with_error(differences: Values) -> tuple[Values, Values]:
+    """Return the mean of `differences [seeds, clients]` over the seeds, and its standard error (NaN for one seed)."""
+    mean = differences.mean(axis=0)
+    error = np.full(len(mean), np.nan)
+    if len(differences) > 1:
+        error = differences.std(axis=0, ddof=1) / math.sqrt(len(differences))
+    return mean, error
 
 
 def _client_metric(metric: str | None, clients: pd.DataFrame, results: Sequence[Any]) -> str:
@@ -169,19 +190,20 @@ def _checked_metric(metric: str | None, known: Sequence[str]) -> str:
 def _count_benefits(
     metric: str, difference: Values, error: Values, sizes: NDArray[np.int64], seeds: int
 ) -> dict[str, int]:
-    """Return the numbers of clients that gain, that lose, and whose difference may be chance, and that of the seeds.
+    """Count the clients that gain, that lose, and whose difference may be chance ("open"). Also return `seeds`.
 
-    A positive `difference` is a gain.
+    A positive `difference` is a gain. It only counts if it exceeds a margin for chance. The margin covers the standard
+    `error` over the seeds and, for accuracies, the choice of each client's `sizes` held-out records.
     """
     from scipy.special import stdtrit
 
     # The error is estimated from a few seeds, so it needs Student's factor. One seed leaves the margin unknown (NaN).
     margin = stdtrit(seeds - 1, 1 - LEVEL / 2) * error
     if metric.endswith("accuracy"):
-        # If d more of m test records are correct, chance explains about sqrt(d) of them. As a difference in accuracy,
-        # this is `sqrt(d) / m = sqrt(difference / m)`.
-        of_records = CERTAIN * np.sqrt(np.abs(difference) / np.maximum(sizes, 1))
-        margin = np.hypot(np.nan_to_num(margin), of_records)
+        # If d more of m test records are correct, the standard error of d is about sqrt(d). That of the difference in
+        # accuracy, d / m, is then `sqrt(d) / m = sqrt(difference / m)`. The margin is `CERTAIN` standard errors.
+        margin_of_records = CERTAIN * np.sqrt(np.abs(difference) / np.maximum(sizes, 1))
+        margin = np.hypot(np.nan_to_num(margin), margin_of_records)
     is_certain = np.abs(difference) > np.maximum(margin, 1e-12)
     is_better = difference > 0
     gain = int((is_certain & is_better).sum())
