@@ -91,7 +91,7 @@ def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
     notes = []
     seen = set[str]()
     for name, run in runs.items():
-        # An asynchronous run records a time instead of rounds. Its gossip rates are uniform by default.
+        # An asynchronous run records a time instead of rounds. If it has no rates, uniform ones are drawn.
         rates = run.settings.get("rates") or ({"kind": "uniform"} if run.has("time") else None)
         if (run.folder / FRAMES).exists():
             notes.append("{name}: {n} nodes, {edges} edges.".format_map(run.facts["topology"]))
